@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::cases::{Bound, Case, Selection};
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::bench::{Bound, Case, Selection};
+use neuroshard_train::bench::model_shapes;
 use neuroshard_train::model::Config;
 
 /// Shapes of these presets, for a micro-batch of this many tokens.
@@ -17,7 +18,7 @@ fn selection() -> Selection {
         if as_test() { (&["nano"], 4) } else { (&["tiny", "125m"], 1024) };
     let model = |preset: &&str| {
         let config = Config { preset: Some((*preset).into()), ..Config::default() };
-        ((*preset).to_owned(), config.dims().unwrap())
+        model_shapes(preset, &config.dims().unwrap())
     };
     let models = presets.iter().map(model).collect();
     let precisions = vec![Precision::F32, Precision::Grid];

@@ -142,7 +142,7 @@ fn every_operation_has_its_mirrors() {
                 format!("crates/kernels/tests/ops/{name}.rs"),
                 format!("crates/kernels/tests/ops/{name}/mod.rs"),
             ],
-            vec![format!("crates/train/src/bench/{name}.rs")],
+            vec![format!("crates/kernels/src/cases/{name}.rs")],
         ] {
             if !places.iter().any(|p| Path::new(p).exists()) {
                 missing.push(format!("{} lacks {}", contract.display(), places.join(" or ")));

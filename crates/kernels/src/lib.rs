@@ -1,11 +1,13 @@
 //! Tensors, the operations on them, and their CPU SIMD and CUDA kernels. [`ops`] defines each
 //! operation: its formula, shapes and summation order. [`backend`] implements it, with the same
-//! bits on every device. The CUDA sources are in `kernels/`, at the top of the workspace.
+//! bits on every device. [`cases`] calls it, for benchmarks and checks.
+//! The CUDA sources are in `kernels/`, at the top of the workspace.
 //!
 //! It knows nothing about models, datasets or ranks. A kernel may not let the thread count, the
 //! SIMD width or the device change a result.
 
 #[allow(unsafe_code, reason = "SIMD intrinsics and the CUDA driver; see backend/mod.rs")]
 pub mod backend;
+pub mod cases;
 pub mod ops;
 pub mod tensor;

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use neuroshard_kernels::cases::{Bound, Case};
 use neuroshard_kernels::ops::{Kernels, Precision};
-use neuroshard_train::bench::{Bound, Case};
 use serde::{Deserialize, Serialize};
 
 use super::JsonLines;

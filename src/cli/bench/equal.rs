@@ -1,7 +1,7 @@
 //! `neuroshard bench --check`: checks that kernels are bitwise deterministic and match the CPU.
 
-use neuroshard_train::bench::Selection;
-use neuroshard_train::bench::equal::{BitComparison, check};
+use neuroshard_kernels::cases::Selection;
+use neuroshard_kernels::cases::equal::{BitComparison, check};
 use serde_json::json;
 
 use super::{Args, JsonLines, open_reference, precisions, shapes};

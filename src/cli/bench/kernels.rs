@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use neuroshard_kernels::backend::DeviceKind;
+use neuroshard_kernels::cases::{Case, Selection};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::bench::{
-    BenchRow, Case, CeilingKind, Ceilings, Effort, Failed, MeasuredOn, Selection, measure,
+    BenchRow, CeilingKind, Ceilings, Effort, Failed, MeasuredOn, measure,
 };
 
 use super::sweep::SweepOutcome;

@@ -11,7 +11,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use neuroshard_kernels::backend;
+use neuroshard_kernels::cases::ModelShapes;
 use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_train::bench::model_shapes;
 use neuroshard_train::model;
 use serde::Serialize;
 
@@ -123,15 +125,15 @@ fn precisions(config: &RunConfig) -> Result<Vec<Precision>, Failure> {
 }
 
 /// The models with these names, or the model of the settings.
-fn models(names: &[String], config: &RunConfig) -> Result<Vec<(String, model::Dims)>, Failure> {
+fn models(names: &[String], config: &RunConfig) -> Result<Vec<ModelShapes>, Failure> {
     let dims = |config: &model::Config| config.dims().map_err(Failure::from);
     if names.is_empty() {
         let name = config.model.preset.clone().unwrap_or_else(|| "nano".into());
-        return Ok(vec![(name, dims(&config.model)?)]);
+        return Ok(vec![model_shapes(&name, &dims(&config.model)?)]);
     }
     let named = |name: &String| {
         let config = model::Config { preset: Some(name.clone()), ..model::Config::default() };
-        Ok((name.clone(), dims(&config)?))
+        Ok(model_shapes(name, &dims(&config)?))
     };
     names.iter().map(named).collect()
 }

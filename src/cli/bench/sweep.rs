@@ -4,8 +4,9 @@ use std::path::Path;
 
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::tuning::{LAUNCH_PARAMS, Launches, Tuning};
+use neuroshard_kernels::cases::Case;
+use neuroshard_train::bench::Effort;
 use neuroshard_train::bench::sweep::sweep;
-use neuroshard_train::bench::{Case, Effort};
 
 use crate::cli::Failure;
 use crate::cli::output::Stdout;

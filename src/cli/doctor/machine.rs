@@ -5,8 +5,9 @@ use std::fs;
 use neuroshard_base::plot::format_si;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cpu::SimdLevel;
+use neuroshard_kernels::cases::Bound;
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::bench::{Bound, Ceilings, Effort};
+use neuroshard_train::bench::{Ceilings, Effort};
 use neuroshard_train::collective::{format_list, numa_nodes};
 use neuroshard_train::parallel;
 

@@ -1,13 +1,14 @@
 //! The cases of the self-test, which together launch every kernel of training and decoding.
 
-use neuroshard_base::crypto::{Domain, Hash};
-use neuroshard_kernels::backend::cuda::device::CudaError;
-use neuroshard_kernels::backend::cuda::{CommStream, Cuda, InPlaceAdd};
-use neuroshard_kernels::ops::quantize::{self, PackCodes, Quantizer};
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, digest, elementwise, norm, rmsnorm};
-use neuroshard_kernels::tensor::{DType, Tensor, View};
-use neuroshard_train::bench::{Case, CaseTensor, Fill, Selection, Traffic};
-use neuroshard_train::model;
+use neuroshard_kernels::cases::{
+    Case, Selection, adamw, attention, elementwise, matmul, norm, quantize, rmsnorm, rope,
+};
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::attention::Extents;
+use neuroshard_kernels::ops::matmul::SavedInput;
+use neuroshard_kernels::ops::quantize::Quantizer;
+use neuroshard_kernels::ops::rmsnorm::GROUP_ROWS;
+use neuroshard_kernels::ops::rope::Direction;
 use neuroshard_train::train::Profile;
 
 /// The cases of `op` whose kernels only `profile` uses or, for `None`, that every profile may use.
@@ -31,18 +32,17 @@ fn cases(op: &str) -> Vec<Case> {
     let select = |precisions: &[Precision], shapes: &[&[usize]]| {
         let ops = vec![op.to_owned()];
         let shapes = shapes.iter().map(|it| it.to_vec()).collect();
-        let models = Vec::from_iter(small_model().map(|dims| (String::new(), dims)));
-        let selection = Selection { ops, shapes, models, ..Selection::ragged(precisions.to_vec()) };
+        let selection = Selection { ops, shapes, ..Selection::ragged(precisions.to_vec()) };
         // An operation may have no shape in a list.
         selection.cases().unwrap_or_default()
     };
     let more = match op {
-        // Without shapes, these take all tensors of the model in one launch.
-        "adamw" | "norm" => select(all, &[]),
+        "adamw" => all.iter().map(|&it| adamw::case("update", it, TENSOR_LENS)).collect(),
+        "norm" => vec![norm::case(TENSOR_LENS)],
         "elementwise" => vec![
-            add_case("add_unaligned", Precision::F32, add_unaligned),
-            add_case("add_unaligned", Precision::Bf16, add_unaligned),
-            add_case("add_between_ranks", Precision::F32, add_between_ranks),
+            elementwise::add_unaligned_case(LEN, Precision::F32),
+            elementwise::add_unaligned_case(LEN, Precision::Bf16),
+            elementwise::add_between_ranks_case(LEN),
         ],
         "blas" => Vec::new(),
         _ => select(&[Precision::Bf16], BF16_SHAPES),
@@ -54,123 +54,52 @@ fn cases(op: &str) -> Vec<Case> {
         _ => Vec::new(),
     };
     let special = match op {
-        "attention" => {
-            super::decoding::cases().into_iter().chain(super::documents::cases()).collect()
+        "attention" => decoding_and_documents(),
+        "rope" => {
+            let positions = DOCUMENTS.map(|length| 0..length).into();
+            vec![rope::case([1, ROWS, 1, 0, 64], Precision::Bf16, Direction::Forward, positions)]
         }
-        "rope" => vec![super::documents::rope_case()],
         // A private step looks rows up in a gradient.
         "embedding" => select(&[Precision::F32], SHAPES),
-        "matmul" => vec![super::linear::case()],
-        "rmsnorm" => vec![rmsnorm_by_sequence()],
-        "norm" => vec![host_result_case("norm", "sums", LEN, block_sums)],
-        "digest" => vec![host_result_case("digest", "values", digest::SUBTREE_BYTES / 4, subtree)],
-        "quantize" => vec![
-            host_result_case("quantize", "sign_codes", LEN, |k, x| encode(k, x, Quantizer::Sign)),
-            host_result_case("quantize", "int2_codes", LEN, |k, x| encode(k, x, Quantizer::Int2)),
-        ],
+        // Its input has more than one group in each direction.
+        "matmul" => vec![matmul::linear_case([264, 264, 8], SavedInput::ForBackward, false)],
+        "rmsnorm" => vec![rmsnorm::backward_case([4 * GROUP_ROWS, 8], Precision::Grid, 2)],
+        "quantize" => {
+            let case = |quantizer| quantize::case(LEN, quantizer, &[0.3, 0.0, 0.1]);
+            vec![case(Quantizer::Sign), case(Quantizer::Int2)]
+        }
         _ => Vec::new(),
     };
     select(all, SHAPES).into_iter().chain(more).chain(on_grid).chain(special).collect()
 }
 
-/// A tensor of numbers between -1 and 1.
-pub fn numbers(dtype: DType, shape: &[usize]) -> CaseTensor {
-    CaseTensor { dtype, shape: shape.to_vec(), fill: Fill::Numbers, traffic: Traffic::Both }
+/// Every decoding kernel, with one new token or several, and document masking in each profile.
+fn decoding_and_documents() -> Vec<Case> {
+    let decoding = [
+        (Precision::Bf16, 3, 32),
+        (Precision::Bf16, 1, 64),
+        (Precision::Bf16, 3, 128),
+        (Precision::Grid, 3, 48),
+        (Precision::Grid, 1, 128),
+    ];
+    let decoding = decoding.map(|(precision, tokens, head_dim)| {
+        let seq_len = CACHED + tokens;
+        let extents = Extents { sequences: 1, seq_len, heads: 2, kv_heads: 1, head_dim };
+        attention::decode_case(extents, precision, &[0..CACHED, CACHED..seq_len].map(|it| [it]))
+    });
+    let extents = Extents { sequences: 1, seq_len: ROWS, heads: 1, kv_heads: 1, head_dim: 64 };
+    let documents = [Precision::Bf16, Precision::Grid]
+        .map(|it| attention::documents_case(extents, it, &DOCUMENTS));
+    decoding.into_iter().chain(documents).collect()
 }
 
-/// The backward pass of two sequences in one launch, as in `grid`.
-fn rmsnorm_by_sequence() -> Case {
-    let shape = [4 * rmsnorm::GROUP_ROWS, 8];
-    let [dinp, dout, inp] = [DType::F32, DType::Bf16, DType::F32].map(|it| numbers(it, &shape));
-    let [dweight, weight, rstd] =
-        [shape[1], shape[1], shape[0]].map(|len| numbers(DType::F32, &[len]));
-    let tensors = [dinp, dweight, dout, inp, weight, rstd];
-    Case::new(
-        "rmsnorm",
-        "backward_in_parts",
-        Precision::Grid,
-        &shape,
-        tensors,
-        |kernels, tensors| {
-            let [dinp, dweight, inputs @ ..] = tensors;
-            let [dinp, dweight] = [dinp, dweight].map(Tensor::view_mut);
-            let [dout, inp, weight, rstd] = inputs.map(|tensor| Tensor::view(tensor));
-            rmsnorm::backward_in_parts(
-                kernels,
-                rmsnorm::Backward { dinp, dweight, dout, inp, weight, rstd },
-                2,
-            )
-        },
-    )
-}
-
-type HostResult = Result<Vec<u8>, OpError>;
-
-/// A case on `len` numbers whose result goes to the host. Only tensors are compared, so it stores
-/// the hash of that result in one.
-fn host_result_case(
-    op: &'static str,
-    name: &'static str,
-    len: usize,
-    call: fn(&dyn Kernels, &mut Tensor) -> HostResult,
-) -> Case {
-    let tensors = [numbers(DType::F32, &[len]), numbers(DType::U32, &[32])];
-    Case::new(op, name, Precision::F32, &[len], tensors, move |kernels, [inp, result]| {
-        let hash = Hash::digest(Domain::Bench, &call(kernels, inp)?).0.map(u32::from);
-        elementwise::copy(kernels, result.view_mut(), View::from_slice(&hash, &[32]))
-    })
-}
-
-fn block_sums(kernels: &dyn Kernels, inp: &mut Tensor) -> HostResult {
-    Ok(norm::sum_squares(kernels, 0.0, inp.view())?.to_le_bytes().into())
-}
-
-fn subtree(kernels: &dyn Kernels, inp: &mut Tensor) -> HostResult {
-    let values = &mut [[0; 32]];
-    let offset = digest::SUBTREE_BYTES as u64;
-    digest::subtrees(kernels, digest::Subtrees { values, inp: inp.view(), key: &[7; 32], offset })?;
-    Ok(values[0].into())
-}
-
-fn encode(kernels: &dyn Kernels, values: &mut Tensor, quantizer: Quantizer) -> HostResult {
-    let sums = quantize::group_sums(kernels, values.view(), quantizer)?;
-    let steps = &Vec::from_iter([0.3, 0.0, 0.1].into_iter().cycle().take(sums.len()));
-    let codes = quantize::pack(kernels, PackCodes { values: values.view_mut(), steps, quantizer })?;
-    Ok(sums.into_iter().flat_map(f64::to_le_bytes).chain(codes).collect())
-}
-
-fn small_model() -> Option<model::Dims> {
-    let [width, layers, heads, ffn, vocab] = [8, 1, 2, 24, 40].map(Some);
-    let config = model::Config { width, layers, heads, ffn, vocab, ..Default::default() };
-    config.dims().ok()
-}
-
-type Add = fn(&dyn Kernels, [&mut Tensor; 2]) -> Result<(), OpError>;
-
-fn add_case(name: &'static str, precision: Precision, add: Add) -> Case {
-    let tensor = numbers(precision.activation_dtype(), &[LEN]);
-    Case::new("elementwise", name, precision, &[LEN], [tensor.clone(), tensor], add)
-}
-
-fn add_unaligned(kernels: &dyn Kernels, [out, inp]: [&mut Tensor; 2]) -> Result<(), OpError> {
-    elementwise::add(kernels, out.view_mut().rows(1..LEN), inp.view().rows(1..LEN))
-}
-
-/// The sum of a reduce-scatter, which on a GPU has its own kernel and stream.
-fn add_between_ranks(kernels: &dyn Kernels, [out, inp]: [&mut Tensor; 2]) -> Result<(), OpError> {
-    let Some(gpu) = Cuda::from_kernels(kernels) else {
-        return elementwise::add(kernels, out.view_mut(), inp.view());
-    };
-    let failed = |e: CudaError| OpError::Launch { op: "elementwise::add", cause: e.to_string() };
-    let stream = CommStream::new(gpu).map_err(failed)?;
-    let out = stream.tensor_address(out.view_mut())?;
-    let inp = stream.tensor_address(inp.view_mut())?;
-    gpu.synchronize()?;
-    let prepared = stream.prepare(&[&[InPlaceAdd { out, inp, count: LEN }]])?;
-    stream.add(&prepared[0])?;
-    stream.device().synchronize().map_err(failed)
-}
-
+/// Tokens in the KV cache: more than one tile of keys.
+const CACHED: usize = 131;
+/// The second document begins at an odd row.
+const DOCUMENTS: [usize; 2] = [5, 18];
+const ROWS: usize = DOCUMENTS[0] + DOCUMENTS[1];
+/// The tensors of a small model, which one launch takes together.
+const TENSOR_LENS: &[usize] = &[320, 8, 192, 64, 8, 384, 192, 8];
 const LEN: usize = 4097;
 /// Shapes for every profile, in the format of `bench --shape`. Rows are aligned and
 /// unaligned, and no size is a multiple of a tile.

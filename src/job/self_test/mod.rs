@@ -10,10 +10,7 @@
 //! `diagnosis` adds whole training runs and their speed, for `neuroshard doctor --gpu`.
 
 mod cases;
-mod decoding;
 mod diagnosis;
-mod documents;
-mod linear;
 mod report;
 mod tasks;
 mod worker;
@@ -29,8 +26,8 @@ use neuroshard_base::files;
 use neuroshard_kernels::backend::cuda::{Cuda, embedded};
 use neuroshard_kernels::backend::tuning::Launches;
 use neuroshard_kernels::backend::{self, Unavailable};
+use neuroshard_kernels::cases::OPERATIONS;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::bench::OPERATIONS;
 use neuroshard_train::train::{Numerics, Profile};
 pub use report::{EntryStatus, GpuReportEntry};
 use tasks::{CaseResults, GpuTask};

@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use neuroshard_kernels::ops::attention::{CachedSequence, Extents};
+use neuroshard_kernels::cases::attention::{decode_case, documents_case, forward_case};
+use neuroshard_kernels::ops::attention::Extents;
 use neuroshard_kernels::ops::{Precision, attention};
-use neuroshard_kernels::tensor::{DType, Tensor};
 
 use crate::case::{Bits, Device, assert_same, same, smooth};
 use crate::{each_device, reference, warp_groups};
@@ -38,28 +38,6 @@ pub fn inputs(extents: Extents) -> Vec<f32> {
     smooth(extents.rows() * extents.qkv_width(), 1009).iter().map(|x| x * 3.0).collect()
 }
 
-/// `out` and `lse` of the forward pass, for documents of these `lengths`.
-fn forward(
-    device: &Device<'_>,
-    precision: Precision,
-    e: Extents,
-    lengths: &[usize],
-    qkv: &[f32],
-) -> [Tensor; 2] {
-    let qkv = device.put(DType::Bf16, &[e.rows(), e.qkv_width()], qkv);
-    let mut out = device.nans(DType::Bf16, &[e.rows(), e.heads * e.head_dim]);
-    let mut lse = device.nans(DType::F32, &[e.sequences, e.heads, e.seq_len]);
-    let args = attention::Forward {
-        out: out.view_mut(),
-        lse: lse.view_mut(),
-        qkv: qkv.view(),
-        extents: e,
-        precision,
-    };
-    attention::forward_varlen(device.0, args, lengths).unwrap();
-    [out, lse]
-}
-
 /// The forward pass, and the backward pass from `smooth(count, 613)`.
 pub fn run_attention(
     device: &Device<'_>,
@@ -69,36 +47,7 @@ pub fn run_attention(
 ) -> Bits {
     let lengths = vec![extents.seq_len; extents.sequences];
     let dout = smooth(extents.rows() * extents.heads * extents.head_dim, 613);
-    run_documents(device, precision, extents, &lengths, [qkv, &dout])
-}
-
-/// Both passes, for documents of these `lengths`.
-pub fn run_documents(
-    device: &Device<'_>,
-    precision: Precision,
-    extents: Extents,
-    lengths: &[usize],
-    [qkv, dout]: [&[f32]; 2],
-) -> Bits {
-    let n = extents.rows();
-    let width = extents.heads * extents.head_dim;
-    let row = extents.qkv_width();
-    let t = DType::Bf16;
-    let [out, lse] = forward(device, precision, extents, lengths, qkv);
-    let qkv = device.put(t, &[n, row], qkv);
-    let dout = device.put(t, &[n, width], dout);
-    let mut dqkv = device.nans(t, &[n, row]);
-    let args = attention::Backward {
-        dqkv: dqkv.view_mut(),
-        dout: dout.view(),
-        out: out.view(),
-        lse: lse.view(),
-        qkv: qkv.view(),
-        extents,
-        precision,
-    };
-    attention::backward_varlen(device.0, args, lengths).unwrap();
-    vec![("out", device.bits(&out)), ("lse", device.bits(&lse)), ("dqkv", device.bits(&dqkv))]
+    device.run(&documents_case(extents, precision, &lengths), &[qkv, &dout])
 }
 
 /// The documents of 208 tokens: odd lengths, a single token, and more than a tile.
@@ -111,15 +60,17 @@ fn bf16_documents_match_separate_sequences_bitwise() {
     let widths = [e.qkv_width(), e.heads * e.head_dim];
     let qkv = inputs(e);
     let dout = smooth(e.rows() * widths[1], 613);
-    let together =
-        |device: &Device<'_>| run_documents(device, Precision::Bf16, e, &DOCUMENTS, [&qkv, &dout]);
+    let together = |device: &Device<'_>| {
+        device.run(&documents_case(e, Precision::Bf16, &DOCUMENTS), &[&qkv, &dout])
+    };
     let separately = |device: &Device<'_>| {
         let mut all: Bits = vec![("out", vec![]), ("lse", vec![]), ("dqkv", vec![])];
         for rows in attention::document_rows(&DOCUMENTS) {
             let own = [(&qkv, widths[0]), (&dout, widths[1])]
                 .map(|(all, width)| &all[rows.start * width..rows.end * width]);
             let length = rows.len();
-            let bits = run_documents(device, Precision::Bf16, e.single(length), &[length], own);
+            let bits =
+                device.run(&documents_case(e.single(length), Precision::Bf16, &[length]), &own);
             all.iter_mut().zip(bits).for_each(|((_, all), (_, bits))| all.extend(bits));
         }
         all
@@ -147,8 +98,9 @@ fn bf16_decoding_matches_forward_bitwise() {
         let device = Device(cuda);
         for (heads, kv_heads, head_dim) in [(4, 2, 32), (1, 1, 64), (1, 1, 128)] {
             let e = Extents { sequences: 1, seq_len: 133, heads, kv_heads, head_dim };
-            let [out, _] = forward(&device, Precision::Bf16, e, &[e.seq_len], &inputs(e));
-            let want = rows_at(&device.bits(&out), heads * head_dim, STEPS.as_flattened());
+            let forward = forward_case([1, e.seq_len, heads, kv_heads, head_dim], Precision::Bf16);
+            let (_, out) = &device.run(&forward, &[&inputs(e)])[0];
+            let want = rows_at(out, heads * head_dim, STEPS.as_flattened());
             let got = decode(&device, Precision::Bf16, e);
             assert_same(&format!("{name}: decoding {e:?}"), &vec![("out", want)], &got);
         }
@@ -159,33 +111,10 @@ fn bf16_decoding_matches_forward_bitwise() {
 /// keys, and single tokens, one of which replaces a part of its cache.
 const STEPS: [[Range<usize>; 2]; 2] = [[0..126, 0..7], [126..133, 4..5]];
 
-/// Decodes [`inputs`] in [`STEPS`], with the caches of the second of two layers.
+/// Decodes [`inputs`] in [`STEPS`].
 fn decode(device: &Device<'_>, precision: Precision, e: Extents) -> Bits {
-    let shape = attention::cache_shape(e.seq_len, e.kv_heads, e.head_dim, precision);
-    // Rows of later positions must not be read.
-    let mut caches = [(); 2].map(|()| [[0, 0], shape].map(|it| device.nans(DType::Bf16, &it)));
-    let mut bits = Vec::new();
-    for step in STEPS {
-        let rows = step.iter().map(Range::len).sum();
-        let qkv = rows_at(&inputs(e), e.qkv_width(), &step);
-        let qkv = device.put(DType::Bf16, &[rows, e.qkv_width()], &qkv);
-        let mut out = device.nans(DType::Bf16, &[rows, e.heads * e.head_dim]);
-        let sequences = caches.iter_mut().zip(step);
-        let sequences = sequences.map(|(caches, positions)| CachedSequence { caches, positions });
-        let args = attention::Decode {
-            out: out.view_mut(),
-            qkv: qkv.view(),
-            sequences: sequences.collect(),
-            layer: 1,
-            heads: e.heads,
-            kv_heads: e.kv_heads,
-            head_dim: e.head_dim,
-            precision,
-        };
-        attention::decode(device.0, args).unwrap();
-        bits.extend(device.bits(&out));
-    }
-    vec![("out", bits)]
+    let qkv = rows_at(&inputs(e), e.qkv_width(), STEPS.as_flattened());
+    device.run(&decode_case(e, precision, &STEPS), &[&qkv])
 }
 
 fn rows_at<T: Copy>(matrix: &[T], width: usize, rows: &[Range<usize>]) -> Vec<T> {

@@ -1,20 +1,15 @@
 //! Scaling, scaled addition and strided copies.
 
+use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::blas::*;
 use neuroshard_kernels::tensor::DType;
 
-use crate::case::{paint, same};
+use crate::case::{cases, paint, same, same_case};
 
 #[test]
 fn scaling_and_scaled_addition_match_cpu() {
-    for n in [0, 1, 257, 1024, 2051] {
-        same(&format!("blas, {n} elements"), |device| {
-            let mut scaled = device.put(DType::F32, &[n], &paint(n, 101));
-            let mut sum = device.put(DType::F32, &[n], &paint(n, 103));
-            scale(device.0, scaled.view_mut(), 0.3).unwrap();
-            add_scaled(device.0, sum.view_mut(), scaled.view(), -0.7).unwrap();
-            vec![("scaled", device.bits(&scaled)), ("sum", device.bits(&sum))]
-        });
+    for case in cases("blas", &[Precision::F32], &[0, 1, 257, 1024, 2051].map(|n| [1, n])) {
+        same_case(&case, &[]);
     }
 }
 

@@ -2,22 +2,23 @@
 
 use half::bf16;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Kernels, elementwise};
+use neuroshard_kernels::cases::{Case, CaseTensor, Fill, Selection, Traffic};
+use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use crate::each_device;
 
 /// Rows by columns, with the reason for each.
-pub const SHAPES: &[(usize, usize)] = &[
-    (0, 8),    // no rows
-    (1, 1),    // one
-    (3, 7),    // less than a run of 16 bytes
-    (5, 8),    // whole runs
-    (2, 17),   // an incomplete run with several elements
-    (4, 129),  // one more than the partials of an f32 row sum
-    (3, 256),  // exactly the partials of a bf16 row sum
-    (65, 264), // one row more than a group of the weight gradient
-    (9, 768),  // a real model
+pub const SHAPES: &[[usize; 2]] = &[
+    [0, 8],    // no rows
+    [1, 1],    // one
+    [3, 7],    // less than a run of 16 bytes
+    [5, 8],    // whole runs
+    [2, 17],   // an incomplete run with several elements
+    [4, 129],  // one more than the partials of an f32 row sum
+    [3, 256],  // exactly the partials of a bf16 row sum
+    [65, 264], // one row more than a group of the weight gradient
+    [9, 768],  // a real model
 ];
 
 /// Creates tensors on a device, and reads them.
@@ -27,22 +28,40 @@ pub struct Device<'a>(pub &'a dyn Kernels);
 pub type Bits = Vec<(&'static str, Vec<u32>)>;
 
 impl Device<'_> {
-    /// A tensor with `values`, rounded if `dtype` is bf16.
+    /// Runs a case of the table. Its outputs start as NaN, so they must be overwritten. Its other
+    /// tensors hold `inputs`, in order, and after those the numbers of [`paint`].
+    pub fn run(&self, case: &Case, inputs: &[&[f32]]) -> Bits {
+        let mut inputs = inputs.iter().map(|values| values.to_vec());
+        let mut periods = [1009, 997, 613, 101, 31, 13].into_iter().cycle();
+        let tensors = case.tensors.iter().map(|spec| {
+            if spec.traffic == Traffic::Written {
+                return self.nans(spec.dtype, &spec.shape);
+            }
+            let values = inputs.next().unwrap_or_else(|| numbers(spec, periods.next().unwrap()));
+            self.put(spec.dtype, &spec.shape, &values)
+        });
+        let mut prepared = case.prepare_with(self.0, tensors.collect()).unwrap();
+        prepared.run(self.0).unwrap();
+        let tensors = case.tensors.iter().zip(&prepared.tensors);
+        let outputs = tensors.filter(|(spec, _)| spec.traffic != Traffic::Read);
+        let mut bits = Vec::from_iter(outputs.map(|(_, tensor)| (case.pass, self.bits(tensor))));
+        if !prepared.host_result.is_empty() {
+            bits.push(("host", prepared.host_result.iter().map(|&byte| byte.into()).collect()));
+        }
+        bits
+    }
+
+    /// A tensor with `values`, rounded to its `dtype`.
     pub fn put(&self, dtype: DType, shape: &[usize], values: &[f32]) -> Tensor {
         let mut tensor = self.0.zeros(dtype, shape).unwrap();
         let rounded: Vec<bf16> = values.iter().map(|&x| bf16::from_f32(x)).collect();
+        let whole: Vec<u32> = values.iter().map(|&x| x as u32).collect();
         let host = match dtype {
             DType::Bf16 => View::from_slice(&rounded, shape),
-            _ => View::from_slice(values, shape),
+            DType::U32 => View::from_slice(&whole, shape),
+            DType::F32 => View::from_slice(values, shape),
         };
         elementwise::copy(self.0, tensor.view_mut(), host).unwrap();
-        tensor
-    }
-
-    pub fn tokens(&self, tokens: &[u32]) -> Tensor {
-        let mut tensor = self.0.zeros(DType::U32, &[tokens.len()]).unwrap();
-        elementwise::copy(self.0, tensor.view_mut(), View::from_slice(tokens, &[tokens.len()]))
-            .unwrap();
         tensor
     }
 
@@ -67,6 +86,31 @@ impl Device<'_> {
     }
 }
 
+fn numbers(spec: &CaseTensor, period: usize) -> Vec<f32> {
+    let len = spec.shape.iter().product();
+    match spec.fill {
+        // Some tokens are frequent.
+        Fill::Tokens(vocab) => (0..len).map(|i| (i * i % 1009 % vocab) as f32).collect(),
+        _ => paint(len, period),
+    }
+}
+
+/// All cases of `op` in the table at these `shapes`.
+pub fn cases<const N: usize>(
+    op: &str,
+    precisions: &[Precision],
+    shapes: &[[usize; N]],
+) -> Vec<Case> {
+    let ops = vec![op.to_owned()];
+    let shapes = shapes.iter().map(Vec::from).collect();
+    Selection { ops, shapes, ..Selection::ragged(precisions.to_vec()) }.cases().unwrap()
+}
+
+/// Like [`same`], for a case with the `inputs` of [`Device::run`].
+pub fn same_case(case: &Case, inputs: &[&[f32]]) {
+    same(&format!("{case:?}"), |device| device.run(case, inputs));
+}
+
 /// Runs `run` on the portable CPU kernels and on all available CUDA devices, and compares the
 /// outputs.
 pub fn same(what: &str, run: impl Fn(&Device<'_>) -> Bits) {
@@ -79,7 +123,9 @@ pub fn same(what: &str, run: impl Fn(&Device<'_>) -> Bits) {
 
 /// Names the first element in which a device differs from what it should repeat.
 pub fn assert_same(what: &str, wanted: &Bits, device: &Bits) {
-    for ((name, want), (_, got)) in wanted.iter().zip(device) {
+    assert_eq!(wanted.len(), device.len(), "{what}");
+    for (nth, ((name, want), (_, got))) in wanted.iter().zip(device).enumerate() {
+        let name = format!("output {nth} ({name})");
         assert_eq!(want.len(), got.len(), "{what}: {name}");
         let mut wrong = (0..want.len()).filter(|&i| want[i] != got[i]);
         if let Some(i) = wrong.next() {

@@ -12,7 +12,7 @@ use crate::case::{SHAPES, paint};
 use crate::each_device;
 
 fn lens() -> impl Iterator<Item = usize> {
-    SHAPES.iter().map(|(rows, columns)| rows * columns).chain([1023, 1024, 1025, 20_003])
+    SHAPES.iter().map(|[rows, columns]| rows * columns).chain([1023, 1024, 1025, 20_003])
 }
 
 fn copies<E: Element + PartialEq>(make: impl Fn(usize) -> E) {

@@ -4,14 +4,17 @@
 use std::sync::Arc;
 
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::cases::attention::documents_case;
+use neuroshard_kernels::cases::matmul::linear_case;
+use neuroshard_kernels::cases::rmsnorm;
 use neuroshard_kernels::ops::attention::Extents;
-use neuroshard_kernels::ops::matmul::{AccumulatorInit, LinearWeight, SavedInput};
+use neuroshard_kernels::ops::matmul::SavedInput;
 use neuroshard_kernels::ops::packing::{MatrixSource, MatrixSpec, MatrixUsage, WeightPacker};
-use neuroshard_kernels::ops::{Precision, embedding, matmul, rmsnorm};
+use neuroshard_kernels::ops::{Precision, embedding, matmul};
 use neuroshard_kernels::tensor::DType;
 
-use crate::attention::{DOCUMENTS, run_attention, run_documents};
-use crate::case::{Bits, Device, assert_same, paint, same, smooth};
+use crate::attention::{DOCUMENTS, run_attention};
+use crate::case::{Bits, Device, assert_same, paint, same, same_case, smooth};
 use crate::matmul::run_matmuls;
 use crate::warp_groups;
 
@@ -70,64 +73,11 @@ fn grid_linear_layers_match_cpu() {
         ([141, 264, 8], SavedInput::ForBackward, true),
         ([9, 16, 24], SavedInput::Unchanged, false),
     ];
-    for (shape, saved, is_cached) in cases {
-        same_everywhere(&format!("{shape:?}"), |it| run_linear(it, shape, saved, is_cached));
+    for (shape @ [n, i, o], saved, is_cached) in cases {
+        let [inp, weight, dout] = [varied(n * i, 1009), varied(o * i, 997), varied(n * o, 613)];
+        let case = linear_case(shape, saved, is_cached);
+        same_everywhere(&format!("{shape:?}"), |it| it.run(&case, &[&inp, &weight, &dout]));
     }
-}
-
-/// A linear layer forward, and backward with and without its weight gradient.
-fn run_linear(
-    device: &Device<'_>,
-    [n, i, o]: [usize; 3],
-    saved: SavedInput,
-    is_cached: bool,
-) -> Bits {
-    let precision = Precision::Grid;
-    let [mut inp, values, dout] = [([n, i], 1009), ([o, i], 997), ([n, o], 613)]
-        .map(|([r, c], period)| device.put(DType::Bf16, &[r, c], &varied(r * c, period)));
-    let mut weight = LinearWeight::from(values.view());
-    let mut rounded = device.nans(DType::Bf16, &matmul::rounded_weight_shape([o, i]));
-    if is_cached && device.0.is_gpu() {
-        matmul::round_weight(device.0, rounded.view_mut(), values.view()).unwrap();
-        weight.rounded = Some(rounded.view());
-    }
-    let mut out = device.nans(DType::Bf16, &[n, o]);
-    let args = matmul::LinearForward {
-        out: out.view_mut(),
-        inp: inp.view_mut(),
-        saved,
-        weight,
-        precision,
-    };
-    matmul::linear_forward(device.0, args).unwrap();
-    let mut added = device.put(DType::Bf16, &[n, o], &paint(n * o, 101));
-    let other = device.put(DType::Bf16, &[n, i], &varied(n * i, 541));
-    let args = matmul::Forward {
-        out: added.view_mut(),
-        inp: other.view(),
-        weight: values.view(),
-        precision,
-    };
-    matmul::forward_from(device.0, args, AccumulatorInit::Existing).unwrap();
-    let backward = |gradient: Option<matmul::LinearGradient<'_>>| {
-        let mut dinp = device.nans(DType::Bf16, &[n, i]);
-        let dout = dout.view();
-        let args =
-            matmul::LinearBackward { dinp: dinp.view_mut(), dout, weight, gradient, precision };
-        matmul::linear_backward(device.0, args).unwrap();
-        device.bits(&dinp)
-    };
-    let mut dweight = device.put(DType::F32, &[o, i], &paint(o * i, 101));
-    let start = AccumulatorInit::Existing;
-    let gradient =
-        matmul::LinearGradient { dweight: dweight.view_mut(), inp: inp.view(), saved, start };
-    let mut all = vec![("dinp", backward(Some(gradient))), ("dinp alone", backward(None))];
-    all.extend([("out", device.bits(&out)), ("dweight", device.bits(&dweight))]);
-    all.push(("added", device.bits(&added)));
-    if saved == SavedInput::Unchanged {
-        all.push(("inp", device.bits(&inp)));
-    }
-    all
 }
 
 /// Lines of 40 elements that are zero, below the smallest step, or too large to square.
@@ -192,7 +142,7 @@ fn grid_documents_match_cpu() {
     let qkv = varied(e.rows() * e.qkv_width(), 1009);
     let dout = varied(e.rows() * e.heads * e.head_dim, 613);
     same_everywhere("documents", |device| {
-        run_documents(device, Precision::Grid, e, &DOCUMENTS, [&qkv, &dout])
+        device.run(&documents_case(e, Precision::Grid, &DOCUMENTS), &[&qkv, &dout])
     });
 }
 
@@ -210,22 +160,10 @@ fn an_extreme_query_key_or_value_spreads_as_on_the_cpu() {
 #[test]
 fn rmsnorm_gradients_by_sequence_match_cpu() {
     for seq_len in [128, 70] {
-        same(&format!("3 sequences of {seq_len}"), |device| {
-            let n = 3 * seq_len;
-            let [mut dinp, dout, inp] = [(DType::F32, 401), (DType::Bf16, 613), (DType::F32, 1009)]
-                .map(|(dtype, period)| device.put(dtype, &[n, 24], &varied(n * 24, period)));
-            let [mut dweight, weight, rstd] =
-                [24, 24, n].map(|len| device.put(DType::F32, &[len], &smooth(len, 101)));
-            let args = rmsnorm::Backward {
-                dinp: dinp.view_mut(),
-                dweight: dweight.view_mut(),
-                dout: dout.view(),
-                inp: inp.view(),
-                weight: weight.view(),
-                rstd: rstd.view(),
-            };
-            rmsnorm::backward_in_parts(device.0, args, 3).unwrap();
-            vec![("dinp", device.bits(&dinp)), ("dweight", device.bits(&dweight))]
-        });
+        let n = 3 * seq_len;
+        let [dinp, dout, inp] = [401, 613, 1009].map(|period| varied(n * 24, period));
+        let [weight, rstd] = [24, n].map(|len| smooth(len, 101));
+        let case = rmsnorm::backward_case([n, 24], Precision::Grid, 3);
+        same_case(&case, &[&dinp, &weight, &dout, &inp, &weight, &rstd]);
     }
 }

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use neuroshard_kernels::backend::cuda::Cuda;
+use neuroshard_kernels::cases::matmul::{backward_input_case, backward_weight_case, forward_case};
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
 use neuroshard_kernels::ops::{Precision, matmul};
-use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_kernels::tensor::DType;
 
 use crate::case::{Bits, Device, assert_same, paint};
 use crate::emulator::{Architecture, Emulator, ThreadOrder};
@@ -95,60 +96,23 @@ fn wide(n: usize, period: usize) -> Vec<f32> {
     x
 }
 
-/// All matmuls of a linear layer, on inputs from `numbers(count, period)`.
+/// All matmuls of a linear layer, on inputs from `numbers(count, period)`. The weight gradient
+/// starts from zero, and then from `paint(count, 101)`.
 pub fn run_matmuls(
     device: &Device<'_>,
     precision: Precision,
-    [n, i, o]: [usize; 3],
+    shape @ [n, i, o]: [usize; 3],
     numbers: fn(usize, usize) -> Vec<f32>,
 ) -> Bits {
-    let t = precision.activation_dtype();
-    let inp = device.put(t, &[n, i], &numbers(n * i, 1009));
-    let weight = device.put(t, &[o, i], &numbers(o * i, 997));
-    let dout = device.put(t, &[n, o], &numbers(n * o, 613));
-    let mut out = device.nans(t, &[n, o]);
-    let args =
-        matmul::Forward { out: out.view_mut(), inp: inp.view(), weight: weight.view(), precision };
-    matmul::forward(device.0, args).unwrap();
-    let mut dinp = device.nans(t, &[n, i]);
-    let args = matmul::BackwardInput {
-        dinp: dinp.view_mut(),
-        dout: dout.view(),
-        weight: weight.view(),
-        precision,
-    };
-    matmul::backward_input(device.0, args).unwrap();
-    let mut all = vec![("out", device.bits(&out)), ("dinp", device.bits(&dinp))];
-    all.extend(weight_gradients(device, precision, &dout, &inp));
-    all
-}
-
-/// The weight gradient from zero, and added to `paint(count, 101)`.
-fn weight_gradients(
-    device: &Device<'_>,
-    precision: Precision,
-    dout: &Tensor,
-    inp: &Tensor,
-) -> Bits {
-    let o = dout.shape()[1];
-    let i = inp.shape()[1];
-    let weight_gradient = |start| {
-        let mut dweight = match start {
-            AccumulatorInit::Zero => device.nans(DType::F32, &[o, i]),
-            AccumulatorInit::Existing => device.put(DType::F32, &[o, i], &paint(o * i, 101)),
-        };
-        let args = matmul::BackwardWeight {
-            dweight: dweight.view_mut(),
-            dout: dout.view(),
-            inp: inp.view(),
-            precision,
-            start,
-        };
-        matmul::backward_weight(device.0, args).unwrap();
-        device.bits(&dweight)
-    };
-    vec![
-        ("dweight", weight_gradient(AccumulatorInit::Zero)),
-        ("dweight added to", weight_gradient(AccumulatorInit::Existing)),
-    ]
+    let inp = numbers(n * i, 1009);
+    let weight = numbers(o * i, 997);
+    let dout = numbers(n * o, 613);
+    let gradient = |start| backward_weight_case(shape, precision, start);
+    let passes = [
+        device.run(&forward_case(shape, precision), &[&inp, &weight]),
+        device.run(&backward_input_case(shape, precision), &[&dout, &weight]),
+        device.run(&gradient(AccumulatorInit::Zero), &[&dout, &inp]),
+        device.run(&gradient(AccumulatorInit::Existing), &[&paint(o * i, 101), &dout, &inp]),
+    ];
+    passes.concat()
 }

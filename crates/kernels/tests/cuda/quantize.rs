@@ -1,9 +1,10 @@
 //! The passes of the codecs.
 
+use neuroshard_kernels::cases::quantize::case;
 use neuroshard_kernels::ops::quantize::*;
 use neuroshard_kernels::tensor::DType;
 
-use crate::case::{paint, same};
+use crate::case::{paint, same, same_case};
 
 #[test]
 fn sums_codes_and_errors_match_cpu() {
@@ -12,16 +13,7 @@ fn sums_codes_and_errors_match_cpu() {
             // With a wide range, the sums depend on their order. 0.5 lies between two levels.
             let spread = |(i, x)| [x, x * 1e-9, x * 1e-4, 0.5, x][i % 5];
             let numbers: Vec<f32> = paint(n, 1021).into_iter().enumerate().map(spread).collect();
-            same(&format!("{quantizer:?}, {n} elements"), |device| {
-                let mut values = device.put(DType::F32, &[n], &numbers);
-                let sums = group_sums(device.0, values.view(), quantizer).unwrap();
-                let steps = [0.25, 0.0, f32::MIN_POSITIVE].into_iter().cycle().take(sums.len());
-                let steps = &Vec::from_iter(steps);
-                let args = PackCodes { values: values.view_mut(), steps, quantizer };
-                let codes = pack(device.0, args).unwrap().into_iter().map(u32::from).collect();
-                let sums = bytemuck::cast_slice(&sums).to_vec();
-                vec![("sums", sums), ("codes", codes), ("errors", device.bits(&values))]
-            });
+            same_case(&case(n, quantizer, &[0.25, 0.0, f32::MIN_POSITIVE]), &[&numbers]);
         }
     }
 }

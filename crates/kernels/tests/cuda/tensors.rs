@@ -1,14 +1,15 @@
 //! Operations on one or many whole tensors: AdamW, sums of squares, fill, add, round, search for
 //! NaN.
 
-use neuroshard_kernels::backend::cuda::{CommStream, Cuda, InPlaceAdd};
-use neuroshard_kernels::ops::{adamw, digest, elementwise, norm};
+use neuroshard_kernels::cases;
+use neuroshard_kernels::ops::{Precision, adamw, digest, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
-use crate::case::{paint, same};
+use crate::case::{cases, paint, same, same_case};
 
 /// One, less than a block, a block, one more, none, several blocks.
 const LENGTHS: [usize; 6] = [1, 4095, 4096, 4097, 0, 9001];
+const PRECISIONS: [Precision; 2] = [Precision::F32, Precision::Bf16];
 
 const SCALARS: adamw::Scalars = adamw::Scalars {
     grad_scale: 0.7,
@@ -78,110 +79,43 @@ fn multi_tensor_adamw_matches_cpu() {
 
 #[test]
 fn multi_tensor_block_sums_match_cpu() {
-    same("block sums", |device| {
-        let tensors: Vec<_> =
-            LENGTHS.iter().map(|&n| device.put(DType::F32, &[n], &paint(n, 1009))).collect();
-        let views: Vec<_> = tensors.iter().map(Tensor::view).collect();
-        let mut sums = vec![f32::NAN; LENGTHS.iter().map(|&n| norm::block_count(n)).sum()];
-        norm::block_sums(device.0, &mut sums, &views).unwrap();
-        vec![("sums", sums.into_iter().map(f32::to_bits).collect())]
-    });
+    same_case(&cases::norm::case(&LENGTHS), &[]);
 }
 
 #[test]
 fn elementwise_operations_match_cpu() {
     for n in [0, 1, 7, 8, 9, 300, 4097] {
-        same(&format!("elementwise of {n}"), |device| {
-            let mut outputs = Vec::new();
-            for dtype in [DType::F32, DType::Bf16] {
-                let mut sum = device.put(dtype, &[n], &paint(n, 1009));
-                let inp = device.put(dtype, &[n], &paint(n, 613));
-                elementwise::add(device.0, sum.view_mut(), inp.view()).unwrap();
-                // Not aligned to 16 bytes.
-                let rest = n.min(1)..n;
-                elementwise::add(
-                    device.0,
-                    sum.view_mut().rows(rest.clone()),
-                    inp.view().rows(rest),
-                )
-                .unwrap();
-                outputs.push(("sum", device.bits(&sum)));
-                for value in [0.0, -0.0, 1.7] {
-                    let mut filled = device.nans(dtype, &[n]);
-                    elementwise::fill(device.0, filled.view_mut(), value).unwrap();
-                    outputs.push(("filled", device.bits(&filled)));
-                }
-            }
-            let inp = device.put(DType::F32, &[n], &paint(n, 1009));
-            let mut rounded = device.nans(DType::Bf16, &[n]);
-            elementwise::round(device.0, rounded.view_mut(), inp.view()).unwrap();
-            let mut widened = device.nans(DType::F32, &[n]);
-            elementwise::widen(device.0, widened.view_mut(), rounded.view()).unwrap();
-            outputs
-                .extend([("rounded", device.bits(&rounded)), ("widened", device.bits(&widened))]);
-            outputs
-        });
+        let mut all = cases("elementwise", &PRECISIONS, &[[n]]);
+        for precision in PRECISIONS {
+            all.push(cases::elementwise::add_unaligned_case(n, precision));
+            all.extend([0.0, -0.0, 1.7].map(|it| cases::elementwise::fill_case(n, precision, it)));
+        }
+        all.iter().for_each(|case| same_case(case, &[]));
     }
 }
 
 #[test]
 fn sums_between_ranks_match_cpu() {
-    same("sums of parts", |device| {
-        let mut sum = device.put(DType::F32, &[9001], &paint(9001, 1009));
-        let mut inp = device.put(DType::F32, &[9001], &paint(9001, 613));
-        if let Some(cuda) = Cuda::from_kernels(device.0) {
-            let stream = CommStream::new(cuda).unwrap();
-            // The second part is not aligned.
-            let parts = [0..4099, 4099..9001].map(|rows| InPlaceAdd {
-                count: rows.len(),
-                out: stream.tensor_address(sum.view_mut().rows(rows.clone())).unwrap(),
-                inp: stream.tensor_address(inp.view_mut().rows(rows)).unwrap(),
-            });
-            let prepared = stream.prepare(&[&parts]).unwrap();
-            device.0.synchronize().unwrap();
-            stream.add(&prepared[0]).unwrap();
-            stream.device().synchronize().unwrap();
-        } else {
-            elementwise::add(device.0, sum.view_mut(), inp.view()).unwrap();
-        }
-        vec![("sum", device.bits(&sum))]
-    });
+    same_case(&cases::elementwise::add_between_ranks_case(9001), &[]);
 }
 
 #[test]
 fn first_non_finite_element_is_found() {
     for bad in [Some(0), None, Some(4098), Some(4999)] {
-        same(&format!("a NaN at {bad:?}"), |device| {
-            let mut numbers = paint(5000, 1009);
-            for (i, x) in numbers.iter_mut().enumerate() {
-                if bad.is_some_and(|bad| i == bad) {
-                    *x = f32::NEG_INFINITY;
-                } else if bad.is_some_and(|bad| i > bad) {
-                    *x = f32::NAN;
-                }
-            }
-            let found = [DType::F32, DType::Bf16].map(|dtype| {
-                let x = device.put(dtype, &[5000], &numbers);
-                let at = elementwise::first_non_finite(device.0, x.view()).unwrap();
-                at.map_or(u32::MAX, |at| at as u32)
-            });
-            vec![("place", found.to_vec())]
-        });
+        let mut numbers = paint(5000, 1009);
+        if let Some(bad) = bad {
+            numbers[bad..].fill(f32::NAN);
+            numbers[bad] = f32::NEG_INFINITY;
+        }
+        for precision in PRECISIONS {
+            same_case(&cases::elementwise::first_non_finite_case(5000, precision), &[&numbers]);
+        }
     }
 }
 
 #[test]
 fn hash_subtrees_match_cpu() {
-    let bytes = 2 * digest::SUBTREE_BYTES;
-    same("digest", |device| {
-        let inp = device.put(DType::F32, &[bytes / 4], &paint(bytes / 4, 1009));
-        let mut values = [[0; 32]; 2];
-        let key = std::array::from_fn(|i| i as u8 * 7);
-        let offset = 5 * digest::SUBTREE_BYTES as u64;
-        let args = digest::Subtrees { values: &mut values, inp: inp.view(), key: &key, offset };
-        digest::subtrees(device.0, args).unwrap();
-        vec![("values", values.as_flattened().iter().map(|&byte| byte.into()).collect())]
-    });
+    same_case(&cases::digest::subtrees_case(2 * digest::SUBTREE_BYTES / 4), &[]);
 }
 
 #[test]

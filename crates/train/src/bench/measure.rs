@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use neuroshard_kernels::cases::{Bound, Case};
 use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
-
-use super::{Bound, Case};
 
 /// How much time measurements take.
 #[derive(Clone, Copy, Debug)]

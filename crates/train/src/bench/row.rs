@@ -1,8 +1,9 @@
 //! The result of a case as a line of JSON.
 
+use neuroshard_kernels::cases::{Bound, Case};
 use serde::Serialize;
 
-use super::{Bound, Case, Measured};
+use super::Measured;
 
 /// The device and the program of a measurement.
 #[derive(Clone, Debug, Serialize)]

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_kernels::cases::Case;
 use neuroshard_kernels::ops::{Kernels, OpError};
 
-use super::{Case, Ceilings, Effort, measure};
+use super::{Ceilings, Effort, measure};
 
 /// The result for one parameter.
 #[derive(Clone, Debug, PartialEq)]

@@ -4,13 +4,13 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::cases::equal::{BitComparison, check};
+use neuroshard_kernels::cases::{Case, CaseTensor, Fill, OPERATIONS, Selection, Traffic};
 use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::DType;
-use neuroshard_train::bench::equal::{BitComparison, check};
 use neuroshard_train::bench::sweep::{SweepError, sweep};
 use neuroshard_train::bench::{
-    BenchRow, Case, CaseTensor, Ceilings, Effort, Fill, Measured, MeasuredOn, OPERATIONS,
-    Selection, Traffic, measure,
+    BenchRow, Ceilings, Effort, Measured, MeasuredOn, measure, model_shapes,
 };
 use neuroshard_train::model::Config;
 
@@ -20,7 +20,7 @@ fn nano(tokens: usize) -> Selection {
     let dims = Config::default().dims().unwrap();
     Selection {
         precisions: ON_CPUS.into(),
-        models: vec![("nano".into(), dims)],
+        models: vec![model_shapes("nano", &dims)],
         tokens,
         seq_len: tokens / 2,
         ..Selection::default()

@@ -1,9 +1,9 @@
 //! Rows of the embedding, and their gradients. Each row of the table counts only once, however many
 //! tokens use it.
 
-use neuroshard_kernels::ops::Precision;
-use neuroshard_kernels::ops::embedding::*;
-use neuroshard_kernels::tensor::DType;
+use crate::ops::Precision;
+use crate::ops::embedding::*;
+use crate::tensor::DType;
 
 use super::case::{read, written};
 use super::{Case, Fill, Selection};

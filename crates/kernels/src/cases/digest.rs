@@ -1,8 +1,8 @@
 //! BLAKE3 subtrees and checksums. These only read memory.
 
-use neuroshard_kernels::ops::Precision;
-use neuroshard_kernels::ops::digest::*;
-use neuroshard_kernels::tensor::DType;
+use crate::ops::Precision;
+use crate::ops::digest::*;
+use crate::tensor::DType;
 
 use super::case::{read, read_written};
 use super::{Case, Selection};
@@ -13,7 +13,7 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let shapes = selection.extents(|dims| model_extents(dims.width)).into_iter();
     let all = |n| {
         [
-            case(n),
+            subtrees_case(n),
             checksum_case("checksum", DType::F32, false, n),
             checksum_case("checksum_rounded", DType::F32, true, n),
             checksum_case("checksum_bf16", DType::Bf16, false, n),
@@ -30,13 +30,15 @@ fn checksum_case(name: &'static str, dtype: DType, as_bf16: bool, n: usize) -> C
 }
 
 /// A tensor of `n` elements, extended to whole subtrees.
-fn case(n: usize) -> Case {
+pub fn subtrees_case(n: usize) -> Case {
     let count = (n * size_of::<f32>()).div_ceil(SUBTREE_BYTES);
     let shape = [count * SUBTREE_BYTES / size_of::<f32>()];
-    let tensors = [read(DType::F32, &shape)];
-    Case::new("digest", "subtrees", Precision::F32, &shape, tensors, move |k, [inp]| {
+    let tensors = vec![read(DType::F32, &shape)];
+    Case::with_host_result("digest", "subtrees", Precision::F32, &shape, tensors, move |k, t| {
         let mut values = vec![[0; 32]; count];
-        let key = [7; 32];
-        subtrees(k, Subtrees { values: &mut values, inp: inp.view(), key: &key, offset: 0 })
+        let key = std::array::from_fn(|i| i as u8 * 7);
+        let offset = 5 * SUBTREE_BYTES as u64;
+        subtrees(k, Subtrees { values: &mut values, inp: t[0].view(), key: &key, offset })?;
+        Ok(values.into_flattened())
     })
 }

@@ -1,8 +1,8 @@
 //! Scaling, scaled addition and strided copies.
 
-use neuroshard_kernels::ops::Precision;
-use neuroshard_kernels::ops::blas::*;
-use neuroshard_kernels::tensor::DType;
+use crate::ops::Precision;
+use crate::ops::blas::*;
+use crate::tensor::DType;
 
 use super::case::{read, read_written, written};
 use super::{Case, Selection};

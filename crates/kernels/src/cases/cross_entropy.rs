@@ -1,8 +1,8 @@
 //! Cross-entropy: losses, and gradients that overwrite the logits.
 
-use neuroshard_kernels::ops::Precision;
-use neuroshard_kernels::ops::cross_entropy::*;
-use neuroshard_kernels::tensor::DType;
+use crate::ops::Precision;
+use crate::ops::cross_entropy::*;
+use crate::tensor::DType;
 
 use super::case::{read, read_written, written};
 use super::{Case, Fill, Selection};
@@ -19,7 +19,8 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     cases
 }
 
-fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
+/// Only the losses, at the shape `N, V`.
+pub fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
     let [n, v] = shape;
     let targets = read(DType::U32, &[n]).with_fill(Fill::Tokens(v));
     let tensors = [written(DType::F32, &[n]), read(precision.activation_dtype(), &shape), targets];
@@ -39,7 +40,8 @@ fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
     case.flops(4 * n * v)
 }
 
-fn forward_backward_case(shape: [usize; 2], precision: Precision) -> Case {
+/// The losses and the gradients, at the shape `N, V`.
+pub fn forward_backward_case(shape: [usize; 2], precision: Precision) -> Case {
     let [n, v] = shape;
     let targets = read(DType::U32, &[n]).with_fill(Fill::Tokens(v));
     let tensors =

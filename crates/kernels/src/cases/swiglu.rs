@@ -1,7 +1,7 @@
 //! SwiGLU.
 
-use neuroshard_kernels::ops::Precision;
-use neuroshard_kernels::ops::swiglu::*;
+use crate::ops::Precision;
+use crate::ops::swiglu::*;
 
 use super::case::{read, written};
 use super::{Case, Selection};
@@ -17,7 +17,8 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     cases
 }
 
-fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
+/// The forward pass, at the shape `N, F`.
+pub fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
     let [n, f] = shape;
     let x = precision.activation_dtype();
     let tensors = [written(x, &shape), read(x, &[n, 2 * f])];
@@ -27,7 +28,8 @@ fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
     case.flops(5 * n * f)
 }
 
-fn backward_case(shape: [usize; 2], precision: Precision) -> Case {
+/// The backward pass, at the shape `N, F`.
+pub fn backward_case(shape: [usize; 2], precision: Precision) -> Case {
     let [n, f] = shape;
     let x = precision.activation_dtype();
     let tensors = [written(x, &[n, 2 * f]), read(x, &shape), read(x, &[n, 2 * f])];

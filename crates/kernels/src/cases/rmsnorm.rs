@@ -1,8 +1,8 @@
 //! RMSNorm: plain, fused with the residual, and backward.
 
-use neuroshard_kernels::ops::Precision;
-use neuroshard_kernels::ops::rmsnorm::*;
-use neuroshard_kernels::tensor::DType;
+use crate::ops::Precision;
+use crate::ops::rmsnorm::*;
+use crate::tensor::DType;
 
 use super::case::{read, read_written, written};
 use super::{Case, Fill, Selection};
@@ -11,7 +11,8 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let mut cases = Vec::new();
     for (place, shape) in selection.extents(|dims| vec![("", [selection.tokens, dims.width])]) {
         for precision in selection.stream_op_precisions() {
-            let passes = [forward_case, forward_residual_case, backward_case];
+            let passes =
+                [forward_case, forward_residual_case, |shape, it| backward_case(shape, it, 1)];
             cases.extend(passes.map(|case| case(shape, precision).with_place(&place)));
         }
     }
@@ -62,7 +63,8 @@ fn forward_residual_case(shape: [usize; 2], precision: Precision) -> Case {
     case.flops(5 * n * c)
 }
 
-fn backward_case(shape: [usize; 2], precision: Precision) -> Case {
+/// The backward pass of `parts` sequences in one launch, at the shape `N, C`.
+pub fn backward_case(shape: [usize; 2], precision: Precision, parts: usize) -> Case {
     let [n, c] = shape;
     let x = precision.activation_dtype();
     let stream = precision.stream_dtype();
@@ -73,7 +75,8 @@ fn backward_case(shape: [usize; 2], precision: Precision) -> Case {
     let weight = read(DType::F32, &[c]);
     let rstd = read(DType::F32, &[n]).with_fill(Fill::Positive);
     let tensors = [dinp, dweight, dout, inp, weight, rstd];
-    let case = Case::new("rmsnorm", "backward", precision, &shape, tensors, |k, t| {
+    let pass = if parts == 1 { "backward" } else { "backward_in_parts" };
+    let case = Case::new("rmsnorm", pass, precision, &shape, tensors, move |k, t| {
         let [dinp, dweight, dout, inp, weight, rstd] = t;
         let args = Backward {
             dinp: dinp.view_mut(),
@@ -83,7 +86,7 @@ fn backward_case(shape: [usize; 2], precision: Precision) -> Case {
             weight: weight.view(),
             rstd: rstd.view(),
         };
-        backward(k, args)
+        backward_in_parts(k, args, parts)
     });
     case.flops(10 * n * c)
 }

@@ -3,8 +3,8 @@
 //! The matmuls and attention of `bf16` depend on the tensor core. So they must repeat bit for bit,
 //! but only be close to the same operation in f32.
 
+use crate::ops::{Kernels, OpError};
 use neuroshard_base::crypto::Hash;
-use neuroshard_kernels::ops::{Kernels, OpError};
 
 use super::Case;
 

@@ -2,13 +2,13 @@
 
 use std::fmt;
 
+use crate::ops::{Kernels, OpError, Precision, elementwise};
+use crate::tensor::{DType, HostBuffer, Shape, Tensor};
 use half::bf16;
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
-use neuroshard_kernels::tensor::{DType, HostBuffer, Shape, Tensor};
 
-/// Calls the operation once with the tensors of the case.
-type Call = Box<dyn Fn(&dyn Kernels, &mut [Tensor]) -> Result<(), OpError>>;
+/// Calls the operation once with the tensors of the case, and returns what it gives to the host.
+type Call<R = Vec<u8>> = Box<dyn Fn(&dyn Kernels, &mut [Tensor]) -> Result<R, OpError>>;
 
 /// One call of an operation with one shape.
 pub struct Case {
@@ -29,7 +29,7 @@ pub struct Case {
     pub bound: Bound,
     pub tensors: Vec<CaseTensor>,
     /// Runs once before the first call, if some inputs depend on others.
-    setup: Option<Call>,
+    setup: Option<Call<()>>,
     call: Call,
     /// The same case in `f32`, if no CPU computes this one.
     pub(super) reference: Option<Box<Case>>,
@@ -66,6 +66,8 @@ pub enum Fill {
     Cosines,
     /// Sines of the same angles.
     Sines,
+    /// Only NaN, for memory that must not be read.
+    NaN,
     /// Tokens below this number in random order. As in text, some are frequent.
     Tokens(usize),
 }
@@ -119,7 +121,7 @@ impl CaseTensor {
     }
 
     /// Creates the tensor on the device of `kernels`. `nth` varies the content between tensors.
-    fn make(&self, kernels: &dyn Kernels, nth: usize) -> Result<Tensor, OpError> {
+    pub(super) fn make(&self, kernels: &dyn Kernels, nth: usize) -> Result<Tensor, OpError> {
         let host = self.on_host(nth);
         let mut tensor = kernels.zeros(self.dtype, &self.shape)?;
         elementwise::copy(kernels, tensor.view_mut(), host.view())?;
@@ -134,6 +136,7 @@ impl CaseTensor {
                 Fill::Positive => x.abs(),
                 Fill::Cosines => libm::cosf(i as f32),
                 Fill::Sines => libm::sinf(i as f32),
+                Fill::NaN => f32::NAN,
                 Fill::Numbers | Fill::Tokens(_) => x,
             }
         };
@@ -173,17 +176,21 @@ impl Case {
         tensors: [CaseTensor; N],
         call: impl Fn(&dyn Kernels, [&mut Tensor; N]) -> Result<(), OpError> + 'static,
     ) -> Self {
-        Self::with_tensors(op, pass, precision, shape, tensors.into(), named(call))
+        let call = named(call);
+        Self::with_host_result(op, pass, precision, shape, tensors.into(), move |k, tensors| {
+            call(k, tensors).map(|()| Vec::new())
+        })
     }
 
-    /// Like [`Self::new`], for any number of tensors.
-    pub fn with_tensors(
+    /// Like [`Self::new`], for any number of tensors. `call` returns the results that are not in
+    /// tensors, so that they are compared too.
+    pub(super) fn with_host_result(
         op: &'static str,
         pass: &'static str,
         precision: Precision,
         shape: &[usize],
         tensors: Vec<CaseTensor>,
-        call: impl Fn(&dyn Kernels, &mut [Tensor]) -> Result<(), OpError> + 'static,
+        call: impl Fn(&dyn Kernels, &mut [Tensor]) -> Result<Vec<u8>, OpError> + 'static,
     ) -> Self {
         let extents: Vec<_> = shape.iter().map(usize::to_string).collect();
         let shape = extents.join("x");
@@ -252,7 +259,16 @@ impl Case {
     /// Creates and fills its tensors in the memory of `kernels`.
     pub fn prepare<'a>(&'a self, kernels: &dyn Kernels) -> Result<Prepared<'a>, OpError> {
         let made = self.tensors.iter().enumerate().map(|(nth, spec)| spec.make(kernels, nth));
-        let mut prepared = Prepared { case: self, tensors: made.collect::<Result<_, _>>()? };
+        self.prepare_with(kernels, made.collect::<Result<_, _>>()?)
+    }
+
+    /// Like [`Self::prepare`], with `tensors` that the caller has filled.
+    pub fn prepare_with<'a>(
+        &'a self,
+        kernels: &dyn Kernels,
+        tensors: Vec<Tensor>,
+    ) -> Result<Prepared<'a>, OpError> {
+        let mut prepared = Prepared { case: self, tensors, host_result: Vec::new() };
         prepared.set_up(kernels)?;
         Ok(prepared)
     }
@@ -278,13 +294,16 @@ fn named<const N: usize>(
 #[derive(Debug)]
 pub struct Prepared<'a> {
     case: &'a Case,
-    tensors: Vec<Tensor>,
+    pub tensors: Vec<Tensor>,
+    /// The results of the last call that are not in tensors.
+    pub host_result: Vec<u8>,
 }
 
 impl Prepared<'_> {
     /// Calls the operation once.
     pub fn run(&mut self, kernels: &dyn Kernels) -> Result<(), OpError> {
-        (self.case.call)(kernels, &mut self.tensors)
+        self.host_result = (self.case.call)(kernels, &mut self.tensors)?;
+        Ok(())
     }
 
     /// Restores the first content of the tensors.
@@ -324,7 +343,7 @@ impl Prepared<'_> {
         Ok(outputs)
     }
 
-    /// A hash of all bits of all tensors.
+    /// A hash of all bits of all tensors, and of the result on the host.
     pub fn hash(&self, kernels: &dyn Kernels) -> Result<Hash, OpError> {
         let mut hasher = Hasher::new(Domain::Bench);
         let mut buffer = HostBuffer::zeroed(0);
@@ -333,6 +352,7 @@ impl Prepared<'_> {
             let view = tensor.view().reshape(&shape);
             hasher.update(elementwise::copy_to_host(kernels, view, &mut buffer)?);
         }
+        hasher.update(&self.host_result);
         Ok(hasher.finish())
     }
 }

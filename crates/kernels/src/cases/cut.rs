@@ -1,6 +1,6 @@
 //! The rounding of the residual stream at a cut.
 
-use neuroshard_kernels::ops::cut::round;
+use crate::ops::cut::round;
 
 use super::case::read_written;
 use super::{Case, Selection};

@@ -1,13 +1,12 @@
 //! AdamW over all tensors of a model. It reads four arrays and writes three, and also writes the
 //! bf16 copy that matmuls read.
 
-use neuroshard_kernels::ops::Precision;
-use neuroshard_kernels::ops::adamw::{Scalars, Tensors, update};
-use neuroshard_kernels::tensor::DType;
+use crate::ops::Precision;
+use crate::ops::adamw::{Scalars, Tensors, update};
+use crate::tensor::DType;
 
 use super::case::{read, read_written, written};
 use super::{Case, Fill, Selection};
-use crate::model::Params;
 
 const SCALARS: Scalars = Scalars {
     grad_scale: 0.7,
@@ -44,14 +43,11 @@ pub(super) fn tensors(selection: &Selection) -> Vec<(String, Vec<usize>)> {
         let asked = selection.extents::<1>(|_| Vec::new());
         return asked.into_iter().map(|(place, [n])| (place, vec![n])).collect();
     }
-    let model_extents = |(name, dims)| {
-        let shapes = Params::shapes(dims).into_named().into_iter();
-        (String::clone(name), shapes.map(|(_, shape)| shape.iter().product()).collect())
-    };
-    selection.models.iter().map(|(name, dims)| model_extents((name, dims))).collect()
+    selection.models.iter().map(|model| (model.name.clone(), model.tensor_lens.clone())).collect()
 }
 
-fn case(pass: &'static str, precision: Precision, counts: &[usize]) -> Case {
+/// One update of tensors with these `counts` of elements.
+pub fn case(pass: &'static str, precision: Precision, counts: &[usize]) -> Case {
     let copies = precision != Precision::F32;
     let each = if copies { 5 } else { 4 };
     let mut tensors = Vec::new();
@@ -66,17 +62,18 @@ fn case(pass: &'static str, precision: Precision, counts: &[usize]) -> Case {
         }
     }
     let all = counts.iter().sum();
-    let case = Case::with_tensors("adamw", pass, precision, &[all], tensors, move |k, tensors| {
-        let mut all = Vec::with_capacity(tensors.len() / each);
-        for tensors in tensors.chunks_exact_mut(each) {
-            let [param, m, v, grad, copy @ ..] = tensors else { continue };
-            let param = param.view_mut();
-            let m = m.view_mut();
-            let v = v.view_mut();
-            let copy = copy.first_mut().map(|copy| copy.view_mut());
-            all.push(Tensors { param, m, v, grad: grad.view(), copy, decay: 0.9999 });
-        }
-        update(k, &mut all, SCALARS)
-    });
+    let case =
+        Case::with_host_result("adamw", pass, precision, &[all], tensors, move |k, tensors| {
+            let mut all = Vec::with_capacity(tensors.len() / each);
+            for tensors in tensors.chunks_exact_mut(each) {
+                let [param, m, v, grad, copy @ ..] = tensors else { continue };
+                let param = param.view_mut();
+                let m = m.view_mut();
+                let v = v.view_mut();
+                let copy = copy.first_mut().map(|copy| copy.view_mut());
+                all.push(Tensors { param, m, v, grad: grad.view(), copy, decay: 0.9999 });
+            }
+            update(k, &mut all, SCALARS).map(|()| Vec::new())
+        });
     case.flops(15 * all)
 }

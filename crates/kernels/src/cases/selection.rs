@@ -1,13 +1,12 @@
 //! Selects cases by operation, profile and shape. Shapes come from models or from the user.
 
-use neuroshard_kernels::ops::Precision;
-use neuroshard_kernels::tensor::DType;
+use crate::ops::Precision;
+use crate::tensor::DType;
 
 use super::{
     Case, adamw, attention, blas, cross_entropy, cut, digest, elementwise, embedding, matmul, norm,
     quantize, rmsnorm, rope, swiglu,
 };
-use crate::model::Dims;
 
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
@@ -15,8 +14,8 @@ pub struct Selection {
     pub ops: Vec<String>,
     /// Profiles. Where two of them have the same kernels, only the first is used.
     pub precisions: Vec<Precision>,
-    /// Names and sizes of the models whose shapes are used.
-    pub models: Vec<(String, Dims)>,
+    /// The models whose shapes are used.
+    pub models: Vec<ModelShapes>,
     /// Tokens in a call (N).
     pub tokens: usize,
     /// Tokens in a sequence (T), for operations that need it.
@@ -24,6 +23,20 @@ pub struct Selection {
     /// Shapes that replace those of the models. Each operation uses the shapes with the right
     /// number of values.
     pub shapes: Vec<Vec<usize>>,
+}
+
+/// The sizes at which a transformer calls the kernels.
+#[derive(Clone, Debug)]
+pub struct ModelShapes {
+    pub name: String,
+    pub width: usize,
+    pub heads: usize,
+    pub kv_heads: usize,
+    pub head_dim: usize,
+    pub ffn: usize,
+    pub vocab: usize,
+    /// The number of elements of each tensor of weights.
+    pub tensor_lens: Vec<usize>,
 }
 
 /// An operation: its name, the meaning of its `--shape`, and its cases.
@@ -100,16 +113,16 @@ impl Selection {
     /// model. Each label names the model and the part.
     pub(super) fn extents<const N: usize>(
         &self,
-        model_extents: impl Fn(&Dims) -> Vec<(&'static str, [usize; N])>,
+        model_extents: impl Fn(&ModelShapes) -> Vec<(&'static str, [usize; N])>,
     ) -> Vec<(String, [usize; N])> {
         if !self.shapes.is_empty() {
             let fit = |shape: &Vec<usize>| <[usize; N]>::try_from(&shape[..]).ok();
             return self.shapes.iter().filter_map(fit).map(|e| (String::new(), e)).collect();
         }
         let mut all = Vec::new();
-        for (model, dims) in &self.models {
-            for (place, extents) in model_extents(dims) {
-                let place = format!("{model} {place}");
+        for model in &self.models {
+            for (place, extents) in model_extents(model) {
+                let place = format!("{} {place}", model.name);
                 all.push((place.trim_end().to_owned(), extents));
             }
         }

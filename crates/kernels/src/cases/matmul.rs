@@ -1,0 +1,128 @@
+//! Matmuls in their three layouts, at the shapes of a model's layers.
+
+use crate::ops::matmul::*;
+use crate::ops::{Precision, elementwise};
+use crate::tensor::DType;
+
+use super::case::{read, read_written, written};
+use super::{Case, Fill, ModelShapes, Selection};
+
+pub(super) fn cases(selection: &Selection) -> Vec<Case> {
+    let n = selection.tokens;
+    let layers = |dims: &ModelShapes| {
+        vec![
+            ("qkv", [n, dims.width, (dims.heads + 2 * dims.kv_heads) * dims.head_dim]),
+            ("attn_out", [n, dims.heads * dims.head_dim, dims.width]),
+            ("ffn_in", [n, dims.width, 2 * dims.ffn]),
+            ("ffn_out", [n, dims.ffn, dims.width]),
+            ("lm_head", [n, dims.width, dims.vocab]),
+        ]
+    };
+    let mut cases = Vec::new();
+    for (place, shape) in selection.extents(layers) {
+        for &precision in &selection.precisions {
+            let from_zero = |shape, it| backward_weight_case(shape, it, AccumulatorInit::Zero);
+            let layouts = [forward_case, backward_input_case, from_zero];
+            for case in layouts {
+                let case = case(shape, precision).with_reference(|| case(shape, Precision::F32));
+                cases.push(case.with_place(&place));
+            }
+        }
+    }
+    cases
+}
+
+fn flops([n, i, o]: [usize; 3]) -> usize {
+    2 * n * i * o
+}
+
+/// The output, at the shape `N, I, O`.
+pub fn forward_case(shape: [usize; 3], precision: Precision) -> Case {
+    let [n, i, o] = shape;
+    let x = precision.activation_dtype();
+    let tensors = [written(x, &[n, o]), read(x, &[n, i]), read(x, &[o, i])];
+    let case = Case::new("matmul", "forward", precision, &shape, tensors, move |k, t| {
+        let [out, inp, weight] = t;
+        let out = out.view_mut();
+        let inp = inp.view();
+        let weight = weight.view();
+        forward(k, Forward { out, inp, weight, precision })
+    });
+    case.flops(flops(shape)).compute_bound()
+}
+
+/// The gradient of the input, at the shape `N, I, O`.
+pub fn backward_input_case(shape: [usize; 3], precision: Precision) -> Case {
+    let [n, i, o] = shape;
+    let x = precision.activation_dtype();
+    let tensors = [written(x, &[n, i]), read(x, &[n, o]), read(x, &[o, i])];
+    let case = Case::new("matmul", "backward_input", precision, &shape, tensors, move |k, t| {
+        let [dinp, dout, weight] = t;
+        let dinp = dinp.view_mut();
+        let dout = dout.view();
+        let weight = weight.view();
+        backward_input(k, BackwardInput { dinp, dout, weight, precision })
+    });
+    case.flops(flops(shape)).compute_bound()
+}
+
+/// The gradient of the weight, at the shape `N, I, O`.
+pub fn backward_weight_case(
+    shape: [usize; 3],
+    precision: Precision,
+    start: AccumulatorInit,
+) -> Case {
+    let [n, i, o] = shape;
+    let x = precision.activation_dtype();
+    let sums = if start == AccumulatorInit::Zero { written } else { read_written };
+    let tensors = [sums(DType::F32, &[o, i]), read(x, &[n, o]), read(x, &[n, i])];
+    let case = Case::new("matmul", "backward_weight", precision, &shape, tensors, move |k, t| {
+        let [dweight, dout, inp] = t;
+        let dweight = dweight.view_mut();
+        let dout = dout.view();
+        let inp = inp.view();
+        backward_weight(k, BackwardWeight { dweight, dout, inp, precision, start })
+    });
+    case.flops(flops(shape)).compute_bound()
+}
+
+/// A linear layer in `grid`, whose operands a GPU rounds both ways in one pass: forward, and
+/// backward with and without the weight gradient. If it `is_cached`, a GPU rounds the weight first.
+pub fn linear_case(shape: [usize; 3], saved: SavedInput, is_cached: bool) -> Case {
+    let [n, i, o] = shape;
+    let precision = Precision::Grid;
+    let [out, dinp, dinp_alone] = [[n, o], [n, i], [n, i]].map(|it| written(DType::Bf16, &it));
+    let [values, dout] = [[o, i], [n, o]].map(|it| read(DType::Bf16, &it));
+    let [original, added] = [[n, i], [n, o]].map(|it| read_written(DType::Bf16, &it));
+    let dweight = read_written(DType::F32, &[o, i]);
+    let tensors = [out, dinp, dinp_alone, original, values, dout, added, dweight];
+    Case::new("matmul", "linear", precision, &shape, tensors, move |k, tensors| {
+        let [out, dinp, dinp_alone, original, values, dout, added, dweight] = tensors;
+        let mut weight = LinearWeight::from(values.view());
+        let rounded = read(DType::Bf16, &rounded_weight_shape([o, i])).with_fill(Fill::NaN);
+        let mut rounded = rounded.make(k, 0)?;
+        if is_cached && k.is_gpu() {
+            round_weight(k, rounded.view_mut(), values.view())?;
+            weight.rounded = Some(rounded.view());
+        }
+        // What the forward pass saves in its input depends on the device, so that is not compared.
+        let mut copy = k.zeros(DType::Bf16, &[n, i])?;
+        elementwise::copy(k, copy.view_mut(), original.view())?;
+        // LoRA's frozen matmuls add to their output.
+        let start = AccumulatorInit::Existing;
+        let inp = original.view();
+        let args = Forward { out: added.view_mut(), inp, weight: values.view(), precision };
+        forward_from(k, args, start)?;
+        let inp = if saved == SavedInput::Unchanged { original } else { &mut copy };
+        let out = out.view_mut();
+        linear_forward(k, LinearForward { out, inp: inp.view_mut(), saved, weight, precision })?;
+        let gradient =
+            LinearGradient { dweight: dweight.view_mut(), inp: inp.view(), saved, start };
+        for (dinp, gradient) in [(dinp, Some(gradient)), (dinp_alone, None)] {
+            let dinp = dinp.view_mut();
+            let dout = dout.view();
+            linear_backward(k, LinearBackward { dinp, dout, weight, gradient, precision })?;
+        }
+        Ok(())
+    })
+}
