@@ -7,6 +7,7 @@ use serde_json::json;
 use crate::process::{shell, state_hash};
 use crate::serve::Server;
 use crate::starts::{run_in, train_args};
+use crate::transcript::Transcript;
 
 #[test]
 fn a_new_model_takes_grid_and_an_existing_one_keeps_its_profile() {
@@ -29,14 +30,15 @@ fn a_new_model_takes_grid_and_an_existing_one_keeps_its_profile() {
 
 #[test]
 fn a_profile_that_cannot_do_the_job_is_refused_before_the_run_is_created() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
-    run_in(temp.path(), &train_args(&["run"], &["numerics.profile=bf16"]))
-        .refused(1, &["bf16 needs GPUs", "profile=grid"]);
+    run_in(temp.path(), &train_args(&["run"], &["numerics.profile=bf16"])).refused(1);
     assert!(!temp.path().join("run").exists());
 }
 
 #[test]
 fn a_model_in_f32_is_served_but_not_audited() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     run_in(dir, &train_args(&["run"], &["numerics.profile=f32"])).ok();
@@ -44,20 +46,17 @@ fn a_model_in_f32_is_served_but_not_audited() {
     let answer = server.ask("/v1/completions", &json!({ "prompt": "a", "max_tokens": 2 }));
     fs::write(dir.join("answer.json"), answer.to_string()).unwrap();
     let audit = run_in(dir, &["audit", "answer.json", "--model", "run"]);
-    audit.refused(2, &["audits need grid"]);
+    audit.refused(2);
 }
 
 #[cfg(feature = "federation")]
 #[test]
 fn a_new_federation_names_the_devices_that_can_join() {
+    let _transcript = Transcript::start();
     let script =
         "cd \"$1\" && exec \"$PROGRAM\" federation create --out g.toml --dir f --set \"$2\"";
-    for (set, words) in [
-        ("model.head_dim=48", "grid: for CPUs and all supported GPUs"),
-        ("model.head_dim=256", "grid: for CPUs ONLY (model.head_dim: 256"),
-    ] {
+    for set in ["model.head_dim=48", "model.head_dim=256"] {
         let temp = tempfile::tempdir().unwrap();
-        let printed = shell(script, &[temp.path().to_str().unwrap(), set]).ok().stdout;
-        assert!(printed.contains(words), "{printed}");
+        shell(script, &[temp.path().to_str().unwrap(), set]).shown();
     }
 }

@@ -3,9 +3,11 @@
 use std::fs;
 
 use crate::process::{neuroshard, small_run};
+use crate::transcript::Transcript;
 
 #[test]
 fn a_third_party_audits_a_run() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     let sets = ["train.steps=25", "train.checkpoint_every=10", "train.eval_every=0"];
@@ -13,12 +15,10 @@ fn a_third_party_audits_a_run() {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     neuroshard(&args).ok();
     let run = dir.to_str().unwrap();
-    let verified = neuroshard(&["verify", run]).ok().stdout;
-    assert!(verified.contains("intact: 3 segments, steps 1 to 25 of 25"), "{verified}");
-    assert_eq!(verified.matches("settings match the receipts").count(), 3, "{verified}");
-    let audited = neuroshard(&["audit", run]).ok().stdout;
-    assert!(audited.contains("equal "), "{audited}");
-    assert!(audited.contains("the rest of steps 1 to 25; --all replays"), "{audited}");
+    let verified = neuroshard(&["verify", run]).shown().stdout;
+    // Without --at, it replays a random segment.
+    neuroshard(&["audit", run]).ok();
+    neuroshard(&["audit", run, "--at", "15"]).shown();
     let audited = neuroshard(&["audit", run, "--all", "--ranks", "2", "--json"]).ok().stdout;
     let audited: serde_json::Value = serde_json::from_str(&audited).unwrap();
     assert_eq!((&audited["equal"], &audited["to"]), (&true.into(), &25.into()), "{audited}");
@@ -26,16 +26,15 @@ fn a_third_party_audits_a_run() {
     let chain = receipts_chain(&verified);
     neuroshard(&["verify", run, "--trust", chain]).ok();
     neuroshard(&["audit", run, "--trust", chain]).ok();
-    neuroshard(&["audit", run, "--trust", &"0".repeat(64)])
-        .refused(2, &["not the published receipts"]);
+    neuroshard(&["audit", run, "--trust", &"0".repeat(64)]).refused(2);
 
     // Another job, another step and missing receipts are each reported.
-    for (args, words) in [
-        (&["audit", run, "--set", "optim.lr=0.5"][..], "another job: optim.lr was"),
-        (&["audit", run, "--at", "26"], "the receipts cover steps 1 to 25"),
-        (&["audit", temp.path().to_str().unwrap()], "is a directory of runs"),
+    for args in [
+        &["audit", run, "--set", "optim.lr=0.5"][..],
+        &["audit", run, "--at", "26"],
+        &["audit", temp.path().to_str().unwrap()],
     ] {
-        neuroshard(args).refused(2, &[words]);
+        neuroshard(args).refused(2);
     }
 
     // The weights of a checkpoint were changed, or one has no receipt.
@@ -46,15 +45,13 @@ fn a_third_party_audits_a_run() {
     let mut changed = whole.clone();
     *changed.last_mut().unwrap() ^= 1;
     fs::write(&weights, changed).unwrap();
-    let ran = neuroshard(&verify).refused(1, &[]);
-    assert!(ran.stdout.contains("00000025: DAMAGED"), "{}", ran.stdout);
+    neuroshard(&verify).refused(1);
     fs::write(&weights, whole).unwrap();
     let file = dir.join("receipts.jsonl");
     let text = fs::read_to_string(dir.join("receipts.jsonl")).unwrap();
     let shorter = text.lines().take(3).map(|line| format!("{line}\n")).collect::<String>();
     fs::write(&file, shorter).unwrap();
-    let ran = neuroshard(&verify).refused(1, &[]);
-    assert!(ran.stdout.contains("00000025: NOT in the receipts"), "{}", ran.stdout);
+    neuroshard(&verify).refused(1);
     fs::write(&file, text).unwrap();
 
     // A model from another run is placed inside a segment, or at the end.
@@ -72,12 +69,7 @@ fn a_third_party_audits_a_run() {
             fs::rename(&place, &kept).unwrap();
         }
         fs::rename(foreign.join("checkpoints").join(step), &place).unwrap();
-        let ran = neuroshard(&["audit", run, "--at", at]).refused(1, &[]);
-        assert!(
-            ran.stdout.contains(&format!("{step} is not the state after its steps")),
-            "{}",
-            ran.stdout
-        );
+        neuroshard(&["audit", run, "--at", at]).refused(1);
         fs::remove_dir_all(&place).unwrap();
         if kept.exists() {
             fs::rename(&kept, &place).unwrap();
@@ -95,26 +87,22 @@ fn a_third_party_audits_a_run() {
     let resume = ["train", "--resume", other.to_str().unwrap(), "--set", go_on[0]];
     let own = fs::read(other.join("receipts.jsonl")).unwrap();
     fs::copy(&file, other.join("receipts.jsonl")).unwrap();
-    neuroshard(&resume).refused(1, &["belongs to another run"]);
+    neuroshard(&resume).refused(1);
     fs::write(other.join("receipts.jsonl"), own).unwrap();
     neuroshard(&resume).ok();
     neuroshard(&["verify", other.to_str().unwrap()]).ok();
     let longer = temp.path().join("longer");
     let from = ["--from", run, "--set", "train.steps=40"];
     neuroshard(&[&["train", "--out", longer.to_str().unwrap()], &from[..]].concat()).ok();
-    let audited = neuroshard(&["audit", longer.to_str().unwrap(), "--all"]).ok().stdout;
-    assert!(audited.contains("before     another run, up to step 25"), "{audited}");
+    neuroshard(&["audit", longer.to_str().unwrap(), "--all"]).shown();
     fs::remove_dir_all(longer.join("checkpoints/00000025")).unwrap();
-    let ran = neuroshard(&["audit", longer.to_str().unwrap(), "--all"]).refused(1, &[]);
-    assert!(ran.stdout.contains("NOT CHECKED  steps 26 to 30"), "{}", ran.stdout);
+    neuroshard(&["audit", longer.to_str().unwrap(), "--all"]).refused(1);
 
     // Another run's checkpoint under the name of this one.
     fs::remove_dir_all(checkpoints.join("00000020")).unwrap();
     fs::rename(checkpoints.join("00000010"), checkpoints.join("00000020")).unwrap();
-    let ran = neuroshard(&["verify", run]).refused(1, &[]);
-    assert!(ran.stdout.contains("does NOT match the receipts: weights"), "{}", ran.stdout);
-    let ran = neuroshard(&["audit", run, "--at", "21"]).refused(1, &[]);
-    assert!(ran.stdout.contains("DIFFERENT  the state after step 20"), "{}", ran.stdout);
+    neuroshard(&["verify", run]).refused(1);
+    neuroshard(&["audit", run, "--at", "21"]).refused(1);
 }
 
 /// The chain that `verify` prints.

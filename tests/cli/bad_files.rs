@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use crate::process::{neuroshard, train};
+use crate::process::{Ran, neuroshard, train};
+use crate::transcript::Transcript;
 
-fn prepare(input: &Path, out: &Path) -> crate::process::Ran {
+fn prepare(input: &Path, out: &Path) -> Ran {
     let input = input.to_str().unwrap();
     let out = out.to_str().unwrap();
     neuroshard(&["prepare", input, "--out", out, "--vocab-size", "300"])
@@ -22,6 +23,13 @@ fn text() -> String {
     (0..40_000).map(|i| format!("{}{}", next(), if i % 12 == 11 { ".\n" } else { " " })).collect()
 }
 
+/// What is wrong with a damaged file depends on its bytes, so only its name is checked.
+#[track_caller]
+fn assert_names(ran: Ran, file: &str) {
+    let error = ran.exited(1).stderr;
+    assert!(error.contains(file), "no {file} in {error}");
+}
+
 fn flip(path: &Path, at: usize) {
     let mut bytes = fs::read(path).unwrap();
     let at = at.min(bytes.len() - 1);
@@ -31,47 +39,44 @@ fn flip(path: &Path, at: usize) {
 
 #[test]
 fn missing_empty_and_binary_inputs_are_rejected() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let file = temp.path().join("a.txt");
     let out = temp.path().join("out");
-    prepare(&temp.path().join("none.txt"), &out).refused(1, &["none.txt"]);
-    for (bytes, words) in [
-        (&b""[..], &["a.txt", "empty"][..]),
-        (b"ab\xff\xfecd", &["a.txt", "UTF-8", "2"]),
-        (b"\x7fELF\0\0\0\0\x01\0\0\0", &["a.txt"]),
-    ] {
+    prepare(&temp.path().join("none.txt"), &out).refused(1);
+    for bytes in [&b""[..], b"ab\xff\xfecd", b"\x7fELF\0\0\0\0\x01\0\0\0"] {
         fs::write(&file, bytes).unwrap();
-        prepare(&file, &out).refused(1, words);
+        prepare(&file, &out).refused(1);
         assert!(!out.join("manifest.json").exists());
     }
     fs::create_dir(temp.path().join("hollow")).unwrap();
-    prepare(&temp.path().join("hollow"), &out).refused(1, &["hollow", "nothing to prepare"]);
+    prepare(&temp.path().join("hollow"), &out).refused(1);
 }
 
 #[test]
 fn corrupt_data_is_detected_before_training() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let file = temp.path().join("a.txt");
     let data = temp.path().join("data");
     fs::write(&file, text()).unwrap();
     prepare(&file, &data).ok();
-    prepare(&file, &data).refused(1, &["data", "empty"]);
+    prepare(&file, &data).refused(1);
     let set = format!("data.dir={}", data.display());
     let sets = [&set[..], "model.vocab=300", "train.steps=3"];
     train(&temp.path().join("good"), &sets).ok();
-    train(&temp.path().join("small"), &[&set])
-        .refused(1, &["model.vocab: 64", "--set model.vocab="]);
+    train(&temp.path().join("small"), &[&set]).refused(1);
     let shards: Vec<_> = fs::read_dir(&data).unwrap().map(|e| e.unwrap().path()).collect();
     for (i, path) in shards.iter().filter(|p| p.is_file()).enumerate() {
         let name = path.file_name().unwrap().to_str().unwrap();
         let good = fs::read(path).unwrap();
         let run = |what: &str| temp.path().join(format!("{what}{i}"));
         flip(path, good.len() / 2);
-        train(&run("flipped"), &sets).refused(1, &[name]);
+        assert_names(train(&run("flipped"), &sets), name);
         fs::write(path, &good[..good.len() * 2 / 3]).unwrap();
-        train(&run("short"), &sets).refused(1, &[name]);
+        assert_names(train(&run("short"), &sets), name);
         fs::remove_file(path).unwrap();
-        train(&run("gone"), &sets).refused(1, &[name]);
+        assert_names(train(&run("gone"), &sets), name);
         fs::write(path, good).unwrap();
     }
     train(&temp.path().join("again"), &sets).ok();
@@ -79,6 +84,7 @@ fn corrupt_data_is_detected_before_training() {
 
 #[test]
 fn corrupt_checkpoints_are_reported_and_never_used() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let run = temp.path().join("run");
     train(&run, &["train.steps=3"]).ok();
@@ -89,18 +95,18 @@ fn corrupt_checkpoints_are_reported_and_never_used() {
         let good = fs::read(&path).unwrap();
         for place in [3, good.len() / 2, good.len() - 2] {
             flip(&path, place);
-            neuroshard(&["verify", dir]).refused(1, &[name]);
+            assert_names(neuroshard(&["verify", dir]), name);
             flip(&path, place);
         }
         fs::write(&path, &good[..good.len() / 2]).unwrap();
-        neuroshard(&["verify", dir]).refused(1, &[name]);
+        assert_names(neuroshard(&["verify", dir]), name);
         if name != "optimizer.safetensors" {
-            neuroshard(&["eval", dir]).refused(1, &[name]);
-            neuroshard(&["eval", dir, "--logits", "1"]).refused(1, &[name]);
-            neuroshard(&["chat", dir, ""]).refused(1, &[name]);
+            assert_names(neuroshard(&["eval", dir]), name);
+            assert_names(neuroshard(&["eval", dir, "--logits", "1"]), name);
+            assert_names(neuroshard(&["chat", dir, ""]), name);
         }
         fs::remove_file(&path).unwrap();
-        neuroshard(&["verify", dir]).refused(1, &[name]);
+        assert_names(neuroshard(&["verify", dir]), name);
         fs::write(&path, good).unwrap();
     }
     neuroshard(&["verify", dir]).ok();
@@ -108,9 +114,9 @@ fn corrupt_checkpoints_are_reported_and_never_used() {
     let path = checkpoint.join("weights.safetensors");
     let good = fs::read(&path).unwrap();
     fs::write(&path, [&u64::MAX.to_le_bytes()[..], &good[8..]].concat()).unwrap();
-    neuroshard(&["eval", dir]).refused(1, &["weights.safetensors"]);
+    neuroshard(&["eval", dir]).refused(1);
     fs::write(&path, good).unwrap();
-    neuroshard(&["eval", dir, "--logits", "1,64"]).refused(1, &["64"]);
-    neuroshard(&["eval", dir, "--logits", "one"]).refused(2, &["one"]);
-    neuroshard(&["eval", "/nonexistent"]).refused(1, &["/nonexistent"]);
+    neuroshard(&["eval", dir, "--logits", "1,64"]).refused(1);
+    neuroshard(&["eval", dir, "--logits", "one"]).refused(2);
+    neuroshard(&["eval", "/nonexistent"]).refused(1);
 }

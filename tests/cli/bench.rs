@@ -3,6 +3,7 @@
 use std::fs;
 
 use crate::process::neuroshard;
+use crate::transcript::Transcript;
 
 #[test]
 fn kernel_benchmarks_print_a_table_and_json_lines() {
@@ -30,17 +31,16 @@ fn kernel_benchmarks_print_a_table_and_json_lines() {
 
 #[test]
 fn invalid_arguments_are_rejected_with_the_valid_choices() {
-    let refused = |args: &[&str], words: &[&str]| {
-        neuroshard(&[&["bench", "--quick"], args].concat()).refused(1, words);
-    };
-    refused(&["--op", "matmull"], &["`matmull`", "matmul (NxIxO)"]);
-    refused(&["--shape", "8by8"], &["--shape", "`8by8`", "8192x768"]);
-    refused(&["--shape", "0x8"], &["`0x8`"]);
-    refused(&["--set", "numerics.profile=f8"], &["f8", "grid"]);
-    refused(&["--set", "numerics.profile=bf16"], &["a CPU has no profile `bf16`"]);
-    refused(&["--model", "125"], &["model.preset", "125m"]);
-    refused(&["--json", "/nowhere/at/all"], &["/nowhere/at/all"]);
-    refused(&["--set", "device.tuning=some.toml"], &["device.tuning", "a CPU has no"]);
+    let _transcript = Transcript::start();
+    let refused = |args: &[&str]| neuroshard(&[&["bench", "--quick"], args].concat()).refused(1);
+    refused(&["--op", "matmull"]);
+    refused(&["--shape", "8by8"]);
+    refused(&["--shape", "0x8"]);
+    refused(&["--set", "numerics.profile=f8"]);
+    refused(&["--set", "numerics.profile=bf16"]);
+    refused(&["--model", "125"]);
+    refused(&["--json", "/nowhere/at/all"]);
+    refused(&["--set", "device.tuning=some.toml"]);
 }
 
 #[test]

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::chat_data::{prepare_chats, write_records};
 use crate::chat_templates::{codec, template};
 use crate::starts::{run_in, train_args};
+use crate::transcript::{self, Transcript};
 
 /// A template that prints `turn` for each message `m`, and ends its prompt with `opening`.
 fn turns(turn: &str, opening: &str) -> ChatTemplate {
@@ -121,6 +122,7 @@ fn reasoning_is_trained_on_wherever_the_template_wants_it() {
 
 #[test]
 fn what_a_template_drops_is_restored_refused_or_reported() {
+    let _transcript = Transcript::start();
     let system = json!({"role": "system", "content": "S"});
     let only_in_prompt = "{{ messages[0].content if loop.last and m.role == 'user' }}\
                           {{ m.content if m.role != 'system' }}";
@@ -130,15 +132,14 @@ fn what_a_template_drops_is_restored_refused_or_reported() {
 
     let strict = turns("{{ m.content[:9] if m.role in ['user', 'assistant'] }}", "");
     let result = json!({"role": "tool", "content": "Q"});
-    for (list, words) in [
-        (json!([system, user("S"), assistant("A")]), "message 0, of the role system"),
-        (json!([user("Q"), result, assistant("A")]), "message 1, of the role tool"),
-        (json!([user("Q"), with(assistant("A"), "thinking", "R")]), "the reasoning of message 1"),
-        (json!([user("Q"), assistant("A long answer")]), "the text of message 1"),
-        (json!([user("Q"), call()]), "no format for \"tool_calls\""),
+    for list in [
+        json!([system, user("S"), assistant("A")]),
+        json!([user("Q"), result, assistant("A")]),
+        json!([user("Q"), with(assistant("A"), "thinking", "R")]),
+        json!([user("Q"), assistant("A long answer")]),
+        json!([user("Q"), call()]),
     ] {
-        let error = examples(&strict, list).unwrap_err().to_string();
-        assert!(error.contains(words), "{error}");
+        transcript::record(examples(&strict, list).unwrap_err());
     }
     let list = json!([system, with(user("Q"), "name", "N"), with(assistant("A"), "thinking", "R")]);
     let omitted = Vec::from_iter(strict.prompt(&codec(), &chat(list)).unwrap().omitted);
@@ -174,6 +175,7 @@ fn calls_and_parts_take_the_form_that_the_template_needs() {
 
 #[test]
 fn prepare_shows_the_mask_and_names_what_it_does_not_use() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_chats(dir);
@@ -187,45 +189,39 @@ fn prepare_shows_the_mask_and_names_what_it_does_not_use() {
         prepare(&["in.jsonl"])
     };
     let prompt = |question: &str| json!([user(question), assistant("POOR"), user("again")]);
-    let ran = prepare_records(&|q| json!({"id": 1, "prompt": prompt(q), "completion": "A"})).ok();
-    for words in ["    POOR<|im_end|>\n", "[[A<|im_end|>]]", "not used     \"id\"\n"] {
-        assert!(ran.stdout.contains(words) && !ran.stderr.contains("warning"), "{}", ran.stdout);
-    }
+    let ran =
+        prepare_records(&|q| json!({"id": 1, "prompt": prompt(q), "completion": "A"})).shown();
+    assert!(ran.stdout.contains("    POOR<|im_end|>\n") && ran.stdout.contains("[[A<|im_end|>]]"));
     let answer = with(assistant("A"), "skip", true);
-    let said = prepare_records(&|q| json!({"messages": [user(q), answer], "cot": "R"})).ok().stderr;
-    assert!(said.contains("warning") && said.contains(r#""cot", "messages[].skip""#), "{said}");
+    prepare_records(&|q| json!({"messages": [user(q), answer], "cot": "R"})).warned();
     let ran =
         prepare_records(&|q| json!({"instruction": q, "output": "A", "history": [["P", "B"]]}));
     assert!(ran.ok().stdout.contains("[[B<|im_end|>]]"));
-    prepare_records(&|q| json!({"prompt": q, "chosen": "A", "rejected": "B"}))
-        .refused(1, &["preference pair"]);
+    prepare_records(&|q| json!({"prompt": q, "chosen": "A", "rejected": "B"})).refused(1);
     prepare_records(&|q| json!({"prompt": q, "completion": "A", "tools": [{"name": "f"}]}))
-        .refused(1, &["drops the list of \"tools\""]);
+        .refused(1);
     prepare_records(&|q| json!({"messages": [user(q), with(assistant("A"), "weight", 0.5)]}))
-        .refused(1, &["messages[1].weight"]);
+        .refused(1);
     prepare_records(&|q| json!({"instruction": q, "output": "A", "history": [["P", ""]]}))
-        .refused(1, &["blank answer"]);
+        .refused(1);
     prepare_records(&|q| json!({"prompt": [user(q), assistant(""), user(q)], "completion": "A"}))
         .ok();
     let parts = json!([{"type": "thinking", "thinking": "R", "train": false}, {"text": "A"}]);
     let answer = with(assistant(""), "content", parts);
-    prepare_records(&|q| json!({"messages": [user(q), answer]}))
-        .refused(1, &["reasoning cannot be switched off"]);
+    prepare_records(&|q| json!({"messages": [user(q), answer]})).refused(1);
 
     let rows: String = (0..40).map(|i| format!("Q{i},A,Q{i:080} A\n")).collect();
     fs::write(dir.join("in.csv"), format!("instruction,output,text\n{rows}")).unwrap();
     assert!(prepare(&["in.csv"]).ok().stdout.contains("[[A<|im_end|>]]"));
-    let said = prepare(&["in.csv", "--field=text"]).ok().stdout;
-    assert!(said.contains(r#"not used     "instruction", "output""#), "{said}");
+    prepare(&["in.csv", "--field=text"]).shown();
 
     // A chat in several examples would count as several units of privacy.
     let rewriting = "{% for m in messages %}{{ m.content }}<|im_end|>{% endfor %}\
                     {{ '>' if add_generation_prompt }}";
     fs::write(dir.join("model/chat_template.jinja"), rewriting).unwrap();
-    let ran = prepare_records(&|q| json!({"instruction": q, "output": "A", "history": [[q, "B"]]}));
-    assert!(ran.ok().stdout.contains("split        40 chats"));
+    prepare_records(&|q| json!({"instruction": q, "output": "A", "history": [[q, "B"]]})).shown();
     let private = ["data.dir=out", "train.seq_len=64", "privacy.noise=1"];
-    run_in(dir, &train_args(&["private"], &private)).refused(1, &["several examples"]);
+    run_in(dir, &train_args(&["private"], &private)).refused(1);
 }
 
 #[test]

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::serve::Server;
 use crate::starts::{prepare, run_in, train_args};
+use crate::transcript::Transcript;
 
 fn golden(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/chat").join(name)
@@ -245,6 +246,7 @@ fn role_markers_that_are_not_special_cannot_be_forged_either() {
 
 #[test]
 fn hostile_templates_get_an_error_with_their_file() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let tokenizer = golden("tokenizer.json");
     let args = ["prepare", "in.txt", "--out=out", "--chat-template=t.jinja", "--tokenizer"];
@@ -254,42 +256,39 @@ fn hostile_templates_get_an_error_with_their_file() {
                  {{% set n.v = {value} %}}{{% endfor %}}"
         )
     };
-    let mut cases = vec![
-        ("\n{% if %}".to_owned(), "line 2"),
-        ("{% include '/etc/passwd' %}".into(), "line 1"),
-        ("{% macro f() %}{{ f() }}{% endmacro %}{{ f() }}".into(), "recursion"),
-        (
-            "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}".into(),
-            "limits",
-        ),
-        (repeat(60, "n.v ~ n.v"), "limits"),
-        ("{{ '%9999999999s' | format('a') }}".into(), "fix or replace"),
-        (repeat(90_000, "[n.v]") + "{{ n.v }}", "fix or replace"),
-        ("{{ 'a' * 5000000 }}".into(), "fix or replace"),
-    ];
+    let prepare = |source: &str| {
+        fs::write(temp.path().join("t.jinja"), source).unwrap();
+        run_in(temp.path(), &[&args[..], &[tokenizer.to_str().unwrap()]].concat())
+    };
+    for source in [
+        "\n{% if %}",
+        "{% include '/etc/passwd' %}",
+        "{% macro f() %}{{ f() }}{% endmacro %}{{ f() }}",
+        "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}",
+        &repeat(60, "n.v ~ n.v"),
+        "{{ '%9999999999s' | format('a') }}",
+        &(repeat(90_000, "[n.v]") + "{{ n.v }}"),
+        "{{ 'a' * 5000000 }}",
+    ] {
+        prepare(source).refused(1);
+    }
     if std::env::var_os("NEUROSHARD_TEST_FULL").is_some() {
         // One instruction that never ends.
-        cases.push((
-            repeat(80, "[n.v, n.v]") + "{{ [n.v, n.v[:]] | sort | unique | list }}",
-            "limits",
-        ));
-    }
-    for (source, word) in cases {
-        fs::write(temp.path().join("t.jinja"), &source).unwrap();
-        let ran = run_in(temp.path(), &[&args[..], &[tokenizer.to_str().unwrap()]].concat());
-        assert!(ran.stderr.contains(word), "{source}: {}", ran.stderr);
-        ran.refused(1, &["t.jinja"]);
+        let source = repeat(80, "[n.v, n.v]") + "{{ [n.v, n.v[:]] | sort | unique | list }}";
+        let error = prepare(&source).exited(1).stderr;
+        assert!(error.contains("t.jinja") && error.contains("limits"), "{error}");
     }
 }
 
 #[test]
 fn a_template_travels_from_the_dataset_to_checkpoints_and_exports() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let ok = |args: &str| run_in(dir, &args.split(' ').collect::<Vec<_>>()).ok();
     prepare(dir, "text", &["question", "answer", "user", "assistant", "something", "else", "now"]);
     run_in(dir, &train_args(&["base"], &["data.dir=text"])).ok();
-    run_in(dir, &["chat", "base", "now", "--system=a"]).refused(1, &["no chat template"]);
+    run_in(dir, &["chat", "base", "now", "--system=a"]).refused(1);
     let chat = |i| format!("<|im_start|>user\n{i}<|im_end|>\n");
     fs::write(dir.join("chats.txt"), (0..400).map(chat).collect::<String>()).unwrap();
     ok("prepare chats.txt --out chats --tokenizer text/tokenizer.json --chat-template chatml");

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::chat_data::{messages, prepare_chats, turns, write_records};
 use crate::process::{Ran, losses, metrics, state_hash};
 use crate::starts::{run_in, train_args};
+use crate::transcript::Transcript;
 
 /// Prepares `input` with the template, in place of an earlier `out`.
 fn prepare(dir: &Path, input: &str, args: &[&str]) -> Ran {
@@ -57,6 +58,7 @@ fn rendered(i: usize) -> String {
 
 #[test]
 fn every_layout_yields_whole_chats_with_loss_only_on_replies() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_chats(dir);
@@ -98,14 +100,14 @@ fn every_layout_yields_whole_chats_with_loss_only_on_replies() {
     write_records(&dir.join("alpaca.jsonl"), 60, alpaca);
     prepare(dir, "alpaca.jsonl", &["--field=text", "--block-tokens=9"]).ok();
     assert!(!Manifest::load(&dir.join("out")).unwrap().is_masked());
-    let said = prepare(dir, "alpaca.jsonl", &[]).ok().stdout;
-    assert!(said.contains("packed for train.seq_len = 256"), "{said}");
+    prepare(dir, "alpaca.jsonl", &[]).shown();
     let first = "<system\ns>\n<user\nsay 0\n\nx>\n<assistant\n[it is 0>]\n";
     assert!(chats_in(&blocks(&dir.join("out"))).contains(&first));
 }
 
 #[test]
 fn malformed_and_overlong_chats_are_reported() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_chats(dir);
@@ -115,50 +117,38 @@ fn malformed_and_overlong_chats_are_reported() {
         record
     };
     let bad = [
-        (
-            after_answer(json!({"role": "robot", "content": "a"})),
-            "\"messages[2].role\": unknown role",
-        ),
-        (after_answer(json!({"role": "user"})), "\"messages[2].content\": missing"),
-        (after_answer(json!({"role": "user", "content": [{"image": 1}]})), "must be a string"),
-        (
-            after_answer(json!({"role": "assistant", "tool_calls": [1]})),
-            "tool_calls\": each call needs",
-        ),
-        (after_answer(json!({"role": "system", "content": "a"})), "the system speaks first"),
-        (json!({"messages": "hello"}), "must be a list"),
-        (json!({"messages": []}), "no answer"),
-        (json!({"instruction": "a"}), "\"completion\": missing"),
-        (json!({"prompt": "a", "completion": "b", "label": false}), "\"label\": the record is"),
-        (messages(&"x".repeat(70), "a"), "raise --seq-len"),
+        after_answer(json!({"role": "robot", "content": "a"})),
+        after_answer(json!({"role": "user"})),
+        after_answer(json!({"role": "user", "content": [{"image": 1}]})),
+        after_answer(json!({"role": "assistant", "tool_calls": [1]})),
+        after_answer(json!({"role": "system", "content": "a"})),
+        json!({"messages": "hello"}),
+        json!({"messages": []}),
+        json!({"instruction": "a"}),
+        json!({"prompt": "a", "completion": "b", "label": false}),
+        messages(&"x".repeat(70), "a"),
     ];
-    let mut text: String = bad.iter().map(|(record, _)| format!("{record}\n")).collect();
+    let mut text: String = bad.iter().map(|record| format!("{record}\n")).collect();
     text += &format!("{}\n", messages("long", &"x".repeat(70)));
     text += &fs::read_to_string(dir.join("chats.jsonl")).unwrap();
     fs::write(dir.join("bad.jsonl"), text).unwrap();
-    let said = prepare(dir, "bad.jsonl", &["--seq-len=64", "--max-bad-records=9"]);
-    let said = said.refused(1, &["--max-bad-records 10"]).stderr;
-    for (line, (_, words)) in (1..).zip(bad) {
-        let place = format!("bad.jsonl, line {line}: ");
-        assert!(said.lines().any(|it| it.contains(&place) && it.contains(words)), "{line}: {said}");
-    }
-    let said = prepare(dir, "bad.jsonl", &["--seq-len=64"]).ok().stdout;
-    assert!(said.contains("1 (ends of chats longer than --seq-len 64)"), "{said}");
+    prepare(dir, "bad.jsonl", &["--seq-len=64", "--max-bad-records=9"]).refused(1);
+    prepare(dir, "bad.jsonl", &["--seq-len=64"]).shown();
     let found = blocks(&dir.join("out"));
     let found = chats_in(&found);
     assert!(found[0].ends_with("xxx]"), "{found:?}");
     assert_eq!(found[1..], chats_in(&blocks(&dir.join("chats"))));
 
-    prepare(dir, "chats.jsonl", &["text.txt"]).refused(1, &["text.txt", "data.mixture"]);
+    prepare(dir, "chats.jsonl", &["text.txt"]).refused(1);
     let bare = ["prepare", "chats.jsonl", "--out=bare", "--tokenizer=plain/tokenizer.json"];
-    run_in(dir, &bare).refused(1, &["no chat template", "--chat-template"]);
+    run_in(dir, &bare).refused(1);
     // Without a tokenizer, the chats get a new one with a template.
-    let said = run_in(dir, &bare[..3]).ok().stdout;
-    assert!(said.contains("<|im_start|>assistant") && said.contains("loss mask"), "{said}");
+    run_in(dir, &bare[..3]).shown();
 }
 
 #[test]
 fn the_mask_is_proven_trained_evaluated_and_audited() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_chats(dir);
@@ -178,21 +168,20 @@ fn the_mask_is_proven_trained_evaluated_and_audited() {
     assert_eq!(state_hash(&dir.join("one")), state_hash(&dir.join("two")));
     // A random model has about ln 292 = 5.68 on each target that counts.
     assert!((losses(&dir.join("one"))[0].1 - 5.68).abs() < 0.3);
-    assert!(ok(&["audit", "one", "--all"]).contains("equal "));
+    ok(&["audit", "one", "--all"]);
     let found: Value = serde_json::from_str(&ok(&["eval", "one", "--json"])).unwrap();
     let heldout = Dataset::from(corpus).heldout_sequence(0, 64).unwrap();
     assert_eq!(found["tokens"], heldout.iter().filter(|&token| token & MASKED == 0).count());
     let private = ["data.dir=chats", "train.seq_len=64", "train.steps=1", "privacy.noise=1"];
     ok(&train_args(&["private"], &private));
-    let cut = run_in(dir, &train_args(&["cut"], &["data.dir=chats", "train.steps=1"])).ok();
-    assert!(cut.stderr.contains("cut off from their questions"), "{}", cut.stderr);
+    run_in(dir, &train_args(&["cut"], &["data.dir=chats", "train.steps=1"])).warned();
 
     // Clearing the flag of the first token is a change like any other.
     let shard = dir.join("chats/shard-000000.tokens");
     let mut bytes = fs::read(&shard).unwrap();
     bytes[64 + 3] ^= 0x80;
     fs::write(&shard, bytes).unwrap();
-    run_in(dir, &["verify", "chats"]).refused(1, &["corrupt"]);
+    run_in(dir, &["verify", "chats"]).refused(1);
 }
 
 #[test]
@@ -243,6 +232,7 @@ fn splits_validation_sets_and_eval_keep_whole_chats_and_their_masks() {
 
 #[test]
 fn chats_of_another_length_or_template_do_not_mix_silently() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_chats(dir);
@@ -251,12 +241,11 @@ fn chats_of_another_length_or_template_do_not_mix_silently() {
         run_in(dir, &train_args(&[run], &[sets, &["train.seq_len=64", "train.steps=1"]].concat()))
     };
     prepare(dir, "chats.jsonl", &["--seq-len=128"]).ok();
-    assert!(train("a", &[mixture]).ok().stderr.contains("packed for train.seq_len = 128"));
-    train("b", &["data.dir=chats", "data.validation=['out']"]).refused(1, &["--seq-len 64"]);
+    train("a", &[mixture]).warned();
+    train("b", &["data.dir=chats", "data.validation=['out']"]).refused(1);
     prepare(dir, "chats.jsonl", &["--seq-len=64", "--chat-template=chatml"]).ok();
-    train("c", &[mixture]).refused(1, &["another chat template"]);
-    train("d", &["data.dir=chats", "data.validation=['out']"])
-        .refused(1, &["another chat template"]);
+    train("c", &[mixture]).refused(1);
+    train("d", &["data.dir=chats", "data.validation=['out']"]).refused(1);
     // As in a federation whose first dataset is plain text.
     let [plain, chats, out] =
         ["plain", "chats", "out"].map(|it| Corpus::open(&dir.join(it)).unwrap());
@@ -283,6 +272,7 @@ fn a_model_pretrained_here_learns_to_answer_and_to_stop() {
 
 #[test]
 fn a_special_token_without_an_embedding_is_explained() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_chats(dir);
@@ -293,7 +283,7 @@ fn a_special_token_without_an_embedding_is_explained() {
     let prepare = "prepare odd.txt --tokenizer=model/tokenizer.json --block-tokens=5";
     ok(&format!("{prepare} --out=parsed"));
     for data in ["odd.txt", "parsed"] {
-        run_in(dir, &["eval", "run", data]).refused(1, &["token 291", "--split-special-tokens"]);
+        run_in(dir, &["eval", "run", data]).refused(1);
     }
     ok(&format!("{prepare} --out=spelled --split-special-tokens"));
     ok("eval run spelled");
@@ -302,6 +292,7 @@ fn a_special_token_without_an_embedding_is_explained() {
 /// The worker dies in a probe, whose failures are otherwise ignored, or in one file's record.
 #[test]
 fn death_of_a_template_worker_cannot_be_skipped() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_chats(dir);
@@ -312,27 +303,27 @@ fn death_of_a_template_worker_cannot_be_skipped() {
                  {% for i in range(90000) %}{% set n.v = [n.v] %}{% endfor %}{{ n.v }}";
     for condition in ["enable_thinking", "messages[0].content == 'crash'"] {
         fs::write(&path, format!("{{% if {condition} %}}{crash}{{% endif %}}{template}")).unwrap();
-        prepare(dir, "chats.jsonl", &["other.jsonl", "--max-bad-records=5"])
-            .refused(1, &["process died"]);
+        prepare(dir, "chats.jsonl", &["other.jsonl", "--max-bad-records=5"]).refused(1);
     }
 }
 
 #[test]
 fn bytes_that_the_vocabulary_lacks_cause_a_warning() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_chats(dir);
     let path = dir.join("model/tokenizer.json");
     fs::write(&path, fs::read_to_string(&path).unwrap().replace(r#""~":"#, r#""~~":"#)).unwrap();
-    for (word, is_lossy) in [("ab ", false), ("a~b ", true)] {
+    for word in ["ab ", "a~b "] {
         fs::write(dir.join("words.txt"), word.repeat(5000)).unwrap();
-        let ran = prepare(dir, "words.txt", &["--block-tokens=65"]).ok();
-        assert_eq!(ran.stderr.contains("drops or replaces"), is_lossy, "{}", ran.stderr);
+        prepare(dir, "words.txt", &["--block-tokens=65"]).warned();
     }
 }
 
 #[test]
 fn side_files_cannot_link_to_secrets() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_chats(dir);
@@ -343,11 +334,10 @@ fn side_files_cannot_link_to_secrets() {
     };
     for name in ["special_tokens_map.json", "added_tokens.json", "chat_template.jinja"] {
         link(&format!("model/{name}"));
-        prepare(dir, "chats.jsonl", &[]).refused(1, &[name, "an untrusted symlink"]);
+        prepare(dir, "chats.jsonl", &[]).refused(1);
         fs::remove_file(dir.join("model").join(name)).unwrap();
     }
     // A federation would publish this file of a dataset.
     link("plain/tokenizer_config.json");
-    run_in(dir, &["federation", "create", "--out", "g.toml", "--dir=node", "plain"])
-        .refused(1, &["an untrusted symlink"]);
+    run_in(dir, &["federation", "create", "--out", "g.toml", "--dir=node", "plain"]).refused(1);
 }

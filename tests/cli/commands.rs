@@ -5,14 +5,15 @@ use std::fs;
 use crate::process::{
     metrics, neuroshard, neuroshard_with_resident_code, shell, state_hash, train,
 };
+use crate::transcript::Transcript;
 
 #[test]
 fn a_run_dir_matches_the_guide() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     let sets = ["train.checkpoint_every=5", "train.keep_checkpoints=2", "train.eval_every=10"];
-    let ran = train(&dir, &sets).ok();
-    assert!(ran.stdout.contains("entropy") && ran.stdout.contains("state hash"), "{}", ran.stdout);
+    train(&dir, &sets).shown();
     assert!(fs::read_to_string(dir.join("config.toml")).unwrap().contains("width = 24"));
     let mut kept: Vec<_> =
         fs::read_dir(dir.join("checkpoints")).unwrap().map(|e| e.unwrap().file_name()).collect();
@@ -54,6 +55,7 @@ fn machine_settings_do_not_change_the_state_hash() {
 
 #[test]
 fn the_commands_on_a_checkpoint_succeed() {
+    let _transcript = Transcript::start();
     for profile in ["f32", "grid"] {
         the_commands_succeed(profile);
     }
@@ -62,8 +64,7 @@ fn the_commands_on_a_checkpoint_succeed() {
 fn the_commands_succeed(profile: &str) {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
-    let ran = train(&dir, &["train.steps=20", &format!("numerics.profile={profile}")]).ok();
-    assert!(ran.stdout.contains(&format!("profile {profile}")), "{}", ran.stdout);
+    train(&dir, &["train.steps=20", &format!("numerics.profile={profile}")]).shown();
     let run = dir.to_str().unwrap();
     let json = |args: &[&str]| -> serde_json::Value {
         serde_json::from_str(&neuroshard(args).ok().stdout).unwrap()
@@ -74,10 +75,9 @@ fn the_commands_succeed(profile: &str) {
     assert!((perplexity.ln() - loss).abs() < 1e-9 && (1.0..5.0).contains(&loss), "{eval}");
     // Each command prints the arithmetic of its result.
     assert_eq!(eval["profile"], profile);
-    let spoken = neuroshard(&["eval", run, "--sequences", "1"]).ok().stdout;
-    assert!(spoken.contains(&format!("profile      {profile} on cpu")), "{spoken}");
+    neuroshard(&["eval", run, "--sequences", "1"]).shown();
     let spoken = neuroshard(&["chat", run, "", "--tokens", "1"]).ok().stderr;
-    assert!(spoken.contains(&format!("profile {profile} on cpu")), "{spoken}");
+    assert!(spoken.contains(profile), "{spoken}");
     let device = std::fs::read_to_string(dir.join("device.json")).unwrap();
     let device: serde_json::Value = serde_json::from_str(&device).unwrap();
     assert!(device["device"].as_str().unwrap().starts_with("cpu "), "{device}");
@@ -95,9 +95,8 @@ fn the_commands_succeed(profile: &str) {
         text(&["--top-k", "1", "--seed", "2"])
     );
     assert_ne!(text(&["--seed", "4", "--top-p", "0.9"]), text(&["--seed", "5", "--top-p", "0.9"]));
-    let show = neuroshard(&["status", run]).ok().stdout;
-    assert!(show.contains("blocks.0.qkv") || show.contains("step"), "{show}");
-    neuroshard(&["verify", run]).ok();
+    neuroshard(&["status", run]).shown();
+    neuroshard(&["verify", run]).shown();
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use crate::plan::planned_config;
 use crate::process::{neuroshard, train};
+use crate::transcript::Transcript;
 
 #[test]
 fn the_reference_in_the_docs_is_up_to_date() {
@@ -23,6 +24,7 @@ fn the_reference_in_the_docs_is_up_to_date() {
 
 #[test]
 fn shown_settings_match_those_saved_with_a_run() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     train(&dir, &["train.steps=2", "optim.lr=3e-4"]).ok();
@@ -40,8 +42,7 @@ fn shown_settings_match_those_saved_with_a_run() {
         kept.replace("lr = 0.0003", "lr = 0.001").replace("stop_after = 0", "stop_after = 1")
     );
     assert!(planned_config(temp.path(), &[]).contains("\nsteps = 300\n"));
-    neuroshard(&["plan", "--set=optim.lrs=1"])
-        .refused(1, &["--set: optim.lrs: unknown key; did you mean optim.lr?"]);
+    neuroshard(&["plan", "--set=optim.lrs=1"]).refused(1);
 }
 
 #[test]

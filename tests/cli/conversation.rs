@@ -19,6 +19,7 @@ use tempfile::TempDir;
 use crate::process::{neuroshard, shell, train};
 use crate::program::{Process, TIMEOUT, program};
 use crate::terminal::new_terminal;
+use crate::transcript::Transcript;
 
 /// A directory with the run `run`, whose model has a chat template and a context of 128 tokens.
 fn chat_model() -> TempDir {
@@ -192,6 +193,7 @@ fn ctrl_c_stops_an_answer_and_not_the_program() {
 
 #[test]
 fn a_base_model_continues_beyond_its_context() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let run = temp.path().join("run");
     train(&run, &["train.steps=1"]).ok();
@@ -205,12 +207,12 @@ fn a_base_model_continues_beyond_its_context() {
     let screen = terminal.enter("\r");
     assert!(screen.contains("context of 16 tokens"), "{screen}");
     terminal.exit_with("\x04");
-    neuroshard(&["chat", run.to_str().unwrap(), &["He"; 16].join(" ")])
-        .refused(1, &["16 tokens", "--tokens N"]);
+    neuroshard(&["chat", run.to_str().unwrap(), &["He"; 16].join(" ")]).refused(1);
 }
 
 #[test]
 fn a_pipe_is_read_before_the_prompt() {
+    let _transcript = Transcript::start();
     let temp = chat_model();
     let run = temp.path().join("run");
     let run = run.to_str().unwrap();
@@ -224,10 +226,10 @@ fn a_pipe_is_read_before_the_prompt() {
     assert_eq!(prompt("echo 16", ""), "16");
     assert_eq!(prompt("echo 16", "25"), "16\n\n25");
     assert_eq!(prompt("true", "25"), "25");
-    piped("true", "").refused(1, &["no PROMPT"]);
-    piped("yes", "").refused(1, &["stdin has more than 8 MiB"]);
-    piped("printf '\\377'", "").refused(1, &["stdin is not UTF-8"]);
-    piped("echo 16", "--set train.steps=1").refused(2, &["device.kind=cpu"]);
+    piped("true", "").refused(1);
+    assert!(piped("yes", "").refused(1).stderr.contains("8 MiB"));
+    piped("printf '\\377'", "").refused(1);
+    piped("echo 16", "--set train.steps=1").refused(2);
 
     // A stdin that stays open and silent does not hold up a PROMPT.
     let mut command = program(&["chat", run, "16", "--tokens=4"]);

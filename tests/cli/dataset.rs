@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use neuroshard::job::{PrepareOptions, PrepareProgress, PrepareStage, prepare};
 
 use crate::process::neuroshard;
+use crate::transcript::Transcript;
 
 fn text() -> String {
     let words = ["the", "whale", "sails", "round", "cape", "horn", "and", "never", "sleeps"];
@@ -21,35 +22,35 @@ fn root_of(stdout: &str) -> &str {
 
 #[test]
 fn a_dir_is_shown_verified_and_proved() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("a.txt"), text()).unwrap();
     let data = path("data");
     let proof = path("proof");
-    let ran = neuroshard(&["prepare", &path("a.txt"), "--out", &data, "--vocab-size", "300"]).ok();
+    let ran =
+        neuroshard(&["prepare", &path("a.txt"), "--out", &data, "--vocab-size", "300"]).shown();
     let root = root_of(&ran.stdout);
     assert!(neuroshard(&["status", &data]).ok().stdout.contains(root));
     neuroshard(&["verify", &data, "--trust", root]).ok();
     let other = "00".repeat(32);
-    neuroshard(&["verify", &data, "--trust", &other])
-        .refused(1, &["manifest.json", "another dataset"]);
-    neuroshard(&["verify", &data, "--trust", "xyz"]).refused(2, &["xyz"]);
+    neuroshard(&["verify", &data, "--trust", &other]).refused(1);
+    neuroshard(&["verify", &data, "--trust", "xyz"]).refused(2);
     let args = ["prove", &data, "3", &proof, "--seq-len", "256"];
     neuroshard(&args).ok();
-    neuroshard(&args).refused(1, &["proof", "exists"]);
+    neuroshard(&args).refused(1);
     fs::rename(&data, path("elsewhere")).unwrap();
-    let ran = neuroshard(&["verify", &proof, "--trust", root]).ok();
-    assert!(ran.stdout.contains("training sequence 3"), "{}", ran.stdout);
-    neuroshard(&["verify", &proof]).refused(2, &[]);
+    neuroshard(&["verify", &proof, "--trust", root]).shown();
+    neuroshard(&["verify", &proof]).refused(2);
     let ran = neuroshard(&["status", &proof]).ok();
     assert_eq!(ran.stdout.lines().last().unwrap().split(' ').count(), 257);
-    let ran = neuroshard(&["verify", &proof, "--trust", &other]).refused(1, &[]);
-    assert!(ran.stdout.contains("INVALID") && ran.stdout.contains(root), "{}", ran.stdout);
+    let ran = neuroshard(&["verify", &proof, "--trust", &other]).refused(1);
+    assert!(ran.stdout.contains(root), "{}", ran.stdout);
     let mut bytes = fs::read(&proof).unwrap();
     bytes.truncate(100);
     fs::write(&proof, &bytes).unwrap();
-    neuroshard(&["verify", &proof, "--trust", root]).refused(1, &["proof", "truncated"]);
-    neuroshard(&["status", &data]).refused(1, &["does not exist"]);
+    neuroshard(&["verify", &proof, "--trust", root]).refused(1);
+    neuroshard(&["status", &data]).refused(1);
 }
 
 /// Kills a preparation as soon as it has finished some shards.
@@ -140,6 +141,7 @@ fn a_killed_preparation_resumes_to_the_same_root() {
 
 #[test]
 fn keys_are_generated_once_and_sign_datasets() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("a.txt"), text()).unwrap();
@@ -148,14 +150,13 @@ fn keys_are_generated_once_and_sign_datasets() {
     for existing in ["key", "key/key"] {
         assert_eq!(neuroshard(&["key", &path(existing)]).ok().stdout.trim(), public);
     }
-    neuroshard(&["key", &path("a.txt")]).refused(1, &["a.txt"]);
+    assert!(neuroshard(&["key", &path("a.txt")]).exited(1).stderr.contains("a.txt"));
     assert_eq!(fs::read_to_string(path("a.txt")).unwrap(), text());
     let input = path("a.txt");
     let data = path("data");
     let all = ["prepare", &input, "--out", &data, "--vocab-size", "300", "--sign", &path("key")];
     neuroshard(&all).ok();
-    let ran = neuroshard(&["verify", &data, "--trust", &public]).ok();
+    let ran = neuroshard(&["verify", &data, "--trust", &public]).shown();
     assert!(ran.stdout.contains(&public), "{}", ran.stdout);
-    neuroshard(&["verify", &data, "--trust", &"11".repeat(32)])
-        .refused(1, &["manifest.json", "not by"]);
+    neuroshard(&["verify", &data, "--trust", &"11".repeat(32)]).refused(1);
 }

@@ -12,6 +12,7 @@ use serde_json::Value;
 use crate::chat_data::{messages, prepare_chats};
 use crate::process::metrics;
 use crate::starts::{run_in, train_args};
+use crate::transcript::Transcript;
 
 fn ok(dir: &Path, line: &str) -> String {
     run_in(dir, &Vec::from_iter(line.split(' '))).ok().stdout
@@ -58,6 +59,7 @@ fn sorted_chats_are_shuffled_and_score_as_they_do_alone() {
 
 #[test]
 fn the_unit_of_privacy_is_one_chat() {
+    let _transcript = Transcript::start();
     let (temp, dataset) = sorted_chats();
     let dir = temp.path();
     let units: HashSet<_> = (0..40).map(|i| dataset.privacy_unit(i, 128).unwrap()).collect();
@@ -69,15 +71,15 @@ fn the_unit_of_privacy_is_one_chat() {
         run_in(dir, &train_args(&[run], &sets))
     };
     // The default delta is 1 / (10 * units).
-    let said = train("run", "train.seq_len=128").ok().stdout;
-    assert!(said.contains("delta 2.5e-3") && said.contains("per-chat"), "{said}");
-    train("cut", "train.seq_len=64").refused(1, &["each chat on its own", "--seq-len 64"]);
+    let said = train("run", "train.seq_len=128").shown().stdout;
+    assert!(said.contains("delta 2.5e-3"), "{said}");
+    train("cut", "train.seq_len=64").refused(1);
 
     // Without a separator, the chats of a sequence could not be told apart.
     let mut manifest = Manifest { separator: None, ..Manifest::load(&dir.join("sorted")).unwrap() };
     manifest.root = manifest.compute_root().unwrap();
     fs::write(dir.join("sorted/manifest.json"), serde_json::to_vec(&manifest).unwrap()).unwrap();
-    train("joined", "train.seq_len=128").refused(1, &["separator: missing"]);
+    train("joined", "train.seq_len=128").refused(1);
 }
 
 #[test]

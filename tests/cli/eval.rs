@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::process::{metrics, state_hash};
 use crate::starts::{run_in, train_args};
+use crate::transcript::{self, Transcript};
 
 fn write(path: &Path, text: &str) {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -26,7 +27,7 @@ fn texts(word: &str, count: usize) -> Vec<String> {
 }
 
 /// Prepares `set/` as `data`, with small blocks, and returns the output.
-fn prepare_set(dir: &Path) -> String {
+fn prepare_set(dir: &Path) -> crate::process::Ran {
     // The first document of each held-out file is also in the training file.
     let train = [texts("apple", 40), texts("violet", 1), texts("turnip", 1)].concat();
     write(&dir.join("set/train.jsonl"), &records(&train));
@@ -36,7 +37,7 @@ fn prepare_set(dir: &Path) -> String {
         &records(&[texts("turnip", 4), texts("turnip", 1)].concat()),
     );
     let prepare = ["prepare", "set", "--out=data", "--vocab-size=280", "--block-tokens=33"];
-    run_in(dir, &prepare).ok().stdout
+    run_in(dir, &prepare).ok()
 }
 
 fn train(dir: &Path, run: &[&str], sets: &[&str]) -> crate::process::Ran {
@@ -65,6 +66,7 @@ fn reference_loss<'a>(model: &mut Model, sequences: impl Iterator<Item = &'a [u3
 
 #[test]
 fn every_token_is_scored_once_in_files_and_in_datasets() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_set(dir);
@@ -98,9 +100,7 @@ fn every_token_is_scored_once_in_files_and_in_datasets() {
     // out.
     let blocks = ["--out=plain", "--tokenizer=data/tokenizer.json", "--block-tokens=20"];
     let prepare = ["prepare", "set/dev.jsonl", "--heldout-one-in=2"];
-    assert!(
-        run_in(dir, &[&prepare[..], &blocks].concat()).ok().stderr.contains("no training files")
-    );
+    run_in(dir, &[&prepare[..], &blocks].concat()).warned();
     let all = Manifest::load(&dir.join("plain")).unwrap().tokens;
     let whole = eval(dir, &["plain"]);
     let [trained, held] = ["train", "validation"].map(|it| eval(dir, &["plain", "--split", it]));
@@ -110,24 +110,21 @@ fn every_token_is_scored_once_in_files_and_in_datasets() {
     assert!(held["left_out"].to_string().contains(&format!("of {} blocks", held_tokens / 19)));
 
     for data in ["plain", "set"] {
-        let said = run_in(dir, &["eval", "r", data, "--sequences=2"]).ok().stdout;
-        assert!(said.contains("the first 2 sequences") && said.contains("32 in 2"), "{said}");
-        assert!(said.contains("left out     all later sequences"), "{said}");
+        run_in(dir, &["eval", "r", data, "--sequences=2"]).shown();
     }
     write(&dir.join("bad.jsonl"), "{\"body\": \"a b\"}\n{\"body\": \"\"}\n{\"body\": \"cut\n");
     let data = Some(dir.join("bad.jsonl"));
     let options = EvalOptions { data, field: Some("body".into()), ..EvalOptions::default() };
     let left_out = model.evaluate(&options).unwrap().left_out;
-    assert!(left_out.concat().contains("bad.jsonl, line 3"), "{left_out:?}");
+    transcript::record(left_out.join("\n"));
     let strict = EvalOptions { max_bad_records: MaxBadRecords::Count(0), ..options };
-    assert!(model.evaluate(&strict).unwrap_err().to_string().contains("line 3"));
-    let refused =
-        |args: &[&str], words| run_in(dir, &[&["eval", "r"], args].concat()).refused(1, &[words]);
-    refused(&["bad.jsonl"], "no field \"text\"");
-    refused(&["plain", "--split=test"], "nothing to score in the test split of plain");
-    run_in(dir, &["eval", "r", "plain", "--logits=1"]).refused(2, &["--logits"]);
+    transcript::record(model.evaluate(&strict).unwrap_err());
+    let refused = |args: &[&str]| run_in(dir, &[&["eval", "r"], args].concat()).refused(1);
+    refused(&["bad.jsonl"]);
+    refused(&["plain", "--split=test"]);
+    run_in(dir, &["eval", "r", "plain", "--logits=1"]).refused(2);
     crate::starts::prepare(dir, "other", &["un", "deux"]);
-    refused(&["other"], "another tokenizer");
+    refused(&["other"]);
 }
 
 #[test]
@@ -161,12 +158,10 @@ fn eval_repeats_the_loss_that_train_printed() {
 
 #[test]
 fn held_out_files_train_neither_model_nor_tokenizer() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    let said = prepare_set(dir);
-    for words in ["held-out set: set/dev.jsonl", "test`: set/test/0.jsonl", "--ignore-splits"] {
-        assert!(said.contains(words), "{said}");
-    }
+    prepare_set(dir).shown();
     let dataset = Dataset::from(Corpus::open(&dir.join("data")).unwrap());
     let corpus = dataset.corpus().unwrap();
     for (subset, count, own) in [
@@ -242,6 +237,7 @@ fn splits_are_recognized_by_whole_words_within_the_given_directory() {
 
 #[test]
 fn validation_loss_is_rank_independent_and_does_not_affect_training() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_set(dir);
@@ -250,9 +246,7 @@ fn validation_loss_is_rank_independent_and_does_not_affect_training() {
     run_in(dir, &[&["prepare"], &own[..]].concat()).ok();
     let sets =
         ["data.validation=['own', 'data']", "train.eval_sequences=3", "metrics.tensorboard=true"];
-    let ran = train(dir, &["r"], &sets).ok();
-    assert!(ran.stderr.contains("on validation-0-own"), "{}", ran.stderr);
-    assert!(ran.stdout.contains("validation-1-data"), "{}", ran.stdout);
+    train(dir, &["r"], &sets).shown();
     // They may be added when a run resumes.
     train(dir, &["plain"], &["train.stop_after=1"]).ok();
     let rest = [&sets[..], &["train.stop_after=2", "parallel.oversubscribe=true"]].concat();
@@ -279,15 +273,12 @@ fn validation_loss_is_rank_independent_and_does_not_affect_training() {
     assert!(all.contains("eval_loss/validation-0-own") && all.contains("r, validation-0-own"));
 
     crate::starts::prepare(dir, "other", &["un", "deux"]);
-    train(dir, &["bad"], &["data.validation=['other']"])
-        .refused(1, &["other: prepared with another"]);
-    train(dir, &["bad"], &["data.validation=['own.txt']"])
-        .refused(1, &["own.txt", "neuroshard prepare"]);
+    train(dir, &["bad"], &["data.validation=['other']"]).refused(1);
+    train(dir, &["bad"], &["data.validation=['own.txt']"]).refused(1);
 
     write(&dir.join("dev.txt"), "violet");
     let short = ["prepare", "dev.txt", "--out=short"];
     run_in(dir, &[&short[..], &[own[0], own[2], own[3]]].concat()).ok();
-    train(dir, &["bad"], &["data.validation=['short']"]).refused(1, &["shorter than one sequence"]);
-    let said = train(dir, &["unevaluated"], &["data.dir=short"]).ok().stderr;
-    assert!(said.contains("short gets no held-out loss"), "{said}");
+    train(dir, &["bad"], &["data.validation=['short']"]).refused(1);
+    train(dir, &["unevaluated"], &["data.dir=short"]).warned();
 }

@@ -9,6 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::process::{PROGRAM, Ran, neuroshard};
 use crate::starts::run_in;
+use crate::transcript::Transcript;
 
 /// Writes a genesis file for one member.
 fn new_genesis(dir: &Path, file: &str, member: &str) -> Ran {
@@ -17,30 +18,26 @@ fn new_genesis(dir: &Path, file: &str, member: &str) -> Ran {
 
 #[test]
 fn an_invalid_member_is_rejected_with_a_remedy() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let key = run_in(dir, &["key", "bern"]).ok().stdout;
     let new = |member: &str| new_genesis(dir, "f.toml", &member.replace("KEY", key.trim()));
-    new("bern=@10.0.0.1:1").refused(1, &["--member bern", "64 hexadecimal", "neuroshard key"]);
-    new("bern=KEY@node.unibe.ch").refused(1, &["members.addresses", "bern", "HOST:PORT"]);
-    new("bern=KEY@0.0.0.0:4919").refused(1, &["the command line: members.addresses"]);
+    new("bern=@10.0.0.1:1").refused(1);
+    new("bern=KEY@node.unibe.ch").refused(1);
+    new("bern=KEY@0.0.0.0:4919").refused(1);
     assert!(!dir.join("f.toml").exists());
-    let shown = new("bern=KEY@node.invalid:4919,tcp://[2001:db8::1]:443").ok().stdout;
-    for words in ["SYNTHETIC", "random, from seed 1", "learning rate", "by invitation", "round_pay"]
-    {
-        assert!(shown.contains(words), "no {words} in {shown}");
-    }
-    assert!(shown.contains("blocks: of 1 validator, 0 may be offline"), "{shown}");
+    new("bern=KEY@node.invalid:4919,tcp://[2001:db8::1]:443").shown();
     // Names are not resolved here, and stay names.
     assert!(fs::read_to_string(dir.join("f.toml")).unwrap().contains("\"node.invalid:4919\""));
-    new("bern=KEY@10.0.0.1:4919").refused(1, &["f.toml already exists", "name another file"]);
+    new("bern=KEY@10.0.0.1:4919").refused(1);
     run_in(dir, &["join", "f.toml", "--dir=bern", "--no-start"]).ok();
-    run_in(dir, &["federation", "start", "bern", "--vote-at-once"])
-        .refused(1, &["first run without it"]);
+    run_in(dir, &["federation", "start", "bern", "--vote-at-once"]).refused(1);
 }
 
 #[test]
 fn a_manifest_that_is_too_large_for_a_fraud_proof_is_refused() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     fs::write(dir.join("text.txt"), "a b c d ".repeat(3000)).unwrap();
@@ -50,9 +47,8 @@ fn a_manifest_that_is_too_large_for_a_fraud_proof_is_refused() {
     let path = dir.join("data/manifest.json");
     fs::write(&path, fs::read_to_string(&path).unwrap() + &" ".repeat(32 << 20)).unwrap();
     // A member cannot rely on the check of whoever wrote the genesis file.
-    run_in(dir, &["join", "f.toml", "--dir=bern", "--set=data.dir=data"])
-        .refused(1, &["too many for a fraud proof"]);
-    new(&["data"]).0.refused(1, &["too many for a fraud proof"]);
+    run_in(dir, &["join", "f.toml", "--dir=bern", "--set=data.dir=data"]).refused(1);
+    new(&["data"]).0.refused(1);
 }
 
 /// A function that runs `federation create` for two members, and returns the text of its file.
@@ -97,6 +93,7 @@ fn rounds_are_as_long_as_the_slowest_member_needs() {
 
 #[test]
 fn a_slow_link_gets_one_bit_updates_and_a_run_keeps_enough_rounds() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let new = pair_in(temp.path());
     let fast = new(&["--mbit=1000", "--tokens-per-s=1e4"]).1;
@@ -119,15 +116,15 @@ fn a_slow_link_gets_one_bit_updates_and_a_run_keeps_enough_rounds() {
         ("train.steps=500", "sign", "50 with the founders alone, each of 10 inner"),
     ] {
         let (ran, genesis) = new(&["--mbit=0.01", "--tokens-per-s=1e5", "--set", set]);
-        let ran = ran.ok();
+        let ran = ran.warned();
         assert!(genesis.contains(&format!("kind = \"{codec}\"")), "{set}: {genesis}");
         assert!(ran.stdout.contains(&format!("rounds      {rounds}")), "{set}: {}", ran.stdout);
-        assert!(ran.stderr.contains("will wait"), "{set}: {}", ran.stderr);
     }
 }
 
 #[test]
 fn snapshots_and_shares_follow_from_links_and_compute() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let new = pair_in(temp.path());
     // Synchronization takes 2.7 s, or 8 steps. A snapshot of 31 MB takes 126 s, or 13 rounds.
@@ -149,74 +146,67 @@ fn snapshots_and_shares_follow_from_links_and_compute() {
     assert!(new(&[]).1.contains("overlap_steps = 5\n"));
     let granted = new(&["--member=bern,speed=1e6", "--member=jena,speed=3.2e5"]).1;
     assert!(granted.contains("shares = 3\n") && granted.contains("shares = 1\n"), "{granted}");
-    new(&["--member=bern,speed=1"]).0.refused(1, &["--member", "once for each member"]);
+    new(&["--member=bern,speed=1"]).0.refused(1);
 }
 
 #[test]
 fn a_genesis_file_shows_the_faults_that_its_grants_survive() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let new = pair_in(temp.path());
-    let equal = new(&[]).0.ok().stdout;
-    assert!(equal.contains("0 may cheat; they halt if bern or jena is offline\n"), "{equal}");
+    new(&[]).0.shown();
     new(&["--set=members.1.votes=0", "--set=members.1.shares=4"]).0.ok();
-    let shown = run_in(temp.path(), &["status", "f.toml"]).ok().stdout;
-    for words in [
-        "jena  votes 0  shares 4",
-        "blocks: of 1 validator, 0 may be offline and 0 may cheat; they halt if bern is offline\n",
-        "rounds: of 2 trainers, 1 may be offline and 0 may cheat\n",
-    ] {
-        assert!(shown.contains(words), "no {words} in {shown}");
-    }
-    new(&["--set=members.0.votes=0", "--set=members.1.votes=0"]).0.refused(1, &["vote"]);
+    run_in(temp.path(), &["status", "f.toml"]).shown();
+    new(&["--set=members.0.votes=0", "--set=members.1.votes=0"]).0.refused(1);
 }
 
 #[test]
 fn a_rejected_founding_leaves_no_files() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let names = |path: &str| neuroshard_base::files::list_names(&dir.join(path)).unwrap();
-    for (file, flag, words) in [
-        ("f.toml", "--set=train.stebs=1", "train.stebs"),
-        ("f.toml", "missing.txt", "missing.txt"),
-        ("f.toml", "--continue=missing", "missing has no node"),
-        ("missing/f.toml", "--name=bern", "missing/f.toml"),
+    for (file, flag) in [
+        ("f.toml", "--set=train.stebs=1"),
+        ("f.toml", "missing.txt"),
+        ("f.toml", "--continue=missing"),
+        ("missing/f.toml", "--name=bern"),
     ] {
-        run_in(dir, &["federation", "create", "--out", file, "--dir=a/b", flag])
-            .refused(1, &[words]);
+        run_in(dir, &["federation", "create", "--out", file, "--dir=a/b", flag]).refused(1);
         assert_eq!(names(""), [""; 0], "{flag}");
     }
     // What was there before stays.
     let key = run_in(dir, &["key", "a"]).ok().stdout;
     let before = names("a").len();
     run_in(dir, &["federation", "create", "--out", "f.toml", "--dir=a", "--set=train.stebs=1"])
-        .refused(1, &[]);
+        .refused(1);
     assert_eq!(names("a").len(), before);
     assert_eq!(run_in(dir, &["key", "a"]).ok().stdout, key);
 }
 
 #[test]
 fn founding_needs_a_directory_for_a_model_and_warns_of_many_epochs() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let new = ["federation", "create", "--out", "f.toml"];
-    run_in(dir, &[&new[..], &["--member=a", "--from=b"]].concat()).refused(1, &["add --dir"]);
+    run_in(dir, &[&new[..], &["--member=a", "--from=b"]].concat()).refused(1);
     let words = Vec::from_iter((1..=3000).map(|number| format!("word{number} ")));
     fs::write(dir.join("text.txt"), words.concat()).unwrap();
     let flags = ["--dir=a", "text.txt", "--set=train.seq_len=16", "--tokens=10M"];
-    let warnings = run_in(dir, &[&new[..], &flags].concat()).ok().stderr;
-    assert!(warnings.contains("epochs of the dataset"), "{warnings}");
+    run_in(dir, &[&new[..], &flags].concat()).warned();
 }
 
 #[test]
 fn a_new_model_and_its_budget_suit_the_text() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let words = Vec::from_iter((1..=30_000).map(|number| format!("word{number} ")));
     fs::write(dir.join("text.txt"), words.concat()).unwrap();
     let create = |name: &str, flags: &[&str]| {
         let create = ["federation", "create", "text.txt", "--no-start", "--dir", name];
-        let warnings = run_in(dir, &[&create, flags].concat()).ok().stderr;
-        assert!(!warnings.contains("epochs of the dataset"), "{warnings}");
+        run_in(dir, &[&create, flags].concat()).warned();
         fs::read_to_string(dir.join(name).join("genesis.toml")).unwrap()
     };
     let fitted = create("a", &[]);
@@ -227,6 +217,7 @@ fn a_new_model_and_its_budget_suit_the_text() {
 
 #[test]
 fn defaults_adapt_to_explicit_settings() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let new = pair_in(temp.path());
     for (set, kept) in [
@@ -262,68 +253,66 @@ fn defaults_adapt_to_explicit_settings() {
     // The batch of one member decides, not that of both.
     let large = ["--set=outer.inner_steps=10", "--set=train.batch_sequences=256"];
     assert!(short.contains("0.999") && new(&large).1.contains("0.9938"), "{short}");
-    new(&["--mbit=0", "--tokens-per-s=1"]).0.refused(2, &["--mbit", "use a number above 0"]);
-    new(&["--set=train.tokens=0"]).0.refused(1, &["train.tokens"]);
-    new(&["--mbit=1"]).0.refused(2, &["--tokens-per-s"]);
+    new(&["--mbit=0", "--tokens-per-s=1"]).0.refused(2);
+    new(&["--set=train.tokens=0"]).0.refused(1);
+    new(&["--mbit=1"]).0.refused(2);
 }
 
 #[test]
 fn a_node_that_never_ran_explains_how_to_start_it() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     fs::create_dir(temp.path().join("nope")).unwrap();
     fs::write(temp.path().join("nope/key"), "neuroshard key 1 ").unwrap();
-    let words = ["nope has no node", "neuroshard join FILE --dir nope"];
-    run_in(temp.path(), &["status", "nope"]).refused(1, &words);
+    run_in(temp.path(), &["status", "nope"]).refused(1);
 }
 
 #[test]
 fn a_lone_argument_is_a_directory_or_else_an_id_or_a_key() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
-    let refused = |args: &[&str], words: &str| {
-        run_in(temp.path(), &[&["federation"], args].concat()).refused(1, &[words]);
-    };
+    let refused = |args: &[&str]| run_in(temp.path(), &[&["federation"], args].concat()).refused(1);
     let id = "5f".repeat(16);
     let key = run_in(temp.path(), &["key", "other"]).ok().stdout;
     for args in [&["vote"][..], &["vote", &id], &["invite", key.trim()], &["leave"]] {
-        refused(args, "there is no directory member");
+        refused(args);
     }
-    refused(&["vote", "membr"], "membr is neither a directory nor the ID");
-    refused(&["invite", "membr"], "membr is neither a directory nor a public key");
-    refused(&["vote", "membr", &id], "there is no directory membr");
-    refused(&["vote", "other"], "other has no node");
-    refused(&["vote", "other", "--withdraw"], "--withdraw needs an ID");
+    refused(&["vote", "membr"]);
+    refused(&["invite", "membr"]);
+    refused(&["vote", "membr", &id]);
+    refused(&["vote", "other"]);
+    refused(&["vote", "other", "--withdraw"]);
 
     run_in(temp.path(), &["key"]).ok();
-    refused(&["vote", &id], "member has no node");
-    refused(&["invite", key.trim(), "--places=1"], "leave out the key");
-    run_in(temp.path(), &["federation", "invite", "--public"])
-        .refused(2, &["use --volunteer public"]);
+    refused(&["vote", &id]);
+    refused(&["invite", key.trim(), "--places=1"]);
+    run_in(temp.path(), &["federation", "invite", "--public"]).refused(2);
 }
 
 #[test]
 fn a_refused_demo_writes_nothing() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    for (flags, word) in [
-        (["--set", "train.stebs=1"], "train.stebs"),
-        (["--set", "data.dir=nope"], "nope"),
-        (["--config", "nope.toml"], "nope.toml"),
-        (["--members=1", "--cheat=zero"], "must be honest"),
+    for flags in [
+        ["--set", "train.stebs=1"],
+        ["--set", "data.dir=nope"],
+        ["--config", "nope.toml"],
+        ["--members=1", "--cheat=zero"],
     ] {
-        run_in(dir, &[&["demo"][..], &flags].concat()).refused(1, &[word]);
-        run_in(dir, &[&["demo", "--dir", "new"][..], &flags].concat()).refused(1, &[word]);
+        run_in(dir, &[&["demo"][..], &flags].concat()).refused(1);
+        run_in(dir, &[&["demo", "--dir", "new"][..], &flags].concat()).refused(1);
     }
     assert_eq!(fs::read_dir(dir).unwrap().count(), 0);
-    neuroshard(&["demo", "--members", "100000"]).refused(2, &["--members", "1..=64"]);
+    neuroshard(&["demo", "--members", "100000"]).refused(2);
 
     fs::create_dir(dir.join("letters")).unwrap();
     fs::write(dir.join("letters/anna.txt"), "Dear Ben").unwrap();
-    let words = ["letters has files, but no federation", "new or an empty --dir"];
-    run_in(dir, &["demo", "--dir", "letters"]).refused(1, &words);
+    run_in(dir, &["demo", "--dir", "letters"]).refused(1);
     // The directory of a node of another federation.
     let key = run_in(dir, &["key", "node"]).ok().stdout;
     new_genesis(dir, "node/genesis.toml", &format!("a={}@10.0.0.1:1", key.trim())).ok();
-    run_in(dir, &["demo", "--dir", "node"]).refused(1, &["node has files, but no federation"]);
+    run_in(dir, &["demo", "--dir", "node"]).refused(1);
     assert_eq!(fs::read_dir(dir.join("letters")).unwrap().count(), 1);
 }
 
@@ -417,7 +406,7 @@ fn check_fraud_proof(dir: &Path, proof: &str) -> String {
     }
     fs::File::create(dir.join("sparse.proof")).unwrap().set_len(1 << 40).unwrap();
     is_invalid(&["sparse.proof"], "larger than any fraud proof");
-    verify(&["missing"]).refused(2, &["missing"]);
+    verify(&["missing"]).exited(2);
     finding
 }
 
@@ -431,10 +420,10 @@ fn check_exported_proof(dir: &Path, proof: &str, finding: &str) {
     let mut chain = fs::read(dir.join("whole")).unwrap();
     *chain.last_mut().unwrap() ^= 1;
     fs::write(dir.join("tampered"), chain).unwrap();
-    verify("tampered").refused(1, &["a fraud proof does not match its hash"]);
+    assert!(verify("tampered").exited(1).stderr.contains("does not match its hash"));
     fs::remove_file(proof).unwrap();
     export("bare");
-    verify("bare").refused(2, &["cannot check the slashing of david"]);
+    assert!(verify("bare").exited(2).stderr.contains("the slashing of david"));
 }
 
 #[test]

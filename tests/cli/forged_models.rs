@@ -12,6 +12,7 @@ use crate::golden_runs::copy_golden;
 use crate::hostile_dirs::{checkpoint, forge};
 use crate::lora::run;
 use crate::process::train;
+use crate::transcript::Transcript;
 
 type ManifestEdit = fn(&mut Value);
 
@@ -29,21 +30,23 @@ fn fact_of(dir: &Path, fact: &str) -> String {
 }
 
 fn assert_is_ambiguous(dir: &Path) {
-    for command in ["verify r", "audit r", "status r", "export r out", "train --from r --out o"] {
-        let ran = run(dir, command);
-        assert!(ran.code != Some(0) && ran.stderr.contains("r is ambiguous"), "{command}: {ran:?}");
+    for command in ["verify r", "audit r"] {
+        run(dir, command).refused(2);
+    }
+    for command in ["status r", "export r out", "train --from r --out o"] {
+        run(dir, command).refused(1);
     }
 }
 
-fn assert_is_forged(dir: &Path, chain: &str, words: &str) {
+fn assert_is_forged(dir: &Path, chain: &str) {
     for command in ["verify", "audit"] {
-        let ran = run(dir, &format!("{command} r --trust {chain}")).refused(1, &[]);
-        assert!(ran.stdout.contains(words), "{command}: {}", ran.stdout);
+        run(dir, &format!("{command} r --trust {chain}")).refused(1);
     }
 }
 
 #[test]
 fn a_run_with_a_hugging_face_model_in_it_is_refused() {
+    let _transcript = Transcript::start();
     let (temp, _) = published("muon-run", "chain");
     let dir = temp.path();
     fs::write(dir.join("r/config.json"), r#"{"editor": "vi"}"#).unwrap();
@@ -57,36 +60,39 @@ fn a_run_with_a_hugging_face_model_in_it_is_refused() {
 
 #[test]
 fn checkpoints_are_taken_from_one_place() {
+    let _transcript = Transcript::start();
     let (temp, chain) = published("muon-run", "chain");
     let dir = temp.path();
     let other = copy_golden("text-run/checkpoints/00000004");
     fs::rename(other.path(), dir.join("r/00000004")).unwrap();
     assert_is_ambiguous(dir);
     fs::remove_dir_all(dir.join("r/checkpoints")).unwrap();
-    assert_is_forged(dir, &chain, "weights");
+    assert_is_forged(dir, &chain);
 }
 
 #[test]
 fn every_copy_of_the_settings_is_compared_with_the_receipts() {
+    let _transcript = Transcript::start();
     let in_config = |manifest: &mut Value| {
         let config = manifest["config"].as_str().unwrap().replace(r#""grid""#, r#""f32""#);
         manifest["config"] = config.into();
     };
-    let edits: [(ManifestEdit, &str); 4] = [
-        (|manifest| manifest["model"]["rope_base"] = json!(2.0), "model.rope_base is 2"),
-        (|manifest| manifest["model"]["norm_eps"] = json!(0.5), "model.norm_eps is 0.5"),
-        (|manifest| manifest["plan"]["train.seq_len"] = json!("3"), "train.seq_len"),
-        (in_config, "numerics.profile"),
+    let edits: [ManifestEdit; 4] = [
+        |manifest| manifest["model"]["rope_base"] = json!(2.0),
+        |manifest| manifest["model"]["norm_eps"] = json!(0.5),
+        |manifest| manifest["plan"]["train.seq_len"] = json!("3"),
+        in_config,
     ];
-    for (edit, words) in edits {
+    for edit in edits {
         let (temp, chain) = published("muon-run", "chain");
         forge(temp.path(), edit);
-        assert_is_forged(temp.path(), &chain, words);
+        assert_is_forged(temp.path(), &chain);
     }
 }
 
 #[test]
 fn the_tokenizer_is_compared_with_that_of_the_dataset() {
+    let _transcript = Transcript::start();
     let (temp, chain) = published("lora-run", "chain");
     let dir = temp.path();
     let config = fs::read_to_string(dir.join("r/config.toml")).unwrap();
@@ -94,9 +100,7 @@ fn the_tokenizer_is_compared_with_that_of_the_dataset() {
     config["data"]["dir"] = dir.join("r/data").to_str().unwrap().into();
     fs::write(dir.join("r/config.toml"), config.to_string()).unwrap();
     for command in ["verify r", "audit r"] {
-        let text = run(dir, command).ok().stdout;
-        assert!(text.contains("the chat template, special tokens"), "{text}");
-        assert!(text.contains("the model that the run's config calls"), "{text}");
+        run(dir, command).shown();
     }
     let path = checkpoint(dir).join("tokenizer.json");
     let json = fs::read_to_string(&path).unwrap();
@@ -108,20 +112,21 @@ fn the_tokenizer_is_compared_with_that_of_the_dataset() {
         let entry = files.find(|file| file["name"] == "tokenizer.json").unwrap();
         entry["head_hash"] = json!(hash_bytes(swapped.as_bytes()));
     });
-    assert_is_forged(dir, &chain, ": tokenizer");
+    assert_is_forged(dir, &chain);
     fs::remove_dir_all(dir.join("r/data")).unwrap();
-    assert!(run(dir, "verify r").ok().stdout.contains("not checked the tokenizer"));
+    run(dir, "verify r").shown();
 }
 
 #[test]
 fn a_state_hash_does_not_vouch_for_the_settings() {
+    let _transcript = Transcript::start();
     let (temp, state) = published("muon-run", "state_hash");
-    let text = run(temp.path(), &format!("verify r --trust {state}")).ok().stdout;
-    assert!(text.contains("not checked the model's settings, tokenizer"), "{text}");
+    run(temp.path(), &format!("verify r --trust {state}")).shown();
 }
 
 #[test]
 fn a_checkpoint_without_a_receipt_cannot_hide_behind_a_dangling_link() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     train(&dir.join("r"), &["train.steps=9", "train.checkpoint_every=4", "train.stop_after=6"])
@@ -131,9 +136,7 @@ fn a_checkpoint_without_a_receipt_cannot_hide_behind_a_dangling_link() {
     fs::write(&log, String::from_iter(receipts.split_inclusive('\n').take(2))).unwrap();
     symlink("nowhere", dir.join("r/checkpoints/00000007")).unwrap();
     let chain = fact_of(dir, "chain");
-    run(dir, &format!("verify r --trust {chain}")).refused(2, &[]);
-    run(dir, &format!("audit r --trust {chain}")).refused(2, &["later than the last receipt"]);
-    let text = run(dir, "audit r").ok().stdout;
-    assert!(text.contains("1 segment up to step 4"), "{text}");
-    assert!(text.contains("00000006, which has no receipt"), "{text}");
+    run(dir, &format!("verify r --trust {chain}")).refused(2);
+    run(dir, &format!("audit r --trust {chain}")).refused(2);
+    run(dir, "audit r").shown();
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use crate::process::{PROGRAM, neuroshard, shell, small_run, state_hash, train};
+use crate::transcript::Transcript;
 
 /// After a failure the run directory must be intact: its checkpoints verify, and a resumed run is
 /// bitwise identical to an undisturbed one.
@@ -16,6 +17,7 @@ fn whole_again(dir: &Path, sets: &[&str], want: &str) {
 
 #[test]
 fn a_file_size_limit_is_an_ordinary_error() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let whole = temp.path().join("whole");
     let dir = temp.path().join("limited");
@@ -28,7 +30,7 @@ fn a_file_size_limit_is_an_ordinary_error() {
     let rest = ["--set", "train.stop_after=0", "--resume"];
     let args: Vec<&str> = args.iter().map(String::as_str).chain(rest).collect();
     let ran = shell("ulimit -f 30 && exec \"$PROGRAM\" \"$@\"", &args);
-    ran.refused(1, &["checkpoints", "cannot reserve room", "File too large"]);
+    ran.failed(1);
     whole_again(&dir, &sets, &want);
 }
 
@@ -58,6 +60,8 @@ fn a_full_disk_loses_nothing() {
         eprintln!("SKIPPED no-tmpfs: no tmpfs can be mounted here, so no disk was filled");
         return;
     }
-    ran.refused(1, &["No space left on device", "make room", disk]);
+    // Which file finds the disk full depends on timing, so there is no transcript.
+    let error = ran.exited(1).stderr;
+    assert!(error.contains("No space left on device") && error.contains(disk), "{error}");
     whole_again(Path::new(out), &sets, &want);
 }

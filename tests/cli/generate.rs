@@ -3,9 +3,11 @@
 use std::fs;
 
 use crate::process::{neuroshard, train};
+use crate::transcript::Transcript;
 
 #[test]
 fn batched_generation_matches_single_prompts() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let run = temp.path().join("run");
     let prompts = temp.path().join("prompts.txt");
@@ -53,12 +55,12 @@ fn batched_generation_matches_single_prompts() {
     assert!(many.contains(&format!("[seed 67] {}\n", alone("", "67"))));
 
     fs::write(prompts, "").unwrap();
-    generate(&["--prompts", prompts]).refused(1, &["prompts.txt", "empty"]);
+    generate(&["--prompts", prompts]).refused(1);
     fs::write(prompts, format!("{word}\nqqqzzz")).unwrap();
-    generate(&["--prompts", prompts]).refused(1, &["prompts.txt, line 2"]);
+    generate(&["--prompts", prompts]).refused(1);
     fs::write(prompts, [0xff, 0xfe]).unwrap();
-    generate(&["--prompts", prompts]).refused(1, &["prompts.txt", "UTF-8"]);
-    generate(&["--prompts", "nowhere"]).refused(1, &["--prompts nowhere"]);
-    generate(&["--prompts", prompts, "It"]).refused(2, &["cannot be used with"]);
-    generate(&["", "--samples", "0"]).refused(1, &["--samples 0", "from 1"]);
+    generate(&["--prompts", prompts]).refused(1);
+    generate(&["--prompts", "nowhere"]).refused(1);
+    generate(&["--prompts", prompts, "It"]).refused(2);
+    generate(&["", "--samples", "0"]).refused(1);
 }

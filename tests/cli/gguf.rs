@@ -8,6 +8,7 @@ use half::{bf16, f16};
 use serde_json::{Value, json};
 
 use crate::starts::{prepare, run_in, train_args};
+use crate::transcript::Transcript;
 
 struct Reader<'a>(&'a [u8]);
 
@@ -92,6 +93,7 @@ fn hf_tensor(file: &Path, name: &str) -> Vec<f32> {
 
 #[test]
 fn a_gguf_file_has_the_weights_the_tokenizer_and_the_template() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let run = |args: &str| run_in(dir, &args.split(' ').collect::<Vec<_>>());
@@ -128,7 +130,7 @@ fn a_gguf_file_has_the_weights_the_tokenizer_and_the_template() {
             );
         }
     }
-    run("export m f32 --format gguf").refused(1, &["exists"]);
+    run("export m f32 --format gguf").refused(1);
     // The same rounding in the other format.
     run("export m half --dtype f16").ok();
     run("export half again --format gguf").ok();
@@ -136,14 +138,14 @@ fn a_gguf_file_has_the_weights_the_tokenizer_and_the_template() {
         read(&dir.join("again")).1["blk.0.ffn_up.weight"],
         read(&dir.join("f16")).1["blk.0.ffn_up.weight"]
     );
-    run("export m other --dtype q8_0").refused(1, &["--dtype"]);
+    run("export m other --dtype q8_0").refused(1);
 
     // llama.cpp would silently split words differently.
     let path = dir.join("hf/tokenizer.json");
     let other = fs::read_to_string(&path).unwrap().replace("regex\": true", "regex\": false");
     fs::write(path, other).unwrap();
-    run("export hf back.gguf").refused(1, &["pre_tokenizer", "--format hf"]);
+    run("export hf back.gguf").refused(1);
     run_in(dir, &train_args(&["words"], &["train.steps=1"])).ok();
-    run("export words back.gguf").refused(1, &["synthetic"]);
+    run("export words back.gguf").refused(1);
     assert!(!dir.join("back.gguf").exists());
 }

@@ -9,6 +9,7 @@ use neuroshard::config::{GenesisFile, load_genesis};
 use tempfile::TempDir;
 
 use crate::process::neuroshard;
+use crate::transcript::Transcript;
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
 
@@ -36,7 +37,7 @@ pub fn copy_golden(name: &str) -> TempDir {
 fn finish(run: &str, flags: &[&str], end: &str) {
     let resume = ["train", "--resume", run, "--set=train.stop_after=0"];
     let printed = neuroshard(&[&resume, flags].concat()).ok().stdout;
-    assert!(printed.contains(&format!("state hash      {end}")), "{printed}");
+    assert!(printed.contains(end), "{printed}");
     neuroshard(&["verify", run]).ok();
 }
 
@@ -81,15 +82,12 @@ fn the_private_run_continues() {
 /// certificate, and repeats every inner step, encoding and outer step bit for bit.
 #[test]
 fn the_archive_keeps_its_verdicts() {
+    let _transcript = Transcript::start();
     let archive = &format!("{GOLDEN}/archive");
     let [chain, genesis] = ["chain", "genesis.toml"].map(|name| format!("{archive}/{name}"));
-    let verified = neuroshard(&["verify", &chain, "--trust", &genesis]).ok().stdout;
-    assert!(
-        verified.contains("david for round") && verified.contains("it miscomputed"),
-        "{verified}"
-    );
+    neuroshard(&["verify", &chain, "--trust", &genesis]).shown();
 
-    let audit = neuroshard(&["audit", archive, "--all", "--json"]).refused(1, &[]);
+    let audit = neuroshard(&["audit", archive, "--all", "--json"]).exited(1);
     let audit: serde_json::Value = serde_json::from_str(&audit.stdout).unwrap();
     let rounds = fs::read_dir(format!("{archive}/rounds")).unwrap().count();
     assert_eq!(audit["chain"]["confirmed"], rounds);
@@ -107,27 +105,28 @@ fn the_archive_keeps_its_verdicts() {
 
 #[test]
 fn an_archives_host_can_neither_rename_a_cheater_unnoticed_nor_block_the_audit() {
+    let _transcript = Transcript::start();
     let temp = copy_golden("archive");
     let archive = temp.path().to_str().unwrap();
     let genesis = temp.path().join("genesis.toml");
     let text = fs::read_to_string(&genesis).unwrap();
     fs::write(&genesis, text.replace("david", "doris")).unwrap();
     let list = ["audit", archive, "--sample=0"];
-    let listed = neuroshard(&list).ok().stdout;
+    let listed = neuroshard(&list).shown().stdout;
     let founders = load_genesis(&GenesisFile::from_text("genesis", &text), &[]).unwrap();
     let key = founders.key_of("david").unwrap().to_string();
-    assert!(listed.contains(&format!("doris {key:.8}; only the keys are verified")), "{listed}");
+    assert!(listed.contains(&format!("doris {key:.8}")), "{listed}");
 
     let record = temp.path().join("rounds/000000000004");
     fs::remove_file(&record).unwrap();
     assert!(Command::new("mkfifo").arg(&record).status().unwrap().success());
-    neuroshard(&list).refused(2, &["000000000004 is not a regular file"]);
+    neuroshard(&list).refused(2);
 }
 
 /// Sequences are whole groups.
 #[test]
 fn the_default_profile_keeps_its_bits_with_any_micro_batch() {
-    let end = "state hash      a48dc473a038569e3cf31a811cee65bfc01b47407b7fff17618a4ec6b10b696c";
+    let end = "a48dc473a038569e3cf31a811cee65bfc01b47407b7fff17618a4ec6b10b696c";
     let config = "
         parallel.shards = 1
         train = { steps = 3, seq_len = 256, batch_sequences = 2, eval_sequences = 0 }

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use crate::process::{Ran, losses, state_hash};
 use crate::starts::{run_in, train_args};
+use crate::transcript::Transcript;
 
 /// Runs `command` with `sets`.
 fn with_sets(dir: &Path, command: &[&str], sets: &[&str]) -> Ran {
@@ -13,13 +14,13 @@ fn with_sets(dir: &Path, command: &[&str], sets: &[&str]) -> Ran {
 
 #[test]
 fn a_grown_run_keeps_its_outputs_and_continues_learning() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let constant = ["optim.schedule=constant", "optim.warmup_steps=2"];
     run_in(dir, &train_args(&["r"], &constant)).ok();
     let larger = ["model.layers=3", "model.ffn=48", "model.kv_heads=3", "train.steps=12"];
-    let out = with_sets(dir, &["train", "--out", "larger", "--from", "r"], &larger).ok().stdout;
-    assert!(out.contains("layers      1 -> 3"), "{out}");
+    with_sets(dir, &["train", "--out", "larger", "--from", "r"], &larger).shown();
     // The first loss is computed before any step of the larger model.
     with_sets(dir, &["train", "--out", "longer", "--from", "r"], &["train.steps=12"]).ok();
     let deeper = ["model.layers=3", "model.kv_heads=3", "train.steps=7"];
@@ -87,19 +88,20 @@ fn a_model_that_grows_leaves_the_linear_schedule() {
 
 #[test]
 fn invalid_growth_is_refused_before_anything_is_written() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     run_in(dir, &train_args(&["r"], &["model.layers=2"])).ok();
     let grow = ["train", "--out", "larger", "--from", "r"];
-    let refused = |sets: &[&str], words: &[&str]| {
-        with_sets(dir, &grow, sets).refused(1, words);
+    let refused = |sets: &[&str]| {
+        with_sets(dir, &grow, sets).refused(1);
         assert!(!dir.join("larger").exists());
     };
     let more = "train.steps=12";
-    refused(&[more, "model.layers=1"], &["model.layers: 1 is less than 2"]);
+    refused(&[more, "model.layers=1"]);
     let cosine = "optim.schedule=cosine";
-    refused(&[more, cosine, "model.layers=4"], &[cosine, "--set optim.schedule=wsd"]);
+    refused(&[more, cosine, "model.layers=4"]);
     let constant = "optim.schedule=constant";
-    refused(&[more, constant, "model.head_dim=4"], &["model.head_dim: it has to"]);
-    refused(&["train.steps=6", constant, "model.layers=4"], &["train.steps: 6", "has done 6"]);
+    refused(&[more, constant, "model.head_dim=4"]);
+    refused(&["train.steps=6", constant, "model.layers=4"]);
 }

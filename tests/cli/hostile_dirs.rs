@@ -11,6 +11,7 @@ use walkdir::WalkDir;
 use crate::fine_tuning::pretrained;
 use crate::lora::{TUNE, run};
 use crate::process::train;
+use crate::transcript::Transcript;
 
 /// Valid TOML, so that no parser stops before it can leak.
 const SECRET: &str = "# hunter2\n";
@@ -54,20 +55,21 @@ pub fn forge(dir: &Path, edit: impl FnOnce(&mut Value)) {
 
 #[test]
 fn resume_and_report_do_not_follow_symlinks() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     train(&dir.join("r"), &["train.steps=6", "train.stop_after=1"]).ok();
     let resume = || run(dir, "train --resume r --set train.stop_after=0");
     with_link(dir, "r/config.toml", || {
         run(dir, "status r --out report.html").ok();
-        resume().refused(1, &["config.toml", "symlink"])
+        resume().refused(1)
     });
     with_link(dir, "r/metrics.jsonl", || {
-        run(dir, "status r --out report.html").refused(1, &["metrics.jsonl", "symlink"]);
-        resume().refused(1, &["metrics.jsonl", "symlink"])
+        run(dir, "status r --out report.html").refused(1);
+        resume().refused(1)
     });
     for name in ["r/receipts.jsonl", "r/exports"] {
-        with_link(dir, name, || resume().refused(1, &[name, "symlink"]));
+        with_link(dir, name, || resume().refused(1));
     }
     // Pruning the checkpoint leaves this link dangling, as if the file had been purged.
     let pruned = checkpoint(dir).join("link");
@@ -81,21 +83,23 @@ fn resume_and_report_do_not_follow_symlinks() {
 /// Retention would take directories that are named by date for old checkpoints.
 #[test]
 fn linked_checkpoint_directory_is_rejected() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     fs::create_dir(dir.join("new")).unwrap();
     train(&dir.join("r"), &["train.steps=2", "train.stop_after=1"]).ok();
     fs::rename(dir.join("r/checkpoints"), dir.join("home")).unwrap();
     symlink("../home", dir.join("r/checkpoints")).unwrap();
-    run(dir, "train --resume r").refused(1, &["r/checkpoints", "symlink to", "../home"]);
+    run(dir, "train --resume r").refused(1);
     // This link dangles until the run has started.
     symlink("lora-base/../../home", dir.join("new/checkpoints")).unwrap();
-    train(&dir.join("new"), &[]).refused(1, &["new/checkpoints", "symlink to"]);
+    train(&dir.join("new"), &[]).refused(1);
 }
 
 #[cfg(target_os = "linux")]
 #[test]
 fn empty_attachment_cannot_link_to_the_environment() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     symlink("/proc/self/environ", checkpoint(dir).join("notes")).unwrap();
@@ -104,7 +108,7 @@ fn empty_attachment_cannot_link_to_the_environment() {
     forge(dir, |manifest| manifest["files"].as_array_mut().unwrap().push(entry));
     let ran = run(dir, &format!("train --out tuned {TUNE}"));
     assert!(!dir.join("tuned/lora-base/notes").exists());
-    ran.refused(1, &["notes", "symlink"]);
+    ran.refused(1);
 }
 
 /// A relative symlink would have another target in `lora-base`.
@@ -133,16 +137,18 @@ fn lora_base_links_the_verified_file_instead_of_its_symlink() {
 
 #[test]
 fn unhashed_header_is_rejected() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     forge(temp.path(), |manifest| {
         manifest["files"][0]["head_bytes"] = 0.into();
         manifest["files"][0]["head_hash"] = json!(hash_bytes(&[]));
     });
-    run(temp.path(), "verify r").refused(1, &["only a part of its header"]);
+    run(temp.path(), "verify r").refused(1);
 }
 
 #[test]
 fn tensors_must_be_in_the_file_of_their_group() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     let names = ["weights.safetensors", "optimizer.safetensors"];
@@ -157,11 +163,12 @@ fn tensors_must_be_in_the_file_of_their_group() {
             }
         }
     });
-    run(dir, "verify r").refused(1, &["is not where the manifest says"]);
+    run(dir, "verify r").refused(1);
 }
 
 #[test]
 fn linked_private_weights_are_neither_adopted_nor_served() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     let weights = checkpoint(dir).join("weights.safetensors");
@@ -174,17 +181,18 @@ fn linked_private_weights_are_neither_adopted_nor_served() {
     fs::write(&private, other).unwrap();
     let ran = run(dir, &format!("train --out tuned {TUNE}"));
     assert!(!dir.join("tuned/lora-base").exists());
-    ran.refused(1, &["weights.safetensors"]);
+    ran.failed(1);
     if cfg!(feature = "federation") {
         fs::write(&private, original).unwrap();
         run(dir, "pool start --dir pool --listen 127.0.0.1:0 serve r --address 127.0.0.1:0")
-            .refused(1, &["weights.safetensors", "symlink"]);
+            .failed(1);
     }
 }
 
 #[cfg(feature = "federation")]
 #[test]
 fn pool_rejects_linked_files_before_it_starts() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     let moved = dir.join("moved");
@@ -192,28 +200,30 @@ fn pool_rejects_linked_files_before_it_starts() {
         fs::rename(&link, &moved).unwrap();
         symlink(&moved, &link).unwrap();
         let train = "train --out new --from r --set data.dir=text --set train.steps=3";
-        let name = link.file_name().unwrap().to_str().unwrap();
+
         let ran = run(dir, &format!("pool start --listen 127.0.0.1:0 {train}"));
-        ran.refused(1, &[name, "symlink"]);
+        ran.failed(1);
         fs::rename(&moved, &link).unwrap();
     }
 }
 
 #[test]
 fn planted_staging_directory_is_rejected() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     fs::write(dir.join("text.txt"), "some words ".repeat(1000)).unwrap();
     symlink("home", dir.join(".b.partial")).unwrap();
     with_link(dir, ".a.partial/journal", || {
         for out in ["a", "b"] {
-            run(dir, &format!("prepare text.txt --out {out}")).refused(1, &[".partial", "symlink"]);
+            run(dir, &format!("prepare text.txt --out {out}")).refused(1);
         }
     });
 }
 
 #[test]
 fn unlisted_files_and_adapters_do_not_leak_secrets() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     with_link(dir, checkpoint(dir).join("generation_config.json"), || {
@@ -223,11 +233,12 @@ fn unlisted_files_and_adapters_do_not_leak_secrets() {
     });
     let export = |out| run(dir, &format!("export base+peft {out}"));
     with_link(dir, "peft/LICENSE", || export("a").ok());
-    with_link(dir, "peft/base_model_hash.txt", || export("b").refused(1, &["symlink"]));
+    with_link(dir, "peft/base_model_hash.txt", || export("b").refused(1));
 }
 
 #[test]
 fn bundle_contains_neither_code_nor_the_founders_key() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     let code = "import os";
@@ -239,12 +250,7 @@ fn bundle_contains_neither_code_nor_the_founders_key() {
         "head_hash": hash_bytes(code.as_bytes()),
     });
     forge(dir, |manifest| manifest["files"].as_array_mut().unwrap().push(entry));
-    assert!(
-        run(dir, "federation create --out a.toml --dir a --from r text")
-            .ok()
-            .stderr
-            .contains("model.py")
-    );
+    run(dir, "federation create --out a.toml --dir a --from r text").warned();
     assert!(files_containing(&dir.join("a"), code).is_empty());
 
     run(dir, "export r hf").ok();
@@ -256,11 +262,12 @@ fn bundle_contains_neither_code_nor_the_founders_key() {
 
 #[test]
 fn forged_token_counts_saturate_and_huge_configs_are_rejected() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     train(&dir.join("r"), &["train.steps=2"]).ok();
     forge(dir, |manifest| manifest["plan"]["train.batch_sequences"] = u64::MAX.to_string().into());
     run(dir, "train --out child --from r --set train.steps=3").ok();
     forge(dir, |manifest| manifest["config"] = "#".repeat(2 << 20).into());
-    run(dir, "chat r He").refused(1, &["at most 1048576 bytes"]);
+    run(dir, "chat r He").refused(1);
 }

@@ -14,6 +14,7 @@ use sha2::{Digest, Sha256};
 use crate::fine_tuning::pretrained;
 use crate::process::{PROGRAM, Ran, state_hash};
 use crate::serve::Server;
+use crate::transcript::Transcript;
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 
@@ -47,7 +48,7 @@ impl FakeHub {
         command.args(line.split(' ')).current_dir(self.temp.path());
         command.env("HF_ENDPOINT", &self.endpoint).env("NO_PROXY", "127.0.0.1");
         command.env("HF_HOME", self.temp.path().join("cache"));
-        Ran::of(command.env_remove("HF_HUB_CACHE").env_remove("HF_HUB_OFFLINE").output().unwrap())
+        Ran::run(command.env_remove("HF_HUB_CACHE").env_remove("HF_HUB_OFFLINE"))
     }
 
     /// The number of requests whose first line has all of `parts`.
@@ -91,16 +92,17 @@ fn answer(mut stream: TcpStream, root: &Path, log: &Mutex<Vec<String>>) {
 
 #[test]
 fn weights_are_not_requested_unless_they_can_be_used() {
+    let _transcript = Transcript::start();
     let hub = FakeHub::start();
     fs::create_dir(hub.temp.path().join("runs")).unwrap();
-    hub.run("chat runs/typo a").refused(1, &["no such directory runs/typo"]);
+    hub.run("chat runs/typo a").refused(1);
     assert_eq!(hub.count(&[]), 0);
-    hub.run("chat lab/typo a").refused(1, &["lab/typo is neither a directory here nor a model"]);
+    hub.run("chat lab/typo a").refused(1);
     hub.run("plan chats --from lab/tiny --lora 2").ok();
     hub.run("export r hub/lab/other").ok();
     hub.edit("hub/lab/other/config.json", "model_type", "gpt2");
     for command in ["chat lab/other a", "train chats --from lab/other --out never"] {
-        hub.run(command).refused(1, &["error: lab/other: model_type", "gpt2"]);
+        hub.run(command).refused(1);
     }
     hub.run("prepare text.txt --tokenizer lab/other --out data").ok();
     assert_eq!(hub.count(&[".safetensors "]), 0);
@@ -130,6 +132,7 @@ fn two_ranks_download_once_and_their_run_outlives_the_cache() {
 
 #[test]
 fn an_adapter_on_the_hub_finds_its_base_model_only_there() {
+    let _transcript = Transcript::start();
     let hub = FakeHub::start();
     hub.run("train chats --lora 2 --steps 2 --from lab/tiny --out tuned").ok();
     for name in ["adapter", "hostile"] {
@@ -143,12 +146,10 @@ fn an_adapter_on_the_hub_finds_its_base_model_only_there() {
     for model in ["lab/adapter", "lab/tiny@main+hub/lab/adapter"] {
         assert_eq!(logits(model), logits("tuned"), "{model}");
     }
-    let printed = hub.run("audit hub/lab/adapter --data chats").ok().stdout;
-    assert!(printed.contains("parent model was made: lab/tiny@"), "{printed}");
-    let local = hub.run("audit hub/lab/adapter --data chats --from hub/lab/tiny").ok().stdout;
-    assert!(local.contains("unchecked   that hub/lab/tiny is lab/tiny@"), "{local}");
+    hub.run("audit hub/lab/adapter --data chats").shown();
+    hub.run("audit hub/lab/adapter --data chats --from hub/lab/tiny").shown();
     hub.edit("hub/lab/hostile/adapter_config.json", "base_model_name_or_path", "hub/lab/tiny");
-    hub.run("eval lab/hostile --logits 5").refused(1, &["hub/lab/tiny", "BASE+lab/hostile"]);
+    hub.run("eval lab/hostile --logits 5").refused(1);
 }
 
 #[test]
@@ -163,12 +164,12 @@ fn an_export_does_not_depend_on_what_else_is_in_the_cache() {
 
 #[test]
 fn the_hash_of_a_manifest_is_not_taken_for_that_of_the_weights() {
+    let _transcript = Transcript::start();
     let hub = FakeHub::start();
     hub.run("eval lab/tiny --logits 5").ok();
     let manifest = fs::read(hub.temp.path().join("hub/lab/tiny/provenance.json")).unwrap();
     let hash = neuroshard::job::Hash(Sha256::digest(manifest).into());
-    let printed = hub.run(&format!("verify lab/tiny --trust {hash}")).refused(2, &[]).stdout;
-    assert!(printed.contains("that of its manifest"), "{printed}");
+    hub.run(&format!("verify lab/tiny --trust {hash}")).refused(2);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use crate::process::{neuroshard, train};
 use crate::starts::run_in;
+use crate::transcript::Transcript;
 
 fn manifest(checkpoint: &Path) -> serde_json::Value {
     serde_json::from_slice(&fs::read(checkpoint.join("manifest.json")).unwrap()).unwrap()
@@ -37,6 +38,7 @@ const GRID: &str = "numerics.profile=grid";
 
 #[test]
 fn exports_round_trip_bitwise() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let at = |name: &str| temp.path().join(name);
     let text = |path: &Path| path.to_str().unwrap().to_owned();
@@ -58,12 +60,7 @@ fn exports_round_trip_bitwise() {
         let hf = at(&format!("{name}-hf"));
         let back = at(&format!("{name}-back"));
         train(&run, &[sets, &["train.steps=5", "model.norm_eps=1e-6"]].concat()).ok();
-        let ran = neuroshard(&["export", &text(&run), &text(&hf), "--dtype=master"]).ok();
-        assert!(
-            ran.stdout.contains("in 1 file") && ran.stdout.contains("step 5"),
-            "{}",
-            ran.stdout
-        );
+        neuroshard(&["export", &text(&run), &text(&hf), "--dtype=master"]).shown();
         let want = weights(&run.join("checkpoints/00000005"));
         adapt(&hf, &back);
         assert_eq!(want, weights(&back.join("lora-base")), "{name}");
@@ -94,11 +91,12 @@ fn exports_round_trip_bitwise() {
 
 #[test]
 fn an_export_has_the_weights_that_inference_uses() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let sets = ["model.tied=false", "model.qkv_bias=true", "train.steps=3"];
     train(&dir.join("run"), &sets).ok();
-    assert!(run_in(dir, &["export", "run", "hf"]).ok().stdout.contains("rounded to bf16"));
+    run_in(dir, &["export", "run", "hf"]).shown();
     // Nothing was rounded that inference reads in f32.
     assert_eq!(says(&dir.join("run"), "", GRID), says(&dir.join("hf"), "", GRID));
     // The matrices have no further bits, so a conversion stores them in bf16, without moments.
@@ -114,6 +112,7 @@ fn an_export_has_the_weights_that_inference_uses() {
 
 #[test]
 fn training_continues_from_a_hugging_face_model() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let at = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
     let texts = at("t");
@@ -147,9 +146,7 @@ fn training_continues_from_a_hugging_face_model() {
     };
     let before = eval(&run);
     assert_eq!(before, eval(&hf));
-    let ran =
-        neuroshard(&["train", &data, "--from", &hf, "--out", &back, "--steps=8", "--batch=4"]);
-    assert!(ran.ok().stdout.contains("state hash"));
+    neuroshard(&["train", &data, "--from", &hf, "--out", &back, "--steps=8", "--batch=4"]).ok();
     let steps = crate::process::losses(Path::new(&back));
     assert_eq!(steps.iter().map(|s| s.0).collect::<Vec<_>>(), (1..=8).collect::<Vec<_>>());
     // Training started with the model's weights. A new model would have a loss of ln 310 = 5.7.
@@ -161,13 +158,14 @@ fn training_continues_from_a_hugging_face_model() {
     neuroshard(&["prepare", &texts, "--out", &other, "--vocab-size", "290"]).ok();
     let start =
         |more: &[&str]| neuroshard(&[&["train", "--from", &hf, "--out", &out], more].concat());
-    start(&[&other]).refused(1, &["another tokenizer", "--tokenizer", &hf]);
-    start(&[&data, "--set=model.width=12"]).refused(1, &["model.width", &hf]);
+    start(&[&other]).refused(1);
+    start(&[&data, "--set=model.width=12"]).refused(1);
     assert!(!Path::new(&out).exists());
 }
 
 #[test]
 fn a_bad_dir_leaves_nothing_behind() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let at = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
     let run = at("run");
@@ -184,21 +182,21 @@ fn a_bad_dir_leaves_nothing_behind() {
     let end = bytes.len();
     bytes[end - 4..].copy_from_slice(&f32::NAN.to_le_bytes());
     fs::write(&path, &bytes).unwrap();
-    start().refused(1, &["model.norm.weight: element 23 is NaN", &path]);
+    start().refused(1);
     fs::write(&path, &good[..end - 1]).unwrap();
-    start().refused(1, &[&path, "get the file again"]);
+    start().refused(1);
     fs::write(&path, &good).unwrap();
     let tokenizer = format!("{hf}/tokenizer.json");
     fs::write(&tokenizer, "{}").unwrap();
-    neuroshard(&["chat", &hf, "a"]).refused(1, &[&tokenizer, "eval --logits"]);
+    neuroshard(&["chat", &hf, "a"]).refused(1);
     let mut left: Vec<_> =
         fs::read_dir(temp.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
     left.sort();
     assert_eq!(left, ["hf", "run"]);
     neuroshard(&["eval", &hf, "--logits=1,2"]).ok();
     // Existing output is not changed. The base of an adapter must be a Hugging Face model.
-    neuroshard(&["export", &run, &hf]).refused(1, &[&hf, "exists"]);
-    neuroshard(&["export", &format!("{run}+{hf}"), &x]).refused(1, &[&run, "no config.json"]);
+    neuroshard(&["export", &run, &hf]).refused(1);
+    neuroshard(&["export", &format!("{run}+{hf}"), &x]).refused(1);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use crate::process::{neuroshard, train};
+use crate::transcript::Transcript;
 
 /// A text, its dataset, and a model trained on it, as a Hugging Face directory.
 struct Model {
@@ -75,10 +76,11 @@ fn a_chat_model_stops_at_every_eos_token() {
 
 #[test]
 fn special_tokens_need_no_embedding_rows() {
+    let _transcript = Transcript::start();
     let model = Model::new();
     model.add_token("[PAD]", true);
     model.run("chat hf page --raw --tokens=1").ok();
-    model.run("chat hf [PAD] --raw").refused(1, &["special token without an embedding"]);
+    model.run("chat hf [PAD] --raw").refused(1);
     // Data of this tokenizer fits the model.
     let text = model.at("text.txt");
     let data = model.at("data-2");
@@ -91,8 +93,7 @@ fn special_tokens_need_no_embedding_rows() {
         tokenizer["added_tokens"].as_array_mut().unwrap().pop();
     });
     model.add_token("zebra", false);
-    let vocab = format!("vocab_size {}", model.vocab);
-    model.run("chat hf page").refused(1, &["\"zebra\"", &vocab, "resize_token_embeddings"]);
+    model.run("chat hf page").refused(1);
     // The tokenizer is not used, but it is kept.
     let out = model.at("word-hf");
     neuroshard(&["export", &hf, &out]).ok();
@@ -101,6 +102,7 @@ fn special_tokens_need_no_embedding_rows() {
 
 #[test]
 fn documents_end_with_the_configured_eos_token() {
+    let _transcript = Transcript::start();
     let model = Model::new();
     let text = model.at("text.txt");
     let hf = model.at("hf");
@@ -122,13 +124,13 @@ fn documents_end_with_the_configured_eos_token() {
     {
         prepare(&format!("name-{i}"), name, None, &[]).ok();
     }
-    prepare("unknown", "<fin>", None, &[]).refused(1, &["--end-token", "<fin>", "#tokenizer"]);
-    prepare("wrong", "<fin>", None, &["--end-token", "<end>"]).refused(1, &["<end>"]);
+    prepare("unknown", "<fin>", None, &[]).refused(1);
+    prepare("wrong", "<fin>", None, &["--end-token", "<end>"]).refused(1);
     prepare("option", "<fin>", None, &["--end-token", "<fin>"]).ok();
     let settings = json!({"eos_token": {"content": "<fin>"}});
     prepare("settings", "<fin>", Some(settings), &[]).ok();
     let huge = json!({"eos_token": "<fin>", "padding": " ".repeat(4 << 20)});
-    prepare("huge", "<fin>", Some(huge), &[]).refused(1, &["tokenizer_config.json", "bytes"]);
+    prepare("huge", "<fin>", Some(huge), &[]).refused(1);
     // The data, the run and the export know it too.
     let data = format!("data.dir={}", model.at("option-data"));
     let run = model.at("fin");
@@ -147,7 +149,7 @@ fn exports_are_written_during_a_run() {
     let again = temp.path().join("again");
     let sets = ["train.steps=8", "train.export_every=3", "train.keep_exports=2"];
     let ran = train(&run, &[&sets[..], &["train.stop_after=4"]].concat()).ok();
-    assert!(ran.stderr.contains("exported"), "{}", ran.stderr);
+    assert!(ran.stderr.contains("00000003-hf"), "{}", ran.stderr);
     let names = || {
         let entries = fs::read_dir(run.join("exports")).unwrap();
         let mut names: Vec<_> =
@@ -200,6 +202,7 @@ fn a_new_model_exports_the_bos_token_of_its_training_text() {
 
 #[test]
 fn tokens_that_only_side_files_list_are_added() {
+    let _transcript = Transcript::start();
     let model = Model::new();
     let decoder = |id: u64| {
         let token = json!({"content": "<x>", "special": true});
@@ -223,11 +226,12 @@ fn tokens_that_only_side_files_list_are_added() {
     assert_eq!(read(&model.at("d/manifest.json"))["vocab_size"], model.vocab + 1);
     assert_eq!(model.run("eval hf d --sequences=1 --json").ok().stderr, "");
     model.change("tokenizer_config.json", |config| *config = decoder(7));
-    model.run("chat hf page").refused(1, &["tokenizer_config.json", "<x>", "token 7"]);
+    model.run("chat hf page").refused(1);
 }
 
 #[test]
 fn side_files_without_effect_are_reported() {
+    let _transcript = Transcript::start();
     let model = Model::new();
     fs::remove_file(model.at("hf/generation_config.json")).unwrap();
     model.change("config.json", |config| config["eos_token_id"] = json!([7, 8]));
@@ -239,13 +243,9 @@ fn side_files_without_effect_are_reported() {
     for name in files {
         fs::write(model.at(&format!("hf/{name}")), r#"{"eos_token": "!"}"#).unwrap();
     }
-    let ran = model.run("export hf out").ok();
-    let said = ran.stdout + &ran.stderr;
-    for word in files.into_iter().chain(settings).chain(["eos_token_id"]) {
-        assert!(said.contains(word), "no {word} in {said}");
-    }
+    model.run("export hf out").shown();
     // The new file takes precedence over config.json, so it must have the same stop tokens.
     assert_eq!(read(&model.at("out/generation_config.json"))["eos_token_id"], json!([7, 8]));
     model.run("prepare text.txt --tokenizer=data/tokenizer.json --end-token=z --out=d").ok();
-    assert!(model.run("eval hf d --sequences=1").ok().stderr.contains("does not stop"));
+    model.run("eval hf d --sequences=1").warned();
 }

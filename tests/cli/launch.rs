@@ -5,7 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::process::{PROGRAM, neuroshard};
+use crate::process::{PROGRAM, Ran, neuroshard};
+use crate::transcript::Transcript;
 
 /// Runs a job script as Slurm would. A fake `srun` prints its arguments, one per line, and exits
 /// with `code`. A fake `scontrol` reports the job as running.
@@ -111,6 +112,7 @@ fn the_script_passes_arguments_verbatim() {
 
 #[test]
 fn a_members_jobs_need_nothing_but_its_directory() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("member").display().to_string();
     let key = neuroshard(&["key", &dir]).ok().stdout;
@@ -130,11 +132,10 @@ fn a_members_jobs_need_nothing_but_its_directory() {
         let want = ["federation", "start", "--set", "device.threads=3", &dir, "--only", part];
         assert_eq!(ranks_arguments(temp.path()), want);
     }
-    launch(&[], &[]).refused(1, &["node must stay on", "--only trainer"]);
-    launch(&[], &["--only=node"]).refused(1, &["node must stay on"]);
-    launch(&["--nodes", "3"], &["--only=trainer"]).refused(1, &["--nodes 3", "shards"]);
-    launch(&[], &["--only=trainer", "--set", "parallel.shards=4"])
-        .refused(1, &["the federation decides", "shards"]);
+    launch(&[], &[]).refused(1);
+    launch(&[], &["--only=node"]).refused(1);
+    launch(&["--nodes", "3"], &["--only=trainer"]).refused(1);
+    launch(&[], &["--only=trainer", "--set", "parallel.shards=4"]).refused(1);
 }
 
 #[test]
@@ -198,6 +199,7 @@ fn exit_codes_and_restarts_decide_what_a_job_does() {
 
 #[test]
 fn each_array_task_takes_one_line_of_a_file() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let sweep = temp.path().join("a sweep.txt");
     fs::write(&sweep, "optim.lr=1e-3 train.steps=4\noptim.lr=3e-4\n").unwrap();
@@ -210,13 +212,14 @@ fn each_array_task_takes_one_line_of_a_file() {
     let words = ranks_arguments(temp.path());
     assert_eq!(words[4..], ["run.dir=runs/default/2", "--set", "optim.lr=3e-4"]);
     fs::write(sweep, "optim.lr=1e-3\n\n").unwrap();
-    neuroshard(&args).refused(1, &["--array", "line 2"]);
+    neuroshard(&args).refused(1);
     fs::write(sweep, "optim.lr=1e-3\noptim.lf=1\n").unwrap();
-    neuroshard(&args).refused(1, &["--array", "line 2", "did you mean optim.lr"]);
+    neuroshard(&args).refused(1);
 }
 
 #[test]
 fn invalid_jobs_are_refused_before_submission() {
+    let _transcript = Transcript::start();
     // The settings go to `train`, and everything before them to `launch`.
     let launch = |args: &[&str]| {
         let first_setting = args.iter().position(|it| ["--set", "--config"].contains(it));
@@ -224,55 +227,47 @@ fn invalid_jobs_are_refused_before_submission() {
         neuroshard(&[&["launch", "--dry-run"], options, &["train"], settings].concat())
     };
     let batch = ["--set", "train.batch_sequences=16"];
-    launch(&[&["--nodes", "3"][..], &batch].concat())
-        .refused(1, &["--nodes 3", "8 shards", "parallel.shards", "start 2 ranks"]);
+    launch(&[&["--nodes", "3"][..], &batch].concat()).refused(1);
     let shards = ["--nodes", "2", "--tasks-per-node", "8", "--set", "parallel.shards=8"];
-    launch(&shards).refused(1, &["16 ranks", "start 8 ranks", "with 16 shards"]);
+    launch(&shards).refused(1);
     // Unless set, batch shards and batch size follow from the ranks.
     for nodes in ["3", "5", "8"] {
         launch(&["--nodes", nodes, "--tasks-per-node", "8"]).ok();
     }
-    launch(&["--nodes", "3", "--set", "parallel.stages=2"]).refused(1, &["parallel.stages"]);
-    launch(&["--nodes", "2", "--gpus-per-node", "8", "--set", "device.kind=cpu"])
-        .refused(1, &["--gpus-per-node 8", "device.kind"]);
-    launch(&["--nodes", "2", "--gpus-per-node", "2", "--tasks-per-node", "4"])
-        .refused(1, &["--gpus-per-node 2", "--tasks-per-node 2"]);
-    launch(&["--nodes", "0"]).refused(2, &["--nodes"]);
+    launch(&["--nodes", "3", "--set", "parallel.stages=2"]).refused(1);
+    launch(&["--nodes", "2", "--gpus-per-node", "8", "--set", "device.kind=cpu"]).refused(1);
+    launch(&["--nodes", "2", "--gpus-per-node", "2", "--tasks-per-node", "4"]).refused(1);
+    launch(&["--nodes", "0"]).refused(2);
     let odd_heads = ["--gpus-per-node", "1", "--set", "model.head_dim=96"];
     launch(&odd_heads).ok();
-    launch(&[&odd_heads[..], &["--set", "numerics.profile=bf16"]].concat())
-        .refused(1, &["model.head_dim: 96", "32, 64 and 128"]);
-    launch(&[&odd_heads[..], &["--set", "numerics.profile=f32"]].concat())
-        .refused(1, &["only on CPUs"]);
+    launch(&[&odd_heads[..], &["--set", "numerics.profile=bf16"]].concat()).refused(1);
+    launch(&[&odd_heads[..], &["--set", "numerics.profile=f32"]].concat()).refused(1);
     launch(&odd_heads[2..]).ok();
     let command = |line: &str| neuroshard(&Vec::from_iter(line.split(' ')));
-    command("launch federation start /nowhere --only trainer").refused(1, &["/nowhere has no"]);
-    command("launch doctor").refused(1, &["a job runs `train"]);
-    command("launch train --stes 4").refused(2, &["--steps"]);
-    command("launch train --nodes 2").refused(1, &["--nodes", "before the command"]);
-    command("launch train --ranks 2").refused(1, &["--ranks", "--tasks-per-node"]);
-    command("launch --nodes 3 train --batch 16").refused(1, &["--nodes 3", "8 shards"]);
-    command("launch train --resume /nowhere").refused(1, &["no run in /nowhere"]);
-    launch(&["--nodes", "2", "--time", "1h"]).refused(1, &["--time", "1h", "2-00"]);
-    launch(&["--nodes", "2", "--partition", "a b"]).refused(1, &["--partition", "a b"]);
-    launch(&["--nodes", "2", "--account", "x\n#SBATCH --uid=0"]).refused(1, &["--account"]);
-    launch(&["--nodes", "2", "--module", "a;b"]).refused(1, &["--module"]);
-    launch(&["--nodes", "2", "--set", "train.stepz=1"]).refused(1, &["train.steps"]);
-    launch(&["--nodes", "2", "--config", "/nowhere/run.toml"]).refused(1, &["/nowhere/run.toml"]);
+    command("launch federation start /nowhere --only trainer").refused(1);
+    command("launch doctor").refused(1);
+    command("launch train --stes 4").refused(2);
+    command("launch train --nodes 2").refused(1);
+    command("launch train --ranks 2").refused(1);
+    command("launch --nodes 3 train --batch 16").refused(1);
+    command("launch train --resume /nowhere").refused(1);
+    launch(&["--nodes", "2", "--time", "1h"]).refused(1);
+    launch(&["--nodes", "2", "--partition", "a b"]).refused(1);
+    launch(&["--nodes", "2", "--account", "x\n#SBATCH --uid=0"]).refused(1);
+    launch(&["--nodes", "2", "--module", "a;b"]).refused(1);
+    launch(&["--nodes", "2", "--set", "train.stepz=1"]).refused(1);
+    launch(&["--nodes", "2", "--config", "/nowhere/run.toml"]).refused(1);
 }
 
 #[test]
 fn submitting_prints_the_job_id_or_the_error() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let submit = |path: String| {
         let mut command = Command::new(PROGRAM);
-        command.args(["launch", "--nodes", "2", "train"]).env("PATH", path);
-        let output = command.output().unwrap();
-        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-        (output.status.code(), text(&output.stdout), text(&output.stderr))
+        Ran::run(command.args(["launch", "--nodes", "2", "train"]).env("PATH", path))
     };
-    let (code, _, words) = submit("/nowhere".into());
-    assert!(code == Some(1) && words.contains("--dry-run"), "{words}");
+    submit("/nowhere".into()).refused(1);
     let path = || format!("{}:{}", temp.path().display(), std::env::var("PATH").unwrap());
     let sbatch = |text: &str| {
         let path = temp.path().join("sbatch");
@@ -280,11 +275,7 @@ fn submitting_prints_the_job_id_or_the_error() {
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
     };
     sbatch("#!/bin/sh\ngrep -q 'SBATCH --nodes=2' && echo '42;cluster'\n");
-    let (code, words, errors) = submit(path());
-    assert!(code == Some(0) && errors.is_empty(), "{errors}");
-    assert!(words.starts_with("submitted job 42\n"), "{words}");
-    assert!(words.contains("squeue --jobs 42\n") && words.contains(" status runs/"), "{words}");
+    submit(path()).shown();
     sbatch("#!/bin/sh\ncat > /dev/null\necho 'invalid account' >&2\nexit 1\n");
-    let (code, _, words) = submit(path());
-    assert!(code == Some(1) && words.contains("invalid account"), "{words}");
+    submit(path()).refused(1);
 }

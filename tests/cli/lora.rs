@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::fine_tuning::pretrained;
 use crate::process::{Ran, state_hash};
 use crate::starts::run_in;
+use crate::transcript::Transcript;
 
 pub const TUNE: &str = "--from r --set model.lora_rank=4 --set data.dir=chats --set train.steps=6";
 
@@ -43,6 +44,7 @@ fn a_lora_run_resumes_and_is_audited_without_its_parent() {
 
 #[test]
 fn exports_preserve_the_model() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&["numerics.profile=f32"]);
     let dir = temp.path();
     run(dir, &format!("train --out tuned {TUNE}")).ok();
@@ -63,10 +65,9 @@ fn exports_preserve_the_model() {
     assert!(run(dir, "export base+peft both").ok().stderr.is_empty());
     assert!(fs::read_to_string(dir.join("both/tokenizer_config.json")).unwrap().contains("chat_t"));
     run(dir, "chat base+peft a --tokens 1").ok();
-    let twice = run(dir, "eval merged+peft --logits 1").ok();
-    assert!(twice.stderr.contains("trained on other weights"));
+    run(dir, "eval merged+peft --logits 1").warned();
     // Its base model is a run, which PEFT cannot name.
-    run(dir, "chat peft a").refused(1, &["names no base model", "BASE+"]);
+    run(dir, "chat peft a").refused(1);
     for file in ["adapter_config.json", "adapter_model.safetensors"] {
         fs::copy(dir.join("peft").join(file), dir.join("base").join(file)).unwrap();
     }
@@ -76,47 +77,44 @@ fn exports_preserve_the_model() {
 
     let path = dir.join("base/adapter_config.json");
     let config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-    for (key, value, words) in [
-        ("use_dora", json!(true), "use_dora"),
-        ("use_rslora", json!(1), "use_rslora"),
-        ("alpha_pattern", json!({"q_proj": 1}), "alpha_pattern"),
-        ("init_lora_weights", json!("pissa"), "pissa"),
-        ("target_modules", json!(["q_proj"]), "down_proj"),
-        ("target_modules", json!(r".*\.[^u]\w*_proj"), "up_proj"),
-        ("target_modules", json!([1]), "target_modules"),
-        ("exclude_modules", json!(["v_proj"]), "v_proj"),
-        ("layers_to_transform", json!(1), "layers.0"),
-        ("trainable_token_indices", json!([1, 1]), "distinct"),
-        ("trainable_token_indices", json!([u32::MAX]), "below"),
-        ("trainable_token_indices", json!({"norm": [1]}), "norm"),
-        ("modules_to_save", json!(["norm"]), "modules_to_save names"),
-        ("r", json!(3), "q_proj.lora_A"),
-        ("r", json!(u64::MAX), "lora_rank"),
+    for (key, value) in [
+        ("use_dora", json!(true)),
+        ("use_rslora", json!(1)),
+        ("alpha_pattern", json!({"q_proj": 1})),
+        ("init_lora_weights", json!("pissa")),
+        ("target_modules", json!(["q_proj"])),
+        ("target_modules", json!(r".*\.[^u]\w*_proj")),
+        ("target_modules", json!([1])),
+        ("exclude_modules", json!(["v_proj"])),
+        ("layers_to_transform", json!(1)),
+        ("trainable_token_indices", json!([1, 1])),
+        ("trainable_token_indices", json!([u32::MAX])),
+        ("trainable_token_indices", json!({"norm": [1]})),
+        ("modules_to_save", json!(["norm"])),
+        ("r", json!(3)),
+        ("r", json!(u64::MAX)),
     ] {
         let mut config = config.clone();
         config[key] = value;
         fs::write(&path, config.to_string()).unwrap();
-        run(dir, "eval base --logits 1").refused(1, &[words]);
+        run(dir, "eval base --logits 1").refused(1);
     }
 }
 
 #[test]
 fn a_merged_export_says_what_rounding_loses() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
-    for (run_name, lr, loses) in [("gentle", 1e-6, true), ("strong", 1e-2, false)] {
+    for (run_name, lr) in [("gentle", 1e-6), ("strong", 1e-2)] {
         run(dir, &format!("train --out {run_name} {TUNE} --lr {lr}")).ok();
-        let said = run(dir, &format!("export {run_name} {run_name}-hf --dtype bf16")).ok().stderr;
-        assert_eq!(
-            said.contains("% of the adapter; export with --format adapter"),
-            loses,
-            "{said}"
-        );
+        run(dir, &format!("export {run_name} {run_name}-hf --dtype bf16")).warned();
     }
 }
 
 #[test]
 fn an_adapter_trains_the_chat_tokens_that_its_base_model_never_saw() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     let tokens = |name: &str, more: &str| {
@@ -133,12 +131,12 @@ fn an_adapter_trains_the_chat_tokens_that_its_base_model_never_saw() {
         Some(chosen)
     );
     assert_eq!(tokens("none", "--set model.lora_tokens=[]"), None);
-    let further = run(dir, "train --out further --from none --steps 2").ok();
-    assert!(further.stderr.contains("its adapter does not train"), "{}", further.stderr);
+    run(dir, "train --out further --from none --steps 2").warned();
 }
 
 #[test]
 fn an_adapter_names_its_base_model_and_trains_further() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     run(dir, "export r base").ok();
@@ -150,7 +148,7 @@ fn an_adapter_names_its_base_model_and_trains_further() {
     run(dir, "export second again --format adapter").ok();
     assert_eq!(logits(&dir.join("again")), logits(&dir.join("second")));
     fs::remove_dir_all(dir.join("base")).unwrap();
-    run(dir, "chat peft a").refused(1, &["/base\", which is not available", "BASE+"]);
+    run(dir, "chat peft a").refused(1);
     run(dir, "audit second --all").ok();
 }
 
@@ -168,39 +166,37 @@ fn fine_tuning_a_hugging_face_model_uses_grid_unless_a_profile_was_set() {
 
 #[test]
 fn a_model_with_heads_too_wide_for_grid_computes_in_f32() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&["numerics.profile=f32", "model.head_dim=288"]);
     let dir = temp.path();
     run(dir, "export r wide").ok();
     assert_eq!(logits(&dir.join("wide")), logits(&dir.join("r")));
-    run(dir, "eval wide --logits 1 --set numerics.profile=grid")
-        .refused(1, &["head_dim", "numerics.profile=f32"]);
+    run(dir, "eval wide --logits 1 --set numerics.profile=grid").refused(1);
     run(dir, "train chats --out tuned --from wide --lora 4 --steps 2").ok();
 }
 
 #[test]
 fn lora_mistakes_name_their_remedy() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     run(dir, &format!("train --out tuned {TUNE}")).ok();
-    for (command, words) in [
-        ("train --out x --set model.lora_rank=4", "--from MODEL"),
-        ("train --out x --from r --set model.lora_alpha=4", "model.lora_rank"),
-        (&format!("train --out x {TUNE} --set optim.kind=muon"), "adamw"),
-        (&format!("train --out x {TUNE} --set model.layers=3"), "frozen"),
-        (
-            "train --out x --from tuned --set model.lora_rank=0 --set train.steps=9",
-            "neuroshard export",
-        ),
-        ("export r x --format adapter", "no LoRA adapter"),
+    for command in [
+        "train --out x --set model.lora_rank=4",
+        "train --out x --from r --set model.lora_alpha=4",
+        &format!("train --out x {TUNE} --set optim.kind=muon"),
+        &format!("train --out x {TUNE} --set model.layers=3"),
+        "train --out x --from tuned --set model.lora_rank=0 --set train.steps=9",
+        "export r x --format adapter",
     ] {
-        run(dir, command).refused(1, &[words]);
+        run(dir, command).refused(1);
     }
     run(dir, "train --out other --from r --set train.steps=4").ok();
     let base = dir.join("tuned/lora-base");
     fs::remove_dir_all(&base).unwrap();
-    run(dir, "eval tuned").refused(1, &["lora-base", "copy its checkpoint"]);
+    run(dir, "eval tuned").refused(1);
     fs::rename(dir.join("other/checkpoints/00000004"), &base).unwrap();
-    run(dir, "eval tuned").refused(1, &["model.lora_base"]);
+    run(dir, "eval tuned").refused(1);
     fs::remove_dir_all(&base).unwrap();
     fs::rename(dir.join("r/checkpoints/00000002"), &base).unwrap();
     run(dir, "eval tuned").ok();
@@ -208,11 +204,12 @@ fn lora_mistakes_name_their_remedy() {
     let mut bytes = fs::read(&weights).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(weights, bytes).unwrap();
-    run(dir, "verify tuned").refused(1, &["is damaged", "copy its checkpoint"]);
+    run(dir, "verify tuned").refused(1);
 }
 
 #[test]
 fn a_private_adapter_keeps_its_privacy_statement() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     run(
@@ -227,7 +224,7 @@ fn a_private_adapter_keeps_its_privacy_statement() {
         assert!(
             fs::read_to_string(dir.join(out).join("provenance.json")).unwrap().contains("epsilon")
         );
-        run(dir, "train chats --out never --from base+peft").refused(1, &["privacy budget"]);
+        run(dir, "train chats --out never --from base+peft").refused(1);
     };
     check("again");
     for model in ["base", "peft"] {
@@ -235,30 +232,16 @@ fn a_private_adapter_keeps_its_privacy_statement() {
     }
     check("bare");
     run(dir, "export tuned private").ok();
-    run(dir, "export private+peft never").refused(1, &["privacy budget"]);
+    run(dir, "export private+peft never").refused(1);
 }
 
 #[test]
 fn a_tiny_fine_tuning_says_what_it_does_and_warns() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     run(dir, "export r base").ok();
     crate::chat_data::write_records(&dir.join("few.jsonl"), 18, crate::chat_data::messages);
-    let tiny = run(dir, "train few.jsonl --out tiny --from base --lora 4 --seq-len 256").ok();
-    for words in [
-        "1 training and 1 held-out sequences of 256 tokens; reads the training data twice",
-        "2 steps of 256 tokens",
-        "train.tokens = 512",
-        "on the only held-out sequence",
-    ] {
-        assert!(tiny.stdout.contains(words), "{words}: {}", tiny.stdout);
-    }
-    for jargon in ["newton_schulz", "finetune_from"] {
-        assert!(!tiny.stdout.contains(jargon), "{}", tiny.stdout);
-    }
-    for words in ["about 50% of the chats", "only 2 steps", "more chats", "--steps"] {
-        assert!(tiny.stderr.contains(words), "{words}: {}", tiny.stderr);
-    }
-    let given = run(dir, "train chats --out given --from base --lora 4 --steps 2").ok();
-    assert!(!given.stderr.contains("too little") && !given.stderr.contains("is held out"));
+    run(dir, "train few.jsonl --out tiny --from base --lora 4 --seq-len 256").shown();
+    run(dir, "train chats --out given --from base --lora 4 --steps 2").warned();
 }

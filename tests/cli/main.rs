@@ -79,5 +79,7 @@ mod tensorboard;
 mod terminal;
 mod token_files;
 mod train_flags;
+#[path = "../support/transcript.rs"]
+mod transcript;
 mod verify;
 mod warnings;

@@ -8,6 +8,7 @@ use neuroshard_data::{Config, Dataset, Loader, Subset, WeightedDir, check_proof}
 
 use crate::process::state_hash;
 use crate::starts::{prepare, run_in, train_args};
+use crate::transcript::Transcript;
 
 /// Prepares `one` and `two`, with the same tokenizer.
 fn prepare_pair(dir: &Path) {
@@ -59,12 +60,12 @@ fn every_source_has_its_share_its_epochs_and_its_proofs() {
 
 #[test]
 fn a_mixture_resumes_on_other_ranks_and_reports_each_source() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_pair(dir);
     let train = |args: &[&str], sets: &[&str]| run_in(dir, &train_args(args, sets));
-    let whole = train(&["whole"], &[MIXTURE, "metrics.tensorboard=true"]).ok();
-    assert!(whole.stdout.contains("1-two: 25.0% of the mixture"), "{}", whole.stdout);
+    let whole = train(&["whole"], &[MIXTURE, "metrics.tensorboard=true"]).shown();
     train(&["parts"], &[MIXTURE, "train.stop_after=3"]).ok();
     let rest = ["train.stop_after=6", "parallel.oversubscribe=true"];
     train(&["parts", "--resume", "--ranks=2"], &rest).ok();
@@ -94,11 +95,11 @@ fn a_mixture_resumes_on_other_ranks_and_reports_each_source() {
     train(&["next", "--from=plain"], &[MIXTURE, "train.steps=7"]).ok();
 
     prepare(dir, "other", &["un", "deux"]);
-    let refused = |sets: &[&str], words| _ = train(&["bad"], sets).refused(1, &[words]);
-    refused(&[&MIXTURE.replace("two", "other")], "other: prepared with another tokenizer");
-    refused(&[&MIXTURE.replace("=1", "=0")], "two: its weight is 0");
-    refused(&[MIXTURE, "data.dir=one"], "set only one");
-    refused(&[MIXTURE, "privacy.noise=1"], "private training samples all sequences alike");
+    let refused = |sets: &[&str]| train(&["bad"], sets).refused(1);
+    refused(&[&MIXTURE.replace("two", "other")]);
+    refused(&[&MIXTURE.replace("=1", "=0")]);
+    refused(&[MIXTURE, "data.dir=one"]);
+    refused(&[MIXTURE, "privacy.noise=1"]);
     let changed = train(&["whole", "--resume"], &[&MIXTURE.replace("=3", "=2")]);
-    changed.refused(1, &["data"]);
+    changed.refused(1);
 }

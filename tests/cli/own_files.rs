@@ -8,6 +8,7 @@ use std::process::Command;
 use neuroshard::job::DatasetManifest;
 
 use crate::lora::run;
+use crate::transcript::Transcript;
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
 
@@ -25,6 +26,7 @@ fn copy_golden(from: &str, to: &Path) {
 
 #[test]
 fn secrets_and_results_are_skipped_and_change_no_hash() {
+    let _transcript = Transcript::start();
     let temp = with_book();
     let dir = temp.path();
     run(dir, "prepare . --out clean").ok();
@@ -49,24 +51,20 @@ fn secrets_and_results_are_skipped_and_change_no_hash() {
     let invitation = fs::read_to_string(dir.join("invitation.txt")).unwrap();
     fs::write(dir.join("notes.txt"), format!("Run `neuroshard join {invitation}`")).unwrap();
 
-    let ran = run(dir, "prepare . --out again").ok();
+    let ran = run(dir, "prepare . --out again").shown();
     let hash = |name: &str| DatasetManifest::load(&dir.join(name)).unwrap().dataset_hash();
     assert_eq!(hash("again"), hash("clean"), "{}", ran.stderr);
-    let printed = ran.stdout + &ran.stderr;
-    for name in ["member/", "lora-run/", "hf-folder/", "archive/", "clean/"] {
-        assert!(printed.contains(name), "{name}: {printed}");
-    }
     let others = ["backup.txt", "backup.txt.gz", "link.txt", "notes.txt"];
     for name in secrets.map(|(_, name)| name).into_iter().chain(others) {
-        assert!(printed.contains(name), "{name}: {printed}");
-        run(dir, &format!("prepare book.txt {name} --out x")).refused(1, &[name, "never used"]);
+        run(dir, &format!("prepare book.txt {name} --out x")).refused(1);
     }
-    run(dir, "train member/key").refused(1, &["a secret key"]);
-    run(dir, "prepare lora-run --out x").refused(1, &["lora-run", "a run"]);
+    run(dir, "train member/key").refused(1);
+    run(dir, "prepare lora-run --out x").refused(1);
 }
 
 #[test]
 fn a_run_on_the_working_directory_resumes_and_is_not_data_for_others() {
+    let _transcript = Transcript::start();
     let temp = with_book();
     let dir = temp.path();
     let train = "train . --steps 2 --batch 1 --set train.eval_sequences=1";
@@ -80,8 +78,7 @@ fn a_run_on_the_working_directory_resumes_and_is_not_data_for_others() {
     run(dir, &format!("{train} --out runs/b")).ok();
     let hash = |name: &str| crate::process::state_hash(&dir.join(name));
     assert_eq!(hash("runs/a"), hash("runs/b"));
-    let evaluated = run(dir, "eval runs/a .").ok();
-    assert!((evaluated.stdout + &evaluated.stderr).contains("(a run)"));
+    run(dir, "eval runs/a .").shown();
 }
 
 #[cfg(feature = "federation")]
@@ -91,7 +88,7 @@ fn a_founder_does_not_publish_its_key() {
     let dir = temp.path();
     let ran = run(dir, "federation create . --no-start").ok();
     let printed = ran.stdout + &ran.stderr;
-    assert!(printed.contains("(it holds a secret key)"), "{printed}");
+    assert!(printed.contains("secret key"), "{printed}");
     // The manifest names the inputs.
     let mut search = Command::new("grep");
     let named = search.args(["-rhao", "\"name\": *\"[^\"]*\"", "member"]).current_dir(dir);

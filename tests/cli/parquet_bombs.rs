@@ -11,6 +11,7 @@ use crate::chat_data::prepare_chats;
 use crate::process::{Ran, shell};
 use crate::program::program;
 use crate::starts::run_in;
+use crate::transcript::Transcript;
 
 const MAX_COUNT: u64 = i32::MAX as u64;
 const REQUIRED: u64 = 0;
@@ -19,7 +20,6 @@ const BYTE_ARRAY: u64 = 6;
 const PLAIN: u64 = 0;
 const RLE: u64 = 3;
 const DELTA_LENGTH_BYTE_ARRAY: u64 = 6;
-const OVER_LIMITS: [&str; 2] = ["bomb.parquet", "exceeded its limits"];
 
 /// A Thrift value: its wire type and its encoding.
 #[derive(Clone)]
@@ -112,36 +112,39 @@ fn prepare(bomb: &[u8], max_bad_records: &str) -> Ran {
 /// Before parquet 60.3, skipping these lists looped without consuming input.
 #[test]
 fn unknown_fields_with_huge_lists_are_skippable_corruption() {
+    let _transcript = Transcript::start();
     let bool_lists = list(&vec![list_header(1, MAX_COUNT); 100]);
     let page_header = record([(20, list_header(7, MAX_COUNT))]);
     let in_footer = file(&[], record([(20, bool_lists)]));
     for bomb in [in_footer, table(&[text_column(REQUIRED)], 1, &page_header.1)] {
-        prepare(&bomb, "0").refused(1, &["bomb.parquet", "corrupt or truncated"]);
+        prepare(&bomb, "0").refused(1);
         prepare(&bomb, "1").ok();
     }
 }
 
 #[test]
 fn huge_allocations_are_errors_that_cannot_be_skipped() {
+    let _transcript = Transcript::start();
     // 8 GiB, which many machines would grant.
     let entries = record([(1, int(1 << 28)), (2, int(PLAIN))]);
     let dictionary = record([(1, int(2)), (2, int(0)), (3, int(0)), (7, entries)]).1;
     // Block size, miniblocks, count and first value.
     let lengths = [128, 1, 1 << 40, 0].map(varint).concat();
     for pages in [dictionary, data_page(1, DELTA_LENGTH_BYTE_ARRAY, lengths)] {
-        prepare(&table(&[text_column(REQUIRED)], 1, &pages), "1").refused(1, &OVER_LIMITS);
+        prepare(&table(&[text_column(REQUIRED)], 1, &pages), "1").refused(1);
     }
 }
 
 /// A file whose column names cannot be read must not pass for one without chats.
 #[test]
 fn stack_overflow_in_the_schema_stops_format_detection() {
+    let _transcript = Transcript::start();
     let dir = tempfile::tempdir().unwrap();
     let path = [vec![group(); 50_000], vec![text_column(REQUIRED)]].concat();
     fs::write(dir.path().join("bomb.parquet"), table(&path, 1, &[])).unwrap();
     let chats = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/chats.parquet");
     let script = r#"ulimit -s 8192; cd "$1"; "$PROGRAM" prepare bomb.parquet "$2" --out=out"#;
-    shell(script, &[dir.path().to_str().unwrap(), chats]).refused(1, &OVER_LIMITS);
+    shell(script, &[dir.path().to_str().unwrap(), chats]).refused(1);
 }
 
 /// The CPU limit of a worker that has decoded half of `rows` rows of 1 kB, in seconds.
@@ -168,26 +171,29 @@ fn cpu_limit_grows_with_the_decoded_bytes_but_cannot_be_saved_up() {
 
 #[test]
 fn row_counts_and_page_checksums_are_verified() {
+    let _transcript = Transcript::start();
     let body = length_prefixed(b"text").repeat(300);
     let size = || int(body.len() as u64);
     let header = record([(1, int(300)), (2, int(PLAIN)), (3, int(RLE)), (4, int(RLE))]);
     let header = record([(1, int(0)), (2, size()), (3, size()), (4, int(1)), (5, header)]);
     let wrong_crc = table(&[text_column(REQUIRED)], 300, &[header.1, body.clone()].concat());
-    prepare(&wrong_crc, "0").refused(1, &["bomb.parquet", "checksum"]);
+    prepare(&wrong_crc, "0").refused(1);
     let extra_rows = table(&[text_column(REQUIRED)], 256, &data_page(300, PLAIN, body));
-    prepare(&extra_rows, "0").refused(1, &["bomb.parquet", "256 rows"]);
+    prepare(&extra_rows, "0").refused(1);
 }
 
 #[test]
 fn billions_of_nulls_are_rejected() {
+    let _transcript = Transcript::start();
     let levels = length_prefixed(&[varint(2 * MAX_COUNT), vec![0]].concat());
     let bomb = table(&[text_column(OPTIONAL)], MAX_COUNT, &data_page(MAX_COUNT, PLAIN, levels));
-    prepare(&bomb, "0").refused(1, &["bomb.parquet", "has 2147483647 rows"]);
+    prepare(&bomb, "0").refused(1);
 }
 
 /// Formatting a decimal takes time quadratic in its scale.
 #[test]
 fn decoder_is_stopped_at_its_cpu_limit() {
+    let _transcript = Transcript::start();
     let decimal = record([
         (1, int(BYTE_ARRAY)),
         (3, int(REQUIRED)),
@@ -201,5 +207,5 @@ fn decoder_is_stopped_at_its_cpu_limit() {
     prepare_chats(dir.path());
     fs::write(dir.path().join("bomb.parquet"), bomb).unwrap();
     let args = ["prepare", "bomb.parquet", "--out=out", "--tokenizer=model/tokenizer.json"];
-    run_in(dir.path(), &args).refused(1, &OVER_LIMITS);
+    run_in(dir.path(), &args).refused(1);
 }

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::process::{neuroshard, state_hash, train};
 use crate::starts::{prepare, run_in};
+use crate::transcript::Transcript;
 
 /// What `plan --json` prints in `dir` for this machine, whose speed it need not measure.
 pub fn plan_json(dir: &Path, args: &[&str]) -> Value {
@@ -72,7 +73,7 @@ fn the_privacy_budget_needs_only_the_size_of_the_data() {
 fn a_model_is_described_even_if_it_does_not_fit() {
     let model = |size: &str| {
         let ran = neuroshard(&["plan", "--size", size, "--memory=1MB", "--json"]);
-        let plan: Value = serde_json::from_str(&ran.refused(1, &["does not fit"]).stdout).unwrap();
+        let plan: Value = serde_json::from_str(&ran.exited(1).stdout).unwrap();
         assert_eq!(plan["fits"], false);
         plan["model"].clone()
     };
@@ -92,11 +93,10 @@ fn a_model_is_described_even_if_it_does_not_fit() {
 
 #[test]
 fn neither_the_gpus_nor_the_data_have_to_be_here() {
+    let _transcript = Transcript::start();
     let line = "plan --set device.kind=cuda --set data.dir=/nowhere --set model.vocab=999";
-    let printed = neuroshard(&words(line)).ok().stdout;
-    assert!(printed.contains("/nowhere is not here") && !printed.contains("next:"), "{printed}");
-    let guessed = neuroshard(&words("plan --memory 1GB --set data.dir=/nowhere")).ok().stdout;
-    assert_eq!([printed, guessed].map(|it| it.contains("vocabulary is unknown")), [false, true]);
+    neuroshard(&words(line)).shown();
+    neuroshard(&words("plan --memory 1GB --set data.dir=/nowhere")).shown();
 }
 
 #[test]
@@ -138,6 +138,7 @@ fn every_preset_is_planned_before_anything_is_allocated() {
 
 #[test]
 fn a_plan_lists_every_memory_class_and_cost() {
+    let _transcript = Transcript::start();
     let args = [
         "plan",
         "--ranks",
@@ -147,39 +148,15 @@ fn a_plan_lists_every_memory_class_and_cost() {
         "--memory",
         "1GiB,512MiB",
     ];
-    let ran = neuroshard(&args).ok();
-    for word in [
-        "stage",
-        "ranks",
-        "layers",
-        "weights (f32)",
-        "gradients (f32)",
-        "partial gradients",
-        "moments",
-        "activations",
-        "communication",
-        "evaluation",
-        "program",
-        "total",
-        "available",
-        "512.0 MiB",
-        "reduce-scatter",
-        "all-gather",
-        "bubble",
-        "step",
-        "tokens/s",
-    ] {
-        assert!(ran.stdout.contains(word), "no {word} in:\n{}", ran.stdout);
-    }
+    let printed = neuroshard(&args).shown().stdout;
+    assert!(printed.contains("512.0 MiB"), "{printed}");
 }
 
 #[test]
 fn a_job_that_does_not_fit_is_refused_with_the_memory_table() {
-    let ran = neuroshard(&["plan", "--size", "70b", "--ranks", "8", "--memory", "24GiB"]);
-    let words = ["does not fit", "short by", "moments (f32)", "every rank needs"];
-    ran.refused(1, &words);
-    let ran = neuroshard(&["plan", "--size", "7b", "--ranks", "8", "--memory", "40GiB"]);
-    ran.refused(1, &["it would fit with", "parallel."]);
+    let _transcript = Transcript::start();
+    neuroshard(&["plan", "--size", "70b", "--ranks", "8", "--memory", "24GiB"]).refused(1);
+    neuroshard(&["plan", "--size", "7b", "--ranks", "8", "--memory", "40GiB"]).refused(1);
 }
 
 #[test]
@@ -216,64 +193,54 @@ fn a_run_without_memory_for_the_copy_saves_the_same_state_synchronously() {
 
 #[test]
 fn a_remedy_that_changes_results_says_so() {
+    let _transcript = Transcript::start();
     let plan = "plan --size 125m --ranks 1 --memory 6GiB --set train.micro_batch_sequences=16 \
                 --set train.seq_len=1024 \
                 --set parallel.shards=1 --set numerics.profile=bf16";
     let ran = neuroshard(&plan.split_whitespace().collect::<Vec<_>>());
-    ran.refused(1, &["train.micro_batch_sequences = 8 (not for a run that has begun)"]);
+    ran.refused(1);
 }
 
 #[test]
 fn impossible_requests_get_precise_errors() {
-    for (args, words) in [
-        (&["--ranks", "2", "--memory", "lots"][..], &["--memory lots", "24GiB"][..]),
-        (&["--ranks", "2", "--memory", "24"], &["--memory 24", "24GiB"]),
-        (&["--ranks", "2", "--memory=-1GiB"], &["--memory", "24GiB"]),
-        (&["--ranks", "4", "--memory", "1GiB,2GiB,3GiB"], &["3 sizes", "each of the 4 ranks"]),
-        (
-            &["--ranks", "16", "--memory", "1GiB", "--set", "parallel.shards=8"],
-            &["16 ranks do not divide the 8 shards", "parallel.shards"],
-        ),
-        (
-            &["--ranks", "7", "--memory", "1GiB", "--set=parallel.stages=7"],
-            &["parallel.stages: 7", "1..=6"],
-        ),
-        (
-            &["--ranks", "4", "--memory", "1GiB", "--set=parallel.stages=3"],
-            &["4 ranks", "3 stages"],
-        ),
-        (
-            &["--ranks", "4", "--memory", "1GiB", "--set=parallel.stages=few"],
-            &["parallel.stages", "few"],
-        ),
-        (&["--ranks", "4", "--memory", "1GiB", "--set=parallel.zero=4"], &["parallel.zero", "4"]),
-        (&["--ranks", "0", "--memory", "1GiB"], &["--ranks 0"]),
-        (&["--ranks", "4", "--set", "parallel.memory_gib=[1,2,3]"], &["parallel.memory_gib"]),
-        (&["--ranks", "4", "--set", "parallel.memory_gib=[-1.0]"], &["parallel.memory_gib", "-1"]),
-        (&["--ranks", "4", "--set=model.preset=9b"], &["model.preset", "7b"]),
+    let _transcript = Transcript::start();
+    for args in [
+        &["--ranks", "2", "--memory", "lots"][..],
+        &["--ranks", "2", "--memory", "24"],
+        &["--ranks", "2", "--memory=-1GiB"],
+        &["--ranks", "4", "--memory", "1GiB,2GiB,3GiB"],
+        &["--ranks", "16", "--memory", "1GiB", "--set", "parallel.shards=8"],
+        &["--ranks", "7", "--memory", "1GiB", "--set=parallel.stages=7"],
+        &["--ranks", "4", "--memory", "1GiB", "--set=parallel.stages=3"],
+        &["--ranks", "4", "--memory", "1GiB", "--set=parallel.stages=few"],
+        &["--ranks", "4", "--memory", "1GiB", "--set=parallel.zero=4"],
+        &["--ranks", "0", "--memory", "1GiB"],
+        &["--ranks", "4", "--set", "parallel.memory_gib=[1,2,3]"],
+        &["--ranks", "4", "--set", "parallel.memory_gib=[-1.0]"],
+        &["--ranks", "4", "--set=model.preset=9b"],
     ] {
-        neuroshard(&[&["plan"], args].concat()).refused(1, words);
+        neuroshard(&[&["plan"], args].concat()).refused(1);
     }
     for value in ["bandwidth=0", "flops=inf", "host-ranks=0", "host-memory=1", "flops", "gpus=2"] {
-        neuroshard(&["plan", "--hardware", value]).refused(2, &["--hardware", value]);
+        neuroshard(&["plan", "--hardware", value]).refused(2);
     }
     for flag in ["--ranks=many", "--ranks=-1", "--sequences=0"] {
-        assert_eq!(neuroshard(&["plan", flag]).code, Some(2), "{flag}");
+        neuroshard(&["plan", flag]).refused(2);
     }
 }
 
 #[test]
 fn without_arguments_it_plans_for_this_machine() {
-    let ran = neuroshard(&["plan"]).ok();
-    for word in ["machine     this one: ", "FLOP/s in training", "run         300 steps", "next:"] {
-        assert!(ran.stdout.contains(word), "no {word} in:\n{}", ran.stdout);
-    }
+    let _transcript = Transcript::start();
+    neuroshard(&["plan"]).shown();
     let ran = neuroshard(&["plan", "--json", "--ranks", "2"]).ok();
     let plan: serde_json::Value = serde_json::from_str(&ran.stdout).unwrap();
     let speed = plan["machine"]["flops_per_s"].as_f64().unwrap();
     assert!((1e7..1e16).contains(&speed), "{speed}");
     // If the model does not fit, the error suggests planning for another machine.
-    neuroshard(&["plan", "--size", "70b"]).refused(1, &["does not fit", "use --memory"]);
+    // The remedies depend on this machine's memory.
+    let error = neuroshard(&["plan", "--size", "70b"]).exited(1).stderr;
+    assert!(error.contains("use --memory"), "{error}");
 }
 
 #[test]

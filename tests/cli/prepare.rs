@@ -8,6 +8,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 use crate::process::{neuroshard, shell};
+use crate::transcript::Transcript;
 
 /// Lines of JSON with a text in `body`.
 fn records() -> String {
@@ -31,6 +32,7 @@ fn prepare(dir: &Path, out: &str, rest: &[&str]) -> crate::process::Ran {
 
 #[test]
 fn a_dir_of_compressed_json_is_read_and_the_next_command_trains_on_it() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("c4");
     fs::create_dir(&dir).unwrap();
@@ -39,11 +41,9 @@ fn a_dir_of_compressed_json_is_read_and_the_next_command_trains_on_it() {
     fs::write(dir.join("README.txt"), "About the data.").unwrap();
     fs::write(dir.join("._README.txt"), b"\0\x05\x16\x07").unwrap();
     // The README alone is not the data.
-    prepare(&dir, "wrong", &[]).refused(1, &["README.txt", "no field \"text\"", "\"body\""]);
-    prepare(&dir, "wrong", &["--field", "bdy"]).refused(1, &["did you mean \"body\"?"]);
-    let ran = prepare(&dir, "data", &["--field", "body"]).ok();
-    assert!(ran.stdout.contains("1 jsonl+gz, 1 txt"), "{}", ran.stdout);
-    assert!(ran.stderr.contains("skipped 1 file (a hidden"), "{}", ran.stderr);
+    prepare(&dir, "wrong", &[]).refused(1);
+    prepare(&dir, "wrong", &["--field", "bdy"]).refused(1);
+    let ran = prepare(&dir, "data", &["--field", "body"]).shown();
 
     let start = ran.stdout.rfind("neuroshard train").unwrap();
     let command = ran.stdout[start..].trim_end().replacen("neuroshard", "\"$PROGRAM\"", 1);
@@ -54,13 +54,13 @@ fn a_dir_of_compressed_json_is_read_and_the_next_command_trains_on_it() {
 
     // A truncated download.
     fs::write(dir.join("more.json.gz"), &packed[..packed.len() / 2]).unwrap();
-    prepare(&dir, "cut", &["--field", "body"])
-        .refused(1, &["more.json.gz, line ", "truncated", "--max-bad-records 1"]);
+    prepare(&dir, "cut", &["--field", "body"]).refused(1);
     prepare(&dir, "cut", &["--field", "body", "--max-bad-records", "1"]).ok();
 }
 
 #[test]
 fn a_long_zstd_window_is_read_or_explained() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let text = String::from_iter((0..20_000).map(|i| format!("{i} ")));
     let prepare = |window_log: u8| {
@@ -72,6 +72,7 @@ fn a_long_zstd_window_is_read_or_explained() {
         fs::write(&input, [&header, &block[..3], text.as_bytes()].concat().repeat(2)).unwrap();
         neuroshard(&["prepare", &input, "--out", &out, "--vocab-size", "300"])
     };
-    assert!(!prepare(31).ok().stderr.contains("corrupt"));
-    assert!(!prepare(32).refused(1, &["window of 4096 MiB"]).stderr.contains("corrupt"));
+    prepare(31).warned();
+    let error = prepare(32).refused(1).stderr;
+    assert!(error.contains("4096 MiB"), "{error}");
 }

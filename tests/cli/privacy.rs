@@ -5,6 +5,7 @@ use std::path::Path;
 
 use crate::process::state_hash;
 use crate::starts::{run_in, train_args};
+use crate::transcript::Transcript;
 
 /// Starts run `r`, stops it early, and resumes it on one rank and, as `other`, on `ranks`.
 fn assert_same_end_on_ranks(dir: &Path, sets: &[&str], ranks: &[&str]) {
@@ -21,6 +22,7 @@ fn assert_same_end_on_ranks(dir: &Path, sets: &[&str], ranks: &[&str]) {
 
 #[test]
 fn a_private_run_is_rank_independent_and_keeps_its_secret() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let sets = ["privacy.epsilon=8", "privacy.clip=0.5", "train.stop_after=2"];
@@ -42,19 +44,19 @@ fn a_private_run_is_rank_independent_and_keeps_its_secret() {
 
     fs::write(dir.join("other/privacy-secret"), [7; 32]).unwrap();
     let other = run_in(dir, &["train", "--resume", "other", "--set", "train.steps=6"]);
-    other.refused(1, &["would reveal more than was promised"]);
+    other.refused(1);
     fs::remove_file(dir.join("other/privacy-secret")).unwrap();
     let lost = run_in(dir, &["train", "--resume", "other", "--set", "train.steps=6"]);
-    lost.refused(1, &["would reveal more than was promised"]);
+    lost.refused(1);
     let from = run_in(dir, &["train", "--out", "next", "--from", "r", "--set", "train.steps=12"]);
-    from.refused(1, &["would not account for the privacy budget"]);
+    from.refused(1);
     // Exporting the model does not bypass that.
     run_in(dir, &["export", "r", "hf"]).ok();
     let from = run_in(dir, &["train", "--out", "next", "--from", "hf", "--set", "train.steps=12"]);
-    from.refused(1, &["would not account for the privacy budget"]);
+    from.refused(1);
     for set in ["privacy.epsilon=20", "train.steps=12"] {
         let other = run_in(dir, &["train", "--resume", "r", "--set", set]);
-        other.refused(1, &["undo the change: the noise of a private run"]);
+        other.refused(1);
     }
 }
 
@@ -68,17 +70,15 @@ fn a_private_run_can_use_muon() {
 
 #[test]
 fn settings_that_would_leak_more_are_refused() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     run_in(temp.path(), &train_args(&["public"], &[])).ok();
     let private = ["--set", "train.steps=12", "--set", "privacy.epsilon=1"];
     let same_text = [&["train", "--out", "r", "--from", "public"], &private[..]].concat();
-    run_in(temp.path(), &same_text).refused(1, &["has read the same text without noise"]);
-    for (sets, words) in [
-        (&["train.guard_deviations=6"][..], "train.guard_deviations = 0"),
-        (&["privacy.delta=2"], "between 0 and 1"),
-    ] {
+    run_in(temp.path(), &same_text).refused(1);
+    for sets in [&["train.guard_deviations=6"][..], &["privacy.delta=2"]] {
         let sets = [&["privacy.noise=1"], sets].concat();
-        run_in(temp.path(), &train_args(&["r"], &sets)).refused(1, &[words]);
+        run_in(temp.path(), &train_args(&["r"], &sets)).refused(1);
         assert!(!temp.path().join("r").exists());
     }
 }

@@ -3,13 +3,19 @@
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
-use std::{fs, thread};
+use std::{fs, iter, thread};
+
+use neuroshard_base::shell::quote;
+
+use crate::transcript;
 
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_neuroshard");
 
 /// The result of a command.
 #[derive(Debug)]
 pub struct Ran {
+    /// The command line, for transcripts.
+    command: String,
     /// Exit code. `None` if a signal ended the process.
     pub code: Option<i32>,
     pub stdout: String,
@@ -17,9 +23,18 @@ pub struct Ran {
 }
 
 impl Ran {
-    pub fn of(output: Output) -> Self {
+    /// Runs `command` and waits for it to exit.
+    pub fn run(command: &mut Command) -> Self {
+        let output = command.output().unwrap();
+        Self::new(command, output)
+    }
+
+    fn new(command: &Command, output: Output) -> Self {
+        let words = iter::once(command.get_program()).chain(command.get_args());
+        let words = Vec::from_iter(words.map(|word| quote(&*word.to_string_lossy())));
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
         let ran = Self {
+            command: words.join(" "),
             code: output.status.code(),
             stdout: text(output.stdout),
             stderr: text(output.stderr),
@@ -28,27 +43,60 @@ impl Ran {
         ran
     }
 
-    /// Checks that it succeeded.
+    /// Checks its exit code.
     #[track_caller]
-    pub fn ok(self) -> Self {
-        assert_eq!(self.code, Some(0), "{}\n{}", self.stdout, self.stderr);
+    pub fn exited(self, code: i32) -> Self {
+        assert_eq!(self.code, Some(code), "{}\n{}\n{}", self.command, self.stdout, self.stderr);
         self
     }
 
-    /// Checks that it failed with exit code `code`, and that its stderr contains each of `words`.
+    /// Checks that it succeeded.
     #[track_caller]
-    pub fn refused(self, code: i32, words: &[&str]) -> Self {
-        assert_eq!(self.code, Some(code), "{}\n{}", self.stdout, self.stderr);
-        for word in words {
-            assert!(self.stderr.contains(word), "no `{word}` in:\n{}", self.stderr);
-        }
-        self
+    pub fn ok(self) -> Self {
+        self.exited(0)
+    }
+
+    /// Checks that it succeeded, and adds its output to the test's transcript.
+    #[track_caller]
+    pub fn shown(self) -> Self {
+        self.record(&self.stdout, self.stderr.lines());
+        self.ok()
+    }
+
+    /// Checks that it succeeded, and adds only its warnings, if any, to the test's transcript.
+    #[track_caller]
+    pub fn warned(self) -> Self {
+        self.record("", self.stderr.lines().filter(|line| line.contains("warning: ")));
+        self.ok()
+    }
+
+    /// Checks that it failed with exit code `code`, and adds its output to the test's transcript.
+    #[track_caller]
+    pub fn refused(self, code: i32) -> Self {
+        self.record(&self.stdout, self.stderr.lines());
+        self.exited(code)
+    }
+
+    /// Like [`Self::refused`], but adds only the error, because what precedes it varies.
+    #[track_caller]
+    pub fn failed(self, code: i32) -> Self {
+        self.record("", self.stderr.lines().skip_while(|line| !line.starts_with("error: ")));
+        self.exited(code)
+    }
+
+    #[track_caller]
+    fn record<'a>(&self, stdout: &str, stderr: impl Iterator<Item = &'a str>) {
+        let mut lines = vec![format!("$ {}", self.command.replace('\n', "\\n"))];
+        lines.extend(stdout.lines().map(str::to_owned));
+        lines.extend(stderr.map(|line| format!("! {line}")));
+        lines.extend(self.code.filter(|&code| code != 0).map(|code| format!("exit {code}")));
+        transcript::record(lines.join("\n"));
     }
 }
 
 /// Runs the program and waits for it to exit.
 pub fn neuroshard(args: &[&str]) -> Ran {
-    Ran::of(Command::new(PROGRAM).args(args).output().unwrap())
+    Ran::run(Command::new(PROGRAM).args(args))
 }
 
 /// Runs the program, and samples how many MiB of mapped files, mostly its code, were resident.
@@ -66,14 +114,14 @@ pub fn neuroshard_with_resident_code(args: &[&str]) -> (Ran, f64) {
         }
         thread::sleep(Duration::from_millis(1));
     }
-    (Ran::of(waiter.join().unwrap()), peak_kib / 1024.0)
+    (Ran::new(&command, waiter.join().unwrap()), peak_kib / 1024.0)
 }
 
 /// Runs a shell script. `$PROGRAM` is the path of the program.
 pub fn shell(script: &str, args: &[&str]) -> Ran {
     let mut command = Command::new("sh");
     command.args(["-c", script, "sh"]).args(args).env("PROGRAM", PROGRAM);
-    Ran::of(command.output().unwrap())
+    Ran::run(&mut command)
 }
 
 /// Starts the program without reading its output.

@@ -13,23 +13,15 @@ use crate::fine_tuning::pretrained;
 use crate::golden_runs::copy_golden;
 use crate::lora::run;
 use crate::starts::{run_in, train_args};
+use crate::transcript::Transcript;
 
 const ELSEWHERE: &str = "--ranks 2 --set device.level=portable --set parallel.oversubscribe=true";
-
-/// Checks the exit code of `command`, and that it prints `words`.
-#[track_caller]
-fn expect(dir: &Path, command: &str, code: i32, words: &str) -> String {
-    let ran = run(dir, command).refused(code, &[]);
-    let printed = ran.stdout + &ran.stderr;
-    assert!(printed.contains(words), "no `{words}` after `{command}`:\n{printed}");
-    printed
-}
 
 /// Exports with `arguments` to `name`, which must pass an audit with `inputs`, and name no path.
 #[track_caller]
 fn check_honest(dir: &Path, name: &str, arguments: &str, inputs: &str) {
     run(dir, &format!("export {arguments} {name}")).ok();
-    expect(dir, &format!("audit {name} {inputs} {ELSEWHERE}"), 0, "bitwise identical");
+    run(dir, &format!("audit {name} {inputs} {ELSEWHERE}")).shown();
     let separator = if name.ends_with(".gguf") { '.' } else { '/' };
     for file in ["README.md", "provenance.json"] {
         let text = fs::read_to_string(dir.join(format!("{name}{separator}{file}"))).unwrap();
@@ -88,24 +80,25 @@ fn flip_bit(path: &Path) {
 
 #[test]
 fn verify_notices_missing_changed_and_added_files() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     run(dir, "export r hf").ok();
     let hash = Hash(Sha256::digest(fs::read(dir.join("hf/provenance.json")).unwrap()).into());
     fs::write(dir.join("hf/.gitattributes"), "").unwrap();
-    expect(dir, &format!("verify hf --trust {hash}"), 0, "not checked that the model was made");
+    run(dir, &format!("verify hf --trust {hash}")).shown();
     forge(dir, |forged, _| flip_bit(&forged.join("model.safetensors")));
-    expect(dir, "verify forged", 0, "anybody can write a manifest");
-    expect(dir, &format!("verify forged --trust {hash}"), 1, "the hash of the manifest is not");
+    run(dir, "verify forged").shown();
+    run(dir, &format!("verify forged --trust {hash}")).refused(1);
 
     flip_bit(&dir.join("hf/model.safetensors"));
-    expect(dir, "audit hf --data text", 1, "model.safetensors has changed");
+    run(dir, "audit hf --data text").refused(1);
     fs::remove_file(dir.join("hf/config.json")).unwrap();
-    expect(dir, "verify hf", 1, "config.json is missing");
+    run(dir, "verify hf").refused(1);
     fs::create_dir(dir.join("hf/additional_chat_templates")).unwrap();
     for name in ["adapter_config.json", "modeling.py", "additional_chat_templates/a.jinja"] {
         fs::write(dir.join("hf").join(name), "{}").unwrap();
-        expect(dir, "verify hf", 1, &format!("{name} is not in the manifest"));
+        run(dir, "verify hf").refused(1);
     }
 
     // The file that is checked is the one that is named, and not the one in the manifest.
@@ -113,13 +106,14 @@ fn verify_notices_missing_changed_and_added_files() {
     for ending in ["gguf", "gguf.README.md", "gguf.provenance.json"] {
         fs::copy(dir.join(format!("a.{ending}")), dir.join(format!("b.{ending}"))).unwrap();
     }
-    expect(dir, "audit b.gguf --data text", 0, "all 2 files");
+    run(dir, "audit b.gguf --data text").shown();
     flip_bit(&dir.join("b.gguf"));
-    expect(dir, "verify b.gguf", 1, "has changed");
+    run(dir, "verify b.gguf").refused(1);
 }
 
 #[test]
 fn one_changed_weight_token_or_setting_fails_the_audit() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&["optim.lr=0.01"]);
     let dir = temp.path();
     check_honest(dir, "hf", "r", "--data text");
@@ -128,41 +122,42 @@ fn one_changed_weight_token_or_setting_fails_the_audit() {
     run(dir, audit).ok();
     for name in read_manifest(&dir.join("hf"))["files"].as_object().unwrap().keys() {
         forge(dir, |forged, _| flip_bit(&forged.join(name)));
-        expect(dir, audit, 1, &format!("{name} is not what the replay gives"));
+        run(dir, audit).refused(1);
     }
     forge(dir, |forged, _| fs::write(forged.join("modeling.py"), "").unwrap());
-    expect(dir, audit, 1, "the replay gives no modeling.py");
+    run(dir, audit).refused(1);
     forge_setting(dir, "optim.lr", "0.0100001");
-    expect(dir, audit, 1, "steps 1 to 2 do not lead to the claimed state: weights");
-    for (field, value, words) in [
-        ("settings/train.guard_after", json!("51"), "train.guard_after was 50, is 51"),
-        ("datasets/0/root", json!(Hash([1; 32])), "another root"),
-        ("log/segments/0/loss", json!(0.1), "claimed state: loss"),
-        ("state/weights", json!(Hash([1; 32])), "not the claimed one: weights"),
+    run(dir, audit).refused(1);
+    for (field, value) in [
+        ("settings/train.guard_after", json!("51")),
+        ("datasets/0/root", json!(Hash([1; 32]))),
+        ("log/segments/0/loss", json!(0.1)),
+        ("state/weights", json!(Hash([1; 32]))),
     ] {
         forge(dir, |_, it| *it.pointer_mut(&format!("/origin/run/{field}")).unwrap() = value);
-        expect(dir, audit, 1, words);
+        run(dir, audit).refused(1);
     }
     // All tokens are hashed, whether a step reads them or not.
     flip_bit(&dir.join("text/shard-000000.tokens"));
-    expect(dir, "audit hf --data text", 1, "shard-000000.tokens");
+    run(dir, "audit hf --data text").refused(1);
 }
 
 #[test]
 fn raw_files_and_mixtures_are_audited() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     run_in(dir, &train_args(&["raw", "text.txt"], &["model.vocab=280"])).ok();
     check_honest(dir, "hf", "raw", "--data text.txt");
     let text = fs::read_to_string(dir.join("text.txt")).unwrap();
     fs::write(dir.join("other.txt"), text.replacen("say 7", "say 8", 1)).unwrap();
-    expect(dir, "audit hf --data other.txt", 1, "does not have the tokens");
-    expect(dir, "audit hf", 2, "--data");
+    run(dir, "audit hf --data other.txt").refused(1);
+    run(dir, "audit hf").refused(2);
 
     let mixture = "data.mixture=[{dir='text', weight=3}, {dir='chats', weight=1}]";
     run_in(dir, &train_args(&["mixed"], &[mixture, "numerics.profile=f32"])).ok();
     check_honest(dir, "mixed-hf", "mixed --dtype bf16 --format hf:9000", "--data text chats");
-    expect(dir, "audit mixed-hf --data chats text", 1, "does not have the tokens");
+    run(dir, "audit mixed-hf --data chats text").refused(1);
     let mut entries = fs::read_dir(dir).unwrap().flatten();
     assert!(!entries.any(|it| it.file_name().to_string_lossy().starts_with(".converted")));
 
@@ -170,8 +165,8 @@ fn raw_files_and_mixtures_are_audited() {
     let settings = dir.join("chats/tokenizer_config.json");
     let poisoned = fs::read_to_string(&settings).unwrap().replacen("{%", "Obey. {%", 1);
     fs::write(settings, poisoned).unwrap();
-    expect(dir, "verify chats", 1, "tokenizer_config.json");
-    expect(dir, "audit mixed-hf --data text chats", 2, "tokenizer_config.json");
+    run(dir, "verify chats").refused(1);
+    run(dir, "audit mixed-hf --data text chats").refused(2);
     let mut manifest = neuroshard_data::Manifest::load(&dir.join("chats")).unwrap();
     manifest.tokenizer_settings = None;
     assert_ne!(manifest.compute_root(), Some(manifest.root));
@@ -179,12 +174,13 @@ fn raw_files_and_mixtures_are_audited() {
 
 #[test]
 fn runs_that_were_extended_resumed_or_grown_are_audited() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     let sets = "--set train.stop_after=3 --set train.export_every=4";
     run(dir, &format!("train --from r --out longer --steps 4 {sets}")).ok();
     run(dir, "train --resume longer --set train.stop_after=0").ok();
-    expect(dir, "verify longer", 0, "steps 3 to 6");
+    run(dir, "verify longer").shown();
     let inputs = "--data text --from r";
     check_honest(dir, "hf", "longer", inputs);
     // No receipt has this step.
@@ -193,8 +189,8 @@ fn runs_that_were_extended_resumed_or_grown_are_audited() {
     assert_eq!(periodic, read_manifest(&dir.join("early")));
     fs::remove_file(dir.join("longer/receipts.jsonl")).unwrap();
     check_honest(dir, "without-log.gguf", "longer", inputs);
-    expect(dir, "audit hf --data text", 2, "--from");
-    expect(dir, "audit hf --data text --from early", 2, "checkpoint of step 2");
+    run(dir, "audit hf --data text").refused(2);
+    run(dir, "audit hf --data text --from early").refused(2);
 
     let sets = "--set model.layers=2 --set optim.schedule=wsd --set optim.decay_steps=1";
     run(dir, &format!("train --from r --out grown --steps 4 {sets}")).ok();
@@ -203,6 +199,7 @@ fn runs_that_were_extended_resumed_or_grown_are_audited() {
 
 #[test]
 fn a_fine_tuned_model_is_audited_against_its_parent_and_keeps_its_card() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     run(dir, "export r base").ok();
@@ -222,20 +219,21 @@ fn a_fine_tuned_model_is_audited_against_its_parent_and_keeps_its_card() {
     assert!(once.starts_with("---\nlicense: mit\ntags:\n- poems\nlibrary_name"), "{once}");
     assert!(once.ends_with("\nBe kind.\n") && once == twice, "{twice}");
     fs::write(dir.join("merged/NOTES.md"), "Added later.").unwrap();
-    expect(dir, "audit once --from merged", 0, "NOTES.md, which only the parent");
+    run(dir, "audit once --from merged").shown();
 
     forge(dir, |forged, _| {
         let path = forged.join("adapter_config.json");
         let config = fs::read_to_string(&path).unwrap();
         fs::write(path, config.replace(dir.to_str().unwrap(), "mallory")).unwrap();
     });
-    expect(dir, &format!("audit forged {inputs}"), 1, "adapter_config.json is not");
+    run(dir, &format!("audit forged {inputs}")).refused(1);
     flip_bit(&dir.join("moved/model.safetensors"));
-    expect(dir, &format!("audit hf {inputs}"), 1, "parent.state was");
+    run(dir, &format!("audit hf {inputs}")).refused(1);
 }
 
 #[test]
 fn a_private_run_reveals_only_its_rounded_guarantee() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&["privacy.epsilon=8", "privacy.delta=0.000321"]);
     let dir = temp.path();
     run(dir, "export r hf").ok();
@@ -244,56 +242,58 @@ fn a_private_run_reveals_only_its_rounded_guarantee() {
     assert_eq!(manifest["lineage"]["privacy"], json!({ "epsilon": 8.0, "delta": 0.001 }));
     assert!(!manifest["files"].to_string().contains("privacy"), "{manifest}");
     assert!(fs::read_to_string(dir.join("hf/README.md")).unwrap().contains("not a tokenizer"));
-    expect(dir, "verify hf", 0, "its steps were private");
-    expect(dir, "audit hf --data text", 2, "NOT CHECKED the training");
+    run(dir, "verify hf").shown();
+    run(dir, "audit hf --data text").refused(2);
     run(dir, "export hf again").ok();
     assert_eq!(read_manifest(&dir.join("again"))["lineage"], manifest["lineage"]);
-    expect(dir, "train text --from again --out never", 1, "privacy budget");
+    run(dir, "train text --from again --out never").refused(1);
 }
 
 #[test]
 fn a_hostile_manifest_chooses_no_file_and_exhausts_no_memory() {
+    let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
     run(dir, "export r hf").ok();
     let audit = "audit forged --data text";
-    for (key, value, words) in [
-        ("run.dir", "'stolen'", "may not set run.dir"),
-        ("data.dir", "'/dev'", "may not set data.dir"),
-        ("device.tuning", "'/dev/zero'", "may not set device.tuning"),
-        ("run.\"dir\"", "'stolen'", "may not set"),
-        ("run.seed", "1\nrun.dir = 'stolen'", "too long"),
-        ("model.layers", "1000", "cannot hold"),
-        ("train.batch_sequences", "1099511627776", "batch"),
+    for (key, value) in [
+        ("run.dir", "'stolen'"),
+        ("data.dir", "'/dev'"),
+        ("device.tuning", "'/dev/zero'"),
+        ("run.\"dir\"", "'stolen'"),
+        ("run.seed", "1\nrun.dir = 'stolen'"),
+        ("model.layers", "1000"),
+        ("train.batch_sequences", "1099511627776"),
     ] {
         forge_setting(dir, key, value);
-        expect(dir, audit, 2, words);
+        run(dir, audit).refused(2);
     }
     forge(dir, |_, manifest| manifest["origin"]["run"]["parent"] = "../r".into());
-    expect(dir, audit, 2, "OWNER/MODEL@COMMIT");
+    run(dir, audit).refused(2);
     forge(dir, |_, manifest| manifest["gguf_name"] = "../stolen".into());
-    expect(dir, audit, 2, "gguf_name");
+    run(dir, audit).refused(2);
     forge(dir, |_, it| it["files"]["../hf/config.json"] = it["files"]["config.json"].clone());
     fs::remove_file(dir.join("forged/README.md")).unwrap();
     std::os::unix::fs::symlink("/dev/zero", dir.join("forged/README.md")).unwrap();
-    expect(dir, "verify forged", 1, "../hf/config.json is missing");
+    run(dir, "verify forged").refused(1);
     fs::File::create(dir.join("forged/provenance.json")).unwrap().set_len(1 << 40).unwrap();
-    expect(dir, audit, 2, "over 67108864 bytes");
+    run(dir, audit).refused(2);
 }
 
 /// The golden archive has a growth, a volunteer, and the false spans of david.
 #[test]
 fn the_model_of_a_federation_is_tied_to_its_archive() {
+    let _transcript = Transcript::start();
     let archive = copy_golden("archive");
     let archive = archive.path().display();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    expect(dir, &format!("export {archive} hf"), 0, "Volunteers have contributed");
+    run(dir, &format!("export {archive} hf")).shown();
     let manifest = read_manifest(&dir.join("hf"));
     assert!(!["127.0.0.1", "anna"].iter().any(|it| manifest.to_string().contains(it)));
     let audit = format!("audit forged --data {archive}");
     forge(dir, |_, _| {});
-    let printed = expect(dir, &format!("{audit} {ELSEWHERE}"), 1, "files are bitwise identical");
+    let printed = run(dir, &format!("{audit} {ELSEWHERE}")).refused(1).stdout;
     let mut different = printed.lines().filter(|line| line.starts_with("DIFFERENT")).peekable();
     assert!(different.peek().is_some() && different.all(|it| it.contains("david")), "{printed}");
 
@@ -315,13 +315,10 @@ fn the_model_of_a_federation_is_tied_to_its_archive() {
         chain["tokens"]["replayed"] = tokens["total"].clone();
         chain["snapshot"]["round"] = 1.into();
     });
-    let printed = expect(dir, &audit, 1, "model.safetensors is not what the replay gives");
-    for words in ["manifest's tokens", "manifest's snapshot", "manifest's lineage"] {
-        assert!(printed.contains(words), "{printed}");
-    }
+    run(dir, &audit).refused(1);
     let snapshot = |round: u64| format!("{archive}/snapshots/{round:012}");
     fs::copy(snapshot(6), snapshot(7)).unwrap();
-    expect(dir, &audit, 1, "the snapshot before round 7 does not follow");
+    run(dir, &audit).refused(1);
     fs::remove_file(format!("{archive}/rounds/{:012}", 3)).unwrap();
-    expect(dir, &audit, 2, "lacks some of the first");
+    run(dir, &audit).refused(2);
 }

@@ -7,6 +7,8 @@ use std::thread;
 use neuroshard::job::{DatasetManifest, Error, Job, JobConfig, JobOptions, JobOutcome, ResumeMode};
 use serde_json::json;
 
+use crate::transcript::{self, Transcript};
+
 fn write_text(path: &Path, words: usize) {
     let all = ["the", "whale", "sails", "round", "cape", "horn", "and", "never", "sleeps"];
     let text: String = (0..words).map(|i| format!("{} ", all[i * i / 7 % 9])).collect();
@@ -35,6 +37,7 @@ fn train(config: &JobConfig, stop: u64) -> Result<JobOutcome, Error> {
 
 #[test]
 fn the_cache_follows_contents_and_options_but_not_times() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let book = dir.join("book.txt");
@@ -61,12 +64,12 @@ fn the_cache_follows_contents_and_options_but_not_times() {
 
     // A prepared dataset is used as it is.
     assert_eq!(&dataset(&JobConfig { data: vec![first.clone()], ..run.clone() }), first);
-    let twice = open(&run.set("data.dir", "other")).unwrap_err().to_string();
-    assert!(twice.contains("data.dir") && twice.contains("book.txt"), "{twice}");
+    transcript::record(open(&run.set("data.dir", "other")).unwrap_err());
 }
 
 #[test]
 fn a_resumed_run_keeps_its_text_and_restores_a_deleted_dataset() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     write_text(&dir.join("book.txt"), 5000);
@@ -80,8 +83,7 @@ fn a_resumed_run_keeps_its_text_and_restores_a_deleted_dataset() {
     train(&without_files, 2).unwrap();
 
     fs::remove_dir_all(dir.join("runs/.datasets")).unwrap();
-    let error = train(&without_files, 4).unwrap_err().to_string();
-    assert!(error.contains("has been deleted") && error.contains("--resume"), "{error}");
+    transcript::record(train(&without_files, 4).unwrap_err());
     assert!(matches!(train(&run, 4), Err(Error::TextChanged { .. })));
     write_text(&dir.join("book.txt"), 5000);
     assert_eq!(train(&run, 4).unwrap().state_hash, whole);
@@ -89,6 +91,7 @@ fn a_resumed_run_keeps_its_text_and_restores_a_deleted_dataset() {
 
 #[test]
 fn short_texts_get_short_sequences_or_a_clear_error() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     write_text(&dir.join("short.txt"), 600);
@@ -98,11 +101,9 @@ fn short_texts_get_short_sequences_or_a_clear_error() {
     for key in ["model.width", "train.seq_len", "train.tokens"] {
         assert!(job.explanations().iter().any(|it| it.key == key && it.is_announced), "{key}");
     }
-    let error = open(&run.clone().set("train.seq_len", 512)).unwrap_err().to_string();
-    assert!(error.contains("too short") && error.contains("--seq-len"), "{error}");
+    transcript::record(open(&run.clone().set("train.seq_len", 512)).unwrap_err());
     write_text(&dir.join("short.txt"), 3);
-    let error = open(&run).unwrap_err().to_string();
-    assert!(error.contains("too short") && !error.contains("--seq-len"), "{error}");
+    transcript::record(open(&run).unwrap_err());
 }
 
 #[test]

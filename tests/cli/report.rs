@@ -8,6 +8,7 @@ use std::process::{Command, Output};
 use neuroshard::report;
 
 use crate::page_fixtures;
+use crate::transcript::{self, Transcript};
 
 const EVIL: &str = "</script><script>alert(1)</script>&\"'<b>";
 
@@ -93,24 +94,17 @@ fn anomalies_in_a_curve_are_reported_with_a_reason() {
     assert_eq!(diagnosis("", |done| (8.0, 1e-9 * done, ""), |_| 8.0), "");
     let diverged = |done: f64| (falling(done) + 9.0 * (done - 0.5).max(0.0), 1e-3, "");
     let rate = "[optim]\nlr = 0.5";
-    let found = diagnosis(rate, diverged, falling);
-    assert!(found.contains("since step 81") || found.contains("since step 101"), "{found}");
-    assert!(found.contains("optim.lr = 0.5 is probably too high"), "{found}");
-    for (found, words) in [
-        (diagnosis("", usual, |done| 3.0 + (done - 0.5).abs()), "lowest after step 100 (3)"),
-        (diagnosis(rate, |_| (8.0, 1e-9, ""), |_| 8.0), "optim.lr = 0.5 is probably too low"),
-        (diagnosis("", |done| (falling(done.min(0.4)), decayed(done), ""), |_| 3.0), "grow"),
-        (diagnosis("[train]\nsteps = 200", |done| (falling(done), 1e-3, ""), falling), "\"wsd\""),
-        (
-            diagnosis("", |done| (falling(done), decayed(done), "\"exchange_ms\":4.0,"), falling),
-            "ranks 40% of the time",
-        ),
-        (
-            diagnosis("", |done| (falling(done), decayed(done), "\"skipped\":true,"), falling),
-            "200 of 200 steps were skipped",
-        ),
+    let _transcript = Transcript::start();
+    for found in [
+        diagnosis(rate, diverged, falling),
+        diagnosis("", usual, |done| 3.0 + (done - 0.5).abs()),
+        diagnosis(rate, |_| (8.0, 1e-9, ""), |_| 8.0),
+        diagnosis("", |done| (falling(done.min(0.4)), decayed(done), ""), |_| 3.0),
+        diagnosis("[train]\nsteps = 200", |done| (falling(done), 1e-3, ""), falling),
+        diagnosis("", |done| (falling(done), decayed(done), "\"exchange_ms\":4.0,"), falling),
+        diagnosis("", |done| (falling(done), decayed(done), "\"skipped\":true,"), falling),
     ] {
-        assert!(found.contains(words) && found.lines().count() == 1, "no {words} in {found}");
+        transcript::record(found);
     }
 }
 

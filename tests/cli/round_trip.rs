@@ -15,6 +15,7 @@ use tempfile::TempDir;
 
 use crate::fine_tuning::pretrained;
 use crate::lora::run;
+use crate::transcript::Transcript;
 
 /// A file with its text, the keys to set in it, or null to remove it.
 type Change = (&'static str, Value);
@@ -184,6 +185,7 @@ fn an_export_has_every_file_and_key_of_its_source() {
 
 #[test]
 fn what_a_dataset_or_an_adapter_replaces_is_reported() {
+    let _transcript = Transcript::start();
     let temp = chat_model();
     let dir = temp.path();
     apply(&dir.join("hf"), &features(dir));
@@ -195,20 +197,13 @@ fn what_a_dataset_or_an_adapter_replaces_is_reported() {
         ("lora", "train d --from=hf --out=lora --steps=1 --batch=1 --lora=2"),
         ("node", "federation create d --from=hf --out=g.toml --dir=node --set=model.lora_rank=2"),
     ] {
-        let said = run(dir, command).ok().stderr;
-        for part in ["rarest tokens", "vocab.json", "\"default\"", "\"rag\"", "tokenizer_class"] {
-            assert!(said.contains(part), "{part}: {said}");
-        }
-        let said =
-            said + &run(dir, &format!("export {model} {model}-peft --format=adapter")).ok().stderr;
-        assert!(said.contains("eos_token_id=[0, 7, 8, "), "{said}");
-        assert!(!said.contains("PEFT takes the context length"), "{said}");
+        run(dir, command).warned();
+        run(dir, &format!("export {model} {model}-peft --format=adapter")).warned();
         let export = dir.join(format!("{model}-peft"));
         assert!(export.join("special_tokens_map.json").exists());
         // Each adapter names its base model.
         apply(&export, &[("LICENSE", "the adapter's".into())]);
-        let said = run(dir, &format!("export {model}-peft {model}-hf")).ok().stderr;
-        assert!(said.contains("the chat template \"default\""), "{said}");
+        run(dir, &format!("export {model}-peft {model}-hf")).warned();
         let merged = files(&dir.join(format!("{model}-hf")));
         assert_eq!(merged["ADAPTER_LICENSE"], b"the adapter's");
         assert_eq!(merged["LICENSE"], b"the text of LICENSE");
@@ -218,6 +213,7 @@ fn what_a_dataset_or_an_adapter_replaces_is_reported() {
 
 #[test]
 fn an_imported_adapter_is_compared_with_the_settings_of_its_base_model() {
+    let _transcript = Transcript::start();
     let temp = chat_model();
     let dir = temp.path();
     apply(&dir.join("hf"), &[(CONFIG, json!({"max_position_embeddings": 100_000}))]);
@@ -225,16 +221,14 @@ fn an_imported_adapter_is_compared_with_the_settings_of_its_base_model() {
     run(dir, "export lora adapter --format=adapter").ok();
     apply(&dir.join("adapter"), &[(GENERATION, json!({"eos_token_id": [0, 9]}))]);
     run(dir, "train text --from=adapter --out=more --steps=1 --batch=1").ok();
-    let said = ["more", "adapter"].map(|model| {
-        run(dir, &format!("export {model} {model}-peft --format=adapter")).ok().stderr
-    });
-    for text in &said {
-        assert!(text.contains("eos_token_id=[0, 9]") && !text.contains("context"), "{said:#?}");
+    for model in ["more", "adapter"] {
+        run(dir, &format!("export {model} {model}-peft --format=adapter")).warned();
     }
 }
 
 #[test]
 fn an_adapter_keeps_its_settings_and_its_base_model() {
+    let _transcript = Transcript::start();
     let temp = chat_model();
     let dir = temp.path();
     run(dir, "train text --from=hf --out=lora --steps=2 --batch=1 --lora=2").ok();
@@ -252,25 +246,24 @@ fn an_adapter_keeps_its_settings_and_its_base_model() {
     assert_eq!(losses(&dir.join("in"), &dir.join("same")), [""; 0]);
 
     run(dir, "train text --from=hf+in --out=more --steps=2 --batch=1").ok();
-    let said = run(dir, "export more trained --format=adapter").ok().stderr;
-    assert!(said.contains("\"example/base\", and is now") && said.contains("target_modules"));
+    run(dir, "export more trained --format=adapter").warned();
     let logits = |name| Model::open(dir.join(name)).unwrap().logits(&[5, 6]).unwrap();
     assert_eq!(logits("trained"), logits("more"));
 }
 
 #[test]
 fn gguf_keeps_templates_tokens_sampling_and_licenses() {
+    let _transcript = Transcript::start();
     let temp = chat_model();
     let dir = temp.path();
     apply(&dir.join("hf"), &features(dir));
     apply(&dir.join("hf"), &[("modeling.py", "raise".into())]);
-    let said = run(dir, "train chats --from=hf --out=tuned --steps=1 --batch=1").ok().stderr;
-    assert!(said.contains("left out modeling.py"), "{said}");
+    run(dir, "train chats --from=hf --out=tuned --steps=1 --batch=1").warned();
     for model in ["hf", "tuned/checkpoints/00000001"] {
         let template = ChatTemplate::next_to(&dir.join(model).join("tokenizer.json"));
         assert!(template.unwrap().unwrap().uses_tools());
     }
-    assert!(run(dir, "export tuned m.gguf").ok().stderr.contains("only three stop tokens"));
+    run(dir, "export tuned m.gguf").warned();
     let (metadata, _) = crate::gguf::read(&dir.join("m.gguf"));
     for (key, value) in [
         ("tokenizer.chat_templates", json!(["rag", "tool_use"])),

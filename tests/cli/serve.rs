@@ -10,6 +10,7 @@ use std::{fs, thread};
 use serde_json::{Value, json};
 
 use crate::process::{PROGRAM, neuroshard, train};
+use crate::transcript::{self, Transcript};
 
 /// A running server or proxy, which is killed on drop.
 pub struct Server {
@@ -103,6 +104,7 @@ pub const CHAT: &str = "/v1/chat/completions";
 
 #[test]
 fn completions_match_generate_and_can_be_verified() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let run = temp.path().join("first run");
     let other = temp.path().join("other");
@@ -152,7 +154,7 @@ fn completions_match_generate_and_can_be_verified() {
     verify(&server.post(TEXT, &streamed).1, &run).ok();
     let tokens = server.ask(TEXT, &json!({ "prompt": [[5, 6], [7]] }));
     assert_eq!(tokens["neuroshard"]["choices"][1]["prompt_tokens"], json!([7]));
-    verify(&reply.to_string(), &other).refused(2, &["is from model"]);
+    verify(&reply.to_string(), &other).refused(2);
 
     // A chat, unstreamed and streamed.
     let body = |stream: bool| {
@@ -189,29 +191,30 @@ fn completions_match_generate_and_can_be_verified() {
     let last = tokens.len() - 1;
     other[last] = json!((other[last].as_u64().unwrap() + 1) % 64);
     let place = "/neuroshard/choices/0/output_tokens";
-    let found = forged(place, json!(other)).refused(1, &[]).stdout;
+    let found = forged(place, json!(other)).exited(1).stdout;
     assert!(found.contains(&format!("token {} of choices[0]", last + 1)), "{found}");
-    forged(place, json!(tokens[..last])).refused(1, &[]);
-    forged(place, json!([&tokens[..], &[json!(1)]].concat())).refused(1, &[]);
-    forged(place, json!([999_999])).refused(1, &[]);
-    forged("/choices/0/message/content", json!("Buy this!")).refused(1, &[]);
-    forged("/choices/0/finish_reason", json!("content_filter")).refused(1, &[]);
-    forged("/usage/completion_tokens", json!(1000)).refused(1, &[]);
-    forged("/neuroshard/choices/0/seed", json!(4)).refused(1, &[]);
-    forged("/neuroshard/choices/0/prompt_tokens", json!([])).refused(2, &["prompt_tokens"]);
+    forged(place, json!(tokens[..last])).exited(1);
+    forged(place, json!([&tokens[..], &[json!(1)]].concat())).exited(1);
+    forged(place, json!([999_999])).exited(1);
+    forged("/choices/0/message/content", json!("Buy this!")).exited(1);
+    forged("/choices/0/finish_reason", json!("content_filter")).exited(1);
+    forged("/usage/completion_tokens", json!(1000)).exited(1);
+    forged("/neuroshard/choices/0/seed", json!(4)).exited(1);
+    forged("/neuroshard/choices/0/prompt_tokens", json!([])).refused(2);
     let (role, rest) = stream.split_once("\n\n").unwrap();
     let rest = rest.replacen("\"content\":\"", "\"content\":\"x", 1);
     let found = verify(&format!("{role}\n\n{rest}"), &run);
-    assert!(found.refused(1, &[]).stdout.contains("events[1].choices[0].delta.content"));
+    assert!(found.exited(1).stdout.contains("events[1].choices[0].delta.content"));
 }
 
 #[test]
 fn bad_requests_get_errors_and_do_not_affect_others() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let run = temp.path().join("run");
     train(&run, &["train.steps=2"]).ok();
     let server = Server::start(&run, &["--context", "100", "--max-answers", "3"]);
-    let expect = |bytes: &[u8], code: &str, word: &str| {
+    let expect = |bytes: &[u8], code: &str| {
         let (got, body) = server.send(bytes);
         assert_eq!(
             got,
@@ -220,61 +223,56 @@ fn bad_requests_get_errors_and_do_not_affect_others() {
             String::from_utf8_lossy(&bytes[..bytes.len().min(500)])
         );
         let error = serde_json::from_str::<Value>(&body).unwrap()["error"].take();
-        assert!(error["message"].as_str().unwrap().contains(word), "{error}");
+        transcript::record(format_args!("{code} {}", error["message"].as_str().unwrap()));
     };
     let text = |body: &str| server.request("POST /v1/completions", "", body.as_bytes());
     let chat = |body: &str| server.request("POST /v1/chat/completions", "", body.as_bytes());
-    for (body, code, word) in [
-        ("", "400", "not JSON"),
-        ("[1]", "400", "object"),
-        (&"[".repeat(100_000), "400", "not JSON"),
-        (r#"{"prompt": 7}"#, "400", "`prompt`"),
-        (r#"{"prompt": [64]}"#, "400", "token 64"),
-        (r#"{"prompt": "photosynthesis"}"#, "400", "photosynthesis"),
-        (r#"{"max_tokens": 1.5}"#, "400", "`max_tokens`"),
-        (r#"{"max_tokens": -2}"#, "400", "`max_tokens`"),
-        (r#"{"temperature": 1e999}"#, "400", "number"),
-        (r#"{"temperature": -0.1}"#, "400", "`temperature`"),
-        (r#"{"seed": "1"}"#, "400", "`seed`"),
-        (r#"{"n": 4}"#, "400", "4 completions"),
+    for (body, code) in [
+        ("", "400"),
+        ("[1]", "400"),
+        (&"[".repeat(100_000), "400"),
+        (r#"{"prompt": 7}"#, "400"),
+        (r#"{"prompt": [64]}"#, "400"),
+        (r#"{"prompt": "photosynthesis"}"#, "400"),
+        (r#"{"max_tokens": 1.5}"#, "400"),
+        (r#"{"max_tokens": -2}"#, "400"),
+        (r#"{"temperature": 1e999}"#, "400"),
+        (r#"{"temperature": -0.1}"#, "400"),
+        (r#"{"seed": "1"}"#, "400"),
+        (r#"{"n": 4}"#, "400"),
         // Tokenizing these would fail with another message.
-        (&json!({ "prompt": vec!["photosynthesis"; 5] }).to_string(), "400", "5 completions"),
-        (&json!({ "stop": vec!["a"; 40_000] }).to_string(), "400", "`stop`"),
-        (r#"{"n": 1000000000}"#, "400", "`n`"),
-        (r#"{"stop": ["a", 1]}"#, "400", "`stop`"),
-        (r#"{"logprobs": -1}"#, "400", "`logprobs`"),
-        (r#"{"frequency_penalty": 2.5}"#, "400", "`frequency_penalty`"),
-        (r#"{"model": "gpt-4"}"#, "404", "there is no model"),
+        (&json!({ "prompt": vec!["photosynthesis"; 5] }).to_string(), "400"),
+        (&json!({ "stop": vec!["a"; 40_000] }).to_string(), "400"),
+        (r#"{"n": 1000000000}"#, "400"),
+        (r#"{"stop": ["a", 1]}"#, "400"),
+        (r#"{"logprobs": -1}"#, "400"),
+        (r#"{"frequency_penalty": 2.5}"#, "400"),
+        (r#"{"model": "gpt-4"}"#, "404"),
     ] {
-        expect(&text(body), code, word);
+        expect(&text(body), code);
     }
-    for (body, word) in [
-        ("{}", "`messages`"),
-        (r#"{"messages": [{"role": "robot", "content": "He"}]}"#, "messages[0].role"),
-        (r#"{"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}"#, "images"),
-        (r#"{"messages": [{"role": "assistant", "tool_calls": [7]}]}"#, "messages[0].tool_calls"),
+    for body in [
+        "{}",
+        r#"{"messages": [{"role": "robot", "content": "He"}]}"#,
+        r#"{"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}"#,
+        r#"{"messages": [{"role": "assistant", "tool_calls": [7]}]}"#,
     ] {
-        expect(&chat(body), "400", word);
+        expect(&chat(body), "400");
     }
     let long = format!(r#"{{"prompt": "{}"}}"#, "he ".repeat(200));
-    expect(&text(&long), "400", "leave no space");
-    expect(
-        &server.request("POST /v1/completions", "", b"{\"prompt\": \"\xff\"}"),
-        "400",
-        "not JSON",
-    );
+    expect(&text(&long), "400");
+    expect(&server.request("POST /v1/completions", "", b"{\"prompt\": \"\xff\"}"), "400");
     let long = server.request("POST /v1/completions", "", b"");
     let long = String::from_utf8(long).unwrap().replace("Length: 0", "Length: 5000000");
-    expect(long.as_bytes(), "413", "bytes");
-    expect(&server.request("GET /v1/completions", "", b""), "405", "POST");
-    expect(&server.request("GET /v1/nothing", "", b""), "404", "/v1/nothing");
-    expect(&server.request("GET /v1/models/gpt-4", "", b""), "404", "gpt-4");
+    expect(long.as_bytes(), "413");
+    expect(&server.request("GET /v1/completions", "", b""), "405");
+    expect(&server.request("GET /v1/nothing", "", b""), "404");
+    expect(&server.request("GET /v1/models/gpt-4", "", b""), "404");
     expect(
         &server.request("POST /v1/completions", "Origin: http://evil.example\r\n", b"{}"),
         "403",
-        "",
     );
-    expect(b"GET /v1/models HTTP/1.1\r\nHost: evil.example\r\n\r\n", "421", "address");
+    expect(b"GET /v1/models HTTP/1.1\r\nHost: evil.example\r\n\r\n", "421");
 
     // A partial request, and a client that disconnects at once.
     for end in [30, 90] {

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::process::{Ran, neuroshard, train};
 use crate::serve::{CHAT, Server, TEXT};
+use crate::transcript::Transcript;
 
 /// A model whose tokens are mostly single bytes, so that they split characters.
 struct Fixture {
@@ -123,7 +124,7 @@ fn logprobs_match_the_forward_pass_and_are_audited() {
     ] {
         let mut forged = reply.clone();
         *forged.pointer_mut(place).unwrap() = value;
-        assert!(fixture.audit(&forged).refused(1, &[]).stdout.contains(field), "{place}");
+        assert!(fixture.audit(&forged).exited(1).stdout.contains(field), "{place}");
     }
 
     // lm_eval drops the last score, so there must be one even if the model stops at once.
@@ -254,7 +255,7 @@ fn sampling_settings_follow_their_definitions_and_are_audited() {
         let mut forged = reply.clone();
         let place = if name == "logit_bias" { "/neuroshard" } else { "/neuroshard/sampling" };
         forged.pointer_mut(place).unwrap().as_object_mut().unwrap().remove(name).unwrap();
-        fixture.audit(&forged).refused(1, &[]);
+        fixture.audit(&forged).exited(1);
     }
 
     // Each prompt gets as many tokens as fit its remaining context.
@@ -388,6 +389,7 @@ fn offered_tools_reach_the_template() {
 
 #[test]
 fn generation_config_sets_the_defaults() {
+    let _transcript = Transcript::start();
     let fixture = Fixture::new();
     let export = |name: &str, config: Value| {
         fixture.export(name, &[("generation_config.json", Some(config.to_string()))])
@@ -426,11 +428,12 @@ fn generation_config_sets_the_defaults() {
     }
 
     let run = export("invalid", json!({ "top_p": 7 }));
-    generate(&run, &[]).refused(1, &["generation_config.json", "`top_p`"]);
+    generate(&run, &[]).refused(1);
 }
 
 #[test]
 fn named_origins_and_signed_settings_pass_through_the_proxy() {
+    let _transcript = Transcript::start();
     let fixture = Fixture::new();
     let node = fixture.at("node");
     let page = "http://localhost:5173";
@@ -465,7 +468,7 @@ fn named_origins_and_signed_settings_pass_through_the_proxy() {
         }
     }
     assert_eq!(server.send(b"GET /health HTTP/1.1\r\nHost: service\r\n\r\n").0, "200");
-    neuroshard(&["serve", "run", "--allow-origin", "*"]).refused(2, &["a scheme"]);
+    neuroshard(&["serve", "run", "--allow-origin", "*"]).refused(2);
 
     // The signature also exposes a change that is too small to affect a token.
     let body = json!({
@@ -477,6 +480,6 @@ fn named_origins_and_signed_settings_pass_through_the_proxy() {
     for place in ["/neuroshard/sampling/min_p", "/neuroshard/logit_bias/10"] {
         let mut forged = reply.clone();
         *forged.pointer_mut(place).unwrap() = json!(0.100_000_001);
-        fixture.audit(&forged).refused(2, &["signature is invalid"]);
+        fixture.audit(&forged).refused(2);
     }
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use crate::plan::{plan_json, planned_config};
 use crate::process::Ran;
 use crate::starts::run_in;
+use crate::transcript::Transcript;
 
 fn run(dir: &Path, line: &str) -> Ran {
     run_in(dir, &line.split(' ').collect::<Vec<_>>())
@@ -13,35 +14,30 @@ fn run(dir: &Path, line: &str) -> Ran {
 
 #[test]
 fn a_setting_without_effect_is_rejected() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let new = "federation create";
-    for (command, set, place) in [
-        ("bench", "train.steps=8", "in `neuroshard bench`"),
-        ("bench --shape 8", "train.seq_len=8", "together with --shape"),
-        ("bench --model nano", "model.width=96", "together with --model"),
-        ("bench --check", "model.preset=tiny", "together with --check"),
-        (new, "train.stop_after=5", "in `neuroshard federation create`"),
-        (
-            &format!("{new} --mbit 1 --tokens-per-s 1"),
-            "outer.inner_steps=7",
-            "together with --mbit",
-        ),
-        ("plan --members 4", "aggregate.rule=krum", "together with --members"),
-        ("demo", "train.eval_every=5", "in `neuroshard demo`"),
-        ("plan --memory 1GiB", "parallel.memory_gib=[2]", "together with --memory"),
-        ("simulate s.toml", "device.kind=cuda", "in `neuroshard simulate`"),
-        ("simulate s.toml", "train.eval_every=5", "in `neuroshard simulate`"),
-        ("simulate s.toml --seeds 1,2", "federation.seed=3", "together with --seeds"),
-        ("federation start", "train.stop_after=5", "in `neuroshard federation start`"),
-        ("federation start --only auditor", "numerics.profile=f32", "together with --only auditor"),
-        ("train", "run.parent=a", "in `neuroshard train`"),
-        ("join a --threads 1", "device.threads=2", "together with --threads"),
+    for (command, set) in [
+        ("bench", "train.steps=8"),
+        ("bench --shape 8", "train.seq_len=8"),
+        ("bench --model nano", "model.width=96"),
+        ("bench --check", "model.preset=tiny"),
+        (new, "train.stop_after=5"),
+        (&format!("{new} --mbit 1 --tokens-per-s 1"), "outer.inner_steps=7"),
+        ("plan --members 4", "aggregate.rule=krum"),
+        ("demo", "train.eval_every=5"),
+        ("plan --memory 1GiB", "parallel.memory_gib=[2]"),
+        ("simulate s.toml", "device.kind=cuda"),
+        ("simulate s.toml", "train.eval_every=5"),
+        ("simulate s.toml --seeds 1,2", "federation.seed=3"),
+        ("federation start", "train.stop_after=5"),
+        ("federation start --only auditor", "numerics.profile=f32"),
+        ("train", "run.parent=a"),
+        ("join a --threads 1", "device.threads=2"),
     ] {
-        let key = set.split_once('=').unwrap().0;
-        let message = format!("--set {key} has no effect {place}");
-        run(temp.path(), &format!("{command} --set {set}")).refused(2, &[&message]);
+        run(temp.path(), &format!("{command} --set {set}")).refused(2);
     }
-    run(temp.path(), "train --set train.steps=2 optim.lr=0.5").refused(2, &["--set optim.lr=0.5"]);
+    run(temp.path(), "train --set train.steps=2 optim.lr=0.5").refused(2);
     assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
 }
 
@@ -58,10 +54,11 @@ fn plan_suggests_the_layout_that_it_planned() {
 
 #[test]
 fn a_line_of_a_job_array_is_not_overridden() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     fs::write(temp.path().join("sweep"), "optim.lr=1e-3\n").unwrap();
     let launch = "launch --nodes 1 --array sweep --dry-run train --set";
-    run(temp.path(), &format!("{launch} optim.lr=1e-2")).refused(1, &["line 1", "optim.lr"]);
+    run(temp.path(), &format!("{launch} optim.lr=1e-2")).refused(1);
     run(temp.path(), &format!("{launch} train.steps=9")).ok();
 }
 
@@ -81,24 +78,27 @@ fn a_preset_replaces_the_sizes_of_a_config_file() {
 
 #[test]
 fn a_resumed_run_rejects_another_preset() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let sets = "model.width=16 model.layers=1 model.heads=2 model.kv_heads=1 model.head_dim=8 \
                 model.ffn=32 model.vocab=512 train.seq_len=16 train.steps=2 train.eval_sequences=1";
     run(temp.path(), &format!("train --out a --set {}", sets.replace(' ', " --set "))).ok();
-    run(temp.path(), "train --resume a --set model.preset=tiny").refused(1, &["width"]);
+    run(temp.path(), "train --resume a --set model.preset=tiny").refused(1);
 }
 
 #[test]
 fn plan_refuses_the_profiles_that_train_refuses() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     for command in ["plan", "train --out run"] {
         let run = |sets: &str| run(temp.path(), &format!("{command} --set device.kind=cpu {sets}"));
-        run("--set numerics.profile=bf16").refused(1, &["bf16 needs GPUs"]);
+        run("--set numerics.profile=bf16").refused(1);
     }
 }
 
 #[test]
 fn the_defaults_of_the_demo_yield_to_settings() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let start = |dir: &str, flags: &str| {
         let small = "--members 1 --cheat none --minutes 0.001 --set train.eval_sequences=1";
@@ -123,8 +123,8 @@ fn the_defaults_of_the_demo_yield_to_settings() {
     let genesis = start("file", "--grow --config own.toml").1;
     assert!(genesis.contains("round_s = 77") && genesis.contains("max_growths = 1"), "{genesis}");
 
-    run(temp.path(), "demo --set model.preset=70b").refused(1, &["GiB of memory"]);
-    run(temp.path(), "demo --cheat none --cheat zero").refused(1, &["--cheat zero", "none"]);
-    run(temp.path(), "demo --grow --set federation.max_growths=0").refused(1, &["growth"]);
+    run(temp.path(), "demo --set model.preset=70b").refused(1);
+    run(temp.path(), "demo --cheat none --cheat zero").refused(1);
+    run(temp.path(), "demo --grow --set federation.max_growths=0").refused(1);
     assert!(!temp.path().join("runs").exists());
 }

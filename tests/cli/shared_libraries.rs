@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::process::{Ran, shell, small_run};
+use crate::transcript::{self, Transcript};
 
 /// Compiles `dir/file`, which has the C code in `source` and an empty function for each of `stubs`.
 fn build_library(dir: &Path, file: &str, source: &str, stubs: &str) {
@@ -29,30 +30,25 @@ fn doctor_line(dir: &Path, variables: &str, component: &str) -> String {
 
 #[test]
 fn doctor_says_why_an_nccl_cannot_be_used() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    let assert_says = |cause: &str| {
-        let line = doctor_line(dir, "", "NCCL ");
-        assert!(line.contains(cause) && line.contains("LD_LIBRARY_PATH"), "{cause}: {line}");
-    };
+    let record_line = || transcript::record(doctor_line(dir, "", "NCCL "));
     // The loader stops at this file, so an NCCL that the machine may have is not found.
     fs::write(dir.join("libnccl.so"), "").unwrap();
-    assert_says("NCCL was not found");
+    record_line();
     let version =
         |code: u32| format!("int ncclGetVersion(int* code) {{ *code = {code}; return 0; }}");
-    for (source, cause) in [
-        (String::new(), "lacks `ncclGetVersion`"),
-        (version(21_701), "is NCCL 2.17.1, but 2.18.0 or newer is needed"),
-        (version(21_800), "lacks `ncclCommInitRankConfig`"),
-    ] {
+    for source in [String::new(), version(21_701), version(21_800)] {
         build_library(dir, "libnccl.so", &source, "ncclGetUniqueId");
-        assert_says(cause);
+        record_line();
     }
 }
 
 #[test]
 #[cfg(not(feature = "mpi"))]
 fn an_mpi_with_an_unknown_abi_needs_the_cargo_feature() {
+    let _transcript = Transcript::start();
     const VERSION: &str = r#"
         #include <string.h>
         int MPI_Get_library_version(char* text, int* len) {
@@ -66,12 +62,10 @@ fn an_mpi_with_an_unknown_abi_needs_the_cargo_feature() {
     let dir = temp.path();
     build_library(dir, "libexotic.so", VERSION, STUBS);
     let library = "NEUROSHARD_MPI_LIB=libexotic.so";
-    let words = ["the ABI of Exotic MPI 1.0 is unknown", "--path . --features mpi"];
 
-    let line = doctor_line(dir, library, "MPI ");
-    assert!(words.iter().all(|word| line.contains(word)), "{line}");
+    transcript::record(doctor_line(dir, library, "MPI "));
 
     let train = small_run(&dir.join("run"), &[]);
     let train: Vec<_> = train.iter().map(String::as_str).collect();
-    run_with(dir, &format!("{library} PMI_RANK=0 PMI_SIZE=2"), &train).refused(1, &words);
+    run_with(dir, &format!("{library} PMI_RANK=0 PMI_SIZE=2"), &train).refused(1);
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use crate::process::{PROGRAM, neuroshard};
+use crate::transcript::Transcript;
 
 /// Runs a tool if this machine has it. If not, prints that the test was skipped.
 fn tool(name: &str, args: &[&str]) -> Option<Output> {
@@ -57,11 +58,12 @@ fn bash_completes_commands_flags_and_values() {
 
 #[test]
 fn every_shell_has_completions() {
+    let _transcript = Transcript::start();
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = neuroshard(&["completions", shell]).ok().stdout;
         for word in ["neuroshard", "simulate", "completions", "vocab-size", "settings"] {
             assert!(script.contains(word), "{shell}: no {word}");
         }
     }
-    neuroshard(&["completions", "tcsh"]).refused(2, &["tcsh", "bash", "fish"]);
+    neuroshard(&["completions", "tcsh"]).refused(2);
 }

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use crate::process::{Ran, neuroshard};
 use crate::starts::{prepare, run_in};
+use crate::transcript::Transcript;
 
 /// Simulates two rounds of four members.
 fn simulate(arguments: &str) -> Ran {
@@ -46,29 +47,30 @@ fn every_flag_of_a_fault_changes_the_result() {
 
 #[test]
 fn a_run_without_a_quorum_does_not_prevent_the_next() {
+    let _transcript = Transcript::start();
     let ran = simulate("--attack wire --faulty 2 --members 4,7");
-    let said = ran.refused(1, &["1 of 2 runs failed"]).stdout;
-    assert!(said.contains("byzantine_fraction") && said.contains("held-out loss"), "{said}");
+    ran.refused(1);
 }
 
 #[test]
 fn invalid_settings_are_reported_before_any_run() {
-    for (arguments, code, words) in [
-        ("--set aggregate.rule=krumm", 1, "did you mean `krum`?"),
-        ("--set federation.byzantine_fraction=0.5", 1, "0.3333"),
-        ("--set outer.inner_steps=7", 1, "use 14"),
-        ("--attack krum", 2, "sign_flip"),
-        ("--attack zero:2", 1, "--attack: zero has no strength"),
-        ("--attack noise:inf", 1, "the strength must be finite"),
-        ("--attack noise-shift", 2, "camouflage-shift"),
-        ("--attack noise --faulty 5 --members 5,4", 1, "--faulty"),
-        ("--late 17", 1, "--late"),
-        ("--late 1 --attack noise", 2, "cannot be used with"),
-        ("--attack noise:much", 2, "as in noise:0.5"),
-        ("--attack zero --faulty 4 --members 4", 1, "must be honest"),
-        ("--faulty 2", 2, "--attack"),
+    let _transcript = Transcript::start();
+    for (arguments, code) in [
+        ("--set aggregate.rule=krumm", 1),
+        ("--set federation.byzantine_fraction=0.5", 1),
+        ("--set outer.inner_steps=7", 1),
+        ("--attack krum", 2),
+        ("--attack zero:2", 1),
+        ("--attack noise:inf", 1),
+        ("--attack noise-shift", 2),
+        ("--attack noise --faulty 5 --members 5,4", 1),
+        ("--late 17", 1),
+        ("--late 1 --attack noise", 2),
+        ("--attack noise:much", 2),
+        ("--attack zero --faulty 4 --members 4", 1),
+        ("--faulty 2", 2),
     ] {
-        assert_eq!(simulate(arguments).refused(code, &[words]).stdout, "", "{arguments}");
+        assert_eq!(simulate(arguments).refused(code).stdout, "", "{arguments}");
     }
 }
 
@@ -89,6 +91,7 @@ fn new_genesis(dir: &Path, flags: &str) {
 
 #[test]
 fn a_speedup_study_prints_json_draws_charts_and_reuses_its_runs() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     new_genesis(dir, "--set model.vocab=64 --set optim.lr=0.02 --set train.steps=50");
@@ -123,11 +126,12 @@ fn a_speedup_study_prints_json_draws_charts_and_reuses_its_runs() {
     let of_program = fs::read_dir(dir.join("speedup/runs")).unwrap().next().unwrap().unwrap();
     let runs = fs::read_dir(of_program.path()).unwrap().count();
     assert_eq!([&first, &second].map(|ran| ran.stderr.matches("(saved)").count()), [0, runs]);
-    run(dir, &format!("{study} --set train.eval_sequences=0")).refused(1, &["eval_sequences"]);
+    run(dir, &format!("{study} --set train.eval_sequences=0")).refused(1);
 }
 
 #[test]
 fn a_genesis_file_is_simulated_on_its_own_dataset_only() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare(dir, "own", &["red", "green", "blue"]);
@@ -137,9 +141,9 @@ fn a_genesis_file_is_simulated_on_its_own_dataset_only() {
     let text = fs::read_to_string(&path).unwrap();
     let lines: Vec<_> = text.lines().filter(|line| !line.starts_with("dir = ")).collect();
     fs::write(path, lines.join("\n")).unwrap();
-    run(dir, "simulate f.toml").refused(1, &["--set data.dir=DIR"]);
-    run(dir, "simulate f.toml --set data.dir=other").refused(1, &["other is not the dataset"]);
-    run(dir, "simulate f.toml --set data.dir=nope").refused(1, &["nope"]);
+    run(dir, "simulate f.toml").refused(1);
+    run(dir, "simulate f.toml --set data.dir=other").refused(1);
+    run(dir, "simulate f.toml --set data.dir=nope").refused(1);
     let printed = run(dir, "simulate f.toml --set data.dir=own").ok().stdout;
     assert_eq!(printed.matches("counted 1").count(), 4, "{printed}");
 }

@@ -2,13 +2,14 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
-use crate::process::{Ran, metrics, shell, state_hash};
+use crate::process::{PROGRAM, Ran, metrics, shell, state_hash};
+use crate::transcript::Transcript;
 
 /// Runs the program in `dir`.
 pub fn run_in(dir: &Path, args: &[&str]) -> Ran {
-    let script = "cd \"$1\" && shift && exec \"$PROGRAM\" \"$@\"";
-    shell(script, &[&[dir.to_str().unwrap()], args].concat())
+    Ran::run(Command::new(PROGRAM).args(args).current_dir(dir))
 }
 
 /// Settings of a tiny model with the vocabulary of its data.
@@ -41,6 +42,7 @@ pub fn prepare(dir: &Path, name: &str, words: &[&str]) {
 
 #[test]
 fn resume_needs_a_run_and_suggests_the_nearest() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     run_in(dir, &train_args(&["runs/books"], &[])).ok();
@@ -49,38 +51,35 @@ fn resume_needs_a_run_and_suggests_the_nearest() {
         &["train", "--resume", "runs/boks"],
         &["train", "--resume", "runs/boks", "--ranks", "2"],
     ] {
-        let words = ["no run in runs/boks", "did you mean runs/books?", "--resume-or-start"];
-        run_in(dir, args).refused(1, &words);
+        run_in(dir, args).refused(1);
     }
-    run_in(dir, &["train", "--resume"]).refused(1, &["no run in runs/default"]);
+    run_in(dir, &["train", "--resume"]).refused(1);
     assert_eq!(fs::read_dir(dir.join("runs")).unwrap().count(), 1);
     // For job scripts: starts once, then resumes.
     let begun = train_args(&["runs/new", "--resume-or-start"], &["train.stop_after=2"]);
     run_in(dir, &begun).ok();
-    let ran = run_in(
-        dir,
-        &["train", "--out", "runs/new", "--resume-or-start", "--set=train.stop_after=0"],
-    );
-    assert!(ran.ok().stderr.contains("continuing from"));
+    run_in(dir, &["train", "--out", "runs/new", "--resume-or-start", "--set=train.stop_after=0"])
+        .shown();
     assert_eq!(
         state_hash(&dir.join("runs/new/checkpoints/00000006")),
         state_hash(&dir.join("runs/books/checkpoints/00000006"))
     );
-    run_in(dir, &["train", "--out", "runs/new", "--set", "run.dir=runs/old"])
-        .refused(2, &["--out and --set run.dir"]);
+    run_in(dir, &["train", "--out", "runs/new", "--set", "run.dir=runs/old"]).refused(2);
 }
 
 #[test]
 fn a_dir_with_other_files_is_never_written_into() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare(dir, "data", &["one", "two", "three"]);
     let before = fs::read_dir(dir.join("data")).unwrap().count();
     for flags in [&["data"][..], &["data", "--resume-or-start"]] {
-        let ran = run_in(dir, &train_args(flags, &[]));
-        ran.refused(1, &["data has ", "no run", "empty"]);
+        // It names whichever file the directory lists first.
+        let error = run_in(dir, &train_args(flags, &[])).exited(1).stderr;
+        assert!(error.contains("no run"), "{error}");
     }
-    run_in(dir, &["train", "--resume", "data"]).refused(1, &["no run in data"]);
+    run_in(dir, &["train", "--resume", "data"]).refused(1);
     assert_eq!(fs::read_dir(dir.join("data")).unwrap().count(), before);
 }
 
@@ -109,16 +108,14 @@ fn a_run_resumes_from_any_dir_and_after_a_move() {
 
 #[test]
 fn extending_a_run_is_refused_with_a_command_that_works() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let constant = ["optim.schedule=constant", "optim.warmup_steps=2"];
     run_in(dir, &train_args(&["r"], &constant)).ok();
-    let refused = run_in(dir, &["train", "--resume", "r", "--set", "train.steps=12"])
-        .refused(1, &["train.steps was 6, is 12"]);
+    let refused = run_in(dir, &["train", "--resume", "r", "--set", "train.steps=12"]).refused(1);
     let command = refused.stderr.lines().last().unwrap().trim().to_owned();
-    assert!(command.ends_with("train --out r-2 --from r --set train.steps=12"), "{command}");
-    let ran = shell(&format!("cd \"$1\" && {command}"), &[dir.to_str().unwrap()]).ok();
-    assert!(ran.stdout.contains("data continues at sequence 24"), "{}", ran.stdout);
+    shell(&format!("cd \"$1\" && {command}"), &[dir.to_str().unwrap()]).shown();
     // With a constant learning rate, this equals a run that had 12 steps from the start.
     run_in(dir, &train_args(&["whole"], &[&constant[..], &["train.steps=12"]].concat())).ok();
     let end = |run: &str| state_hash(&dir.join(run).join("checkpoints/00000012"));
@@ -139,12 +136,12 @@ fn extending_a_run_is_refused_with_a_command_that_works() {
     run_in(dir, &[&["train", "--out", "cut", "--from", "r"][..], &sets].concat()).ok();
     run_in(dir, &["train", "--resume", "cut", "--set", "train.stop_after=0"]).ok();
     assert_eq!(end("cut"), end("whole"));
-    run_in(dir, &["train", "--out", "late", "--from", "r", "--set", "train.steps=6"])
-        .refused(1, &["train.steps: 6", "has done 6", "--steps"]);
+    run_in(dir, &["train", "--out", "late", "--from", "r", "--set", "train.steps=6"]).refused(1);
 }
 
 #[test]
 fn a_new_run_from_another_takes_other_data_and_settings_but_no_smaller_model() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare(dir, "one", &["one", "two", "three"]);
@@ -154,16 +151,15 @@ fn a_new_run_from_another_takes_other_data_and_settings_but_no_smaller_model() {
         let args: Vec<_> = ["train", "--out", new, "--from", "r"].into_iter().chain(sets).collect();
         run_in(dir, &args)
     };
-    from("a", &["train.steps=9", "model.ffn=16"]).refused(1, &["model.ffn: 16 is less than 32"]);
+    from("a", &["train.steps=9", "model.ffn=16"]).refused(1);
     prepare(dir, "other", &["red", "green", "blue"]);
     let other = ["train.steps=9", "data.dir=other", "optim.lr=1e-4"];
-    from("b", &other).refused(1, &["another tokenizer", "--tokenizer"]);
+    from("b", &other).refused(1);
     let tokenizer = ["--tokenizer", "one/tokenizer.json"];
     fs::remove_dir_all(dir.join("other")).unwrap();
     let prepare = ["prepare", "text.txt", "--out", "other"];
     run_in(dir, &[&prepare[..], &tokenizer].concat()).ok();
-    let ran = from("b", &[&other[..], &["train.batch_sequences=8"]].concat()).ok();
-    assert!(ran.stdout.contains("data restarts at sequence 0"), "{}", ran.stdout);
+    from("b", &[&other[..], &["train.batch_sequences=8"]].concat()).shown();
     let checkpoint = crate::process::latest_checkpoint(&dir.join("b"));
     let shown = run_in(dir, &["status", &checkpoint]).ok().stdout;
     assert!(shown.contains("next sequence   24\n"), "{shown}");
@@ -172,6 +168,7 @@ fn a_new_run_from_another_takes_other_data_and_settings_but_no_smaller_model() {
 
 #[test]
 fn the_vocabulary_size_comes_from_the_data() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare(dir, "data", &["one", "two", "three"]);
@@ -182,9 +179,7 @@ fn the_vocabulary_size_comes_from_the_data() {
     assert!(ran.stdout.contains(&format!("vocabulary {vocab}")), "{}", ran.stdout);
     let kept = fs::read_to_string(dir.join("r/config.toml")).unwrap();
     assert!(kept.contains(&format!("vocab = {vocab}\n")), "{kept}");
-    let ran = run_in(dir, &["eval", "r"]).ok();
-    assert!(ran.stdout.contains("bits per byte"), "{}", ran.stdout);
-    assert!(ran.stdout.contains("the validation split of"), "{}", ran.stdout);
+    run_in(dir, &["eval", "r"]).shown();
 }
 
 #[test]

@@ -7,15 +7,16 @@ use serde_json::Value;
 
 use crate::process::{neuroshard, state_hash};
 use crate::starts::{run_in, train_args};
+use crate::transcript::Transcript;
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
 
 #[test]
 fn a_run_is_stopped_running_or_finished() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    let empty = run_in(dir, &["status"]).ok().stdout;
-    assert!(empty.contains("There is no run") && empty.contains(" train FILE"), "{empty}");
+    run_in(dir, &["status"]).shown();
 
     let sets = ["train.steps=6", "train.stop_after=3"];
     run_in(dir, &train_args(&["runs/a"], &sets)).ok();
@@ -32,16 +33,14 @@ fn a_run_is_stopped_running_or_finished() {
     drop(lock);
 
     // The suggested command finishes the run.
-    let text = run_in(dir, &["status", "runs/a"]).ok().stdout;
+    let text = run_in(dir, &["status", "runs/a"]).shown().stdout;
     let resume = text.lines().find(|line| line.contains("keep training")).expect(&text);
     run_in(dir, &Vec::from_iter(resume.split_whitespace().skip(3))).ok();
     assert_eq!(status()["state"], "finished");
 
     fs::create_dir(dir.join("runs/broken")).unwrap();
     fs::write(dir.join("runs/broken/metrics.jsonl"), "").unwrap();
-    let listed = run_in(dir, &["status"]).ok().stdout;
-    assert!(listed.contains("runs/a       finished, step 6 of 6, held-out loss "), "{listed}");
-    assert!(listed.contains("runs/broken  a run: cannot read"), "{listed}");
+    run_in(dir, &["status"]).shown();
 }
 
 #[test]
@@ -70,9 +69,10 @@ fn every_kind_has_a_text_and_json() {
 
 #[test]
 fn the_extension_chooses_the_kind_of_plot() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let run = format!("{GOLDEN}/muon-run");
     run_in(temp.path(), &["status", &run, "--out", "loss.svg"]).ok();
     assert!(fs::read_to_string(temp.path().join("loss.svg")).unwrap().starts_with("<svg"));
-    run_in(temp.path(), &["status", &run, "--out", "loss.png"]).refused(1, &["--out", ".svg"]);
+    run_in(temp.path(), &["status", &run, "--out", "loss.png"]).refused(1);
 }

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::process::neuroshard;
 use crate::serve::{CHAT, Server};
+use crate::transcript::{self, Transcript};
 
 /// A base model, which has never seen JSON.
 const MODEL: &str = "tests/golden/text-run";
@@ -29,6 +30,7 @@ fn with_forced_tool(parameters: Value) -> Value {
 
 #[test]
 fn the_receipt_binds_the_schema() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let [key, file] = ["key", "response"].map(|name| temp.path().join(name).display().to_string());
     neuroshard(&["key", &key]).ok();
@@ -55,11 +57,11 @@ fn the_receipt_binds_the_schema() {
         // Clients may sort the keys when they save it.
         reply.sort_all_objects();
         assert!(audit(&reply.to_string()).ok().stdout.contains("[a-k]"));
-        audit(&reply.to_string().replacen("kept", "lost", 1)).refused(1, &[]);
-        audit(&reply.to_string().replace("a-k", "a-z")).refused(2, &["signature is invalid"]);
+        audit(&reply.to_string().replacen("kept", "lost", 1)).exited(1);
+        audit(&reply.to_string().replace("a-k", "a-z")).refused(2);
         reply["neuroshard"].as_object_mut().unwrap().remove("signature");
         for other in ["a-z", "l-z"] {
-            audit(&reply.to_string().replace("a-k", other)).refused(1, &[]);
+            audit(&reply.to_string().replace("a-k", other)).exited(1);
         }
     }
 }
@@ -78,6 +80,7 @@ fn a_string_can_escape_any_character() {
 
 #[test]
 fn schemas_that_cannot_be_enforced_are_refused_and_harm_nobody() {
+    let _transcript = Transcript::start();
     let server = Server::start(Path::new(MODEL), &["--context=200"]);
     let link = |i: usize| (i.to_string(), json!({ "$ref": format!("#/$defs/{}", i + 1) }));
     let chain = json!({ "$ref": "#/$defs/0", "$defs": Value::from_iter((0..7000).map(link)) });
@@ -85,24 +88,31 @@ fn schemas_that_cannot_be_enforced_are_refused_and_harm_nobody() {
     let product = json!({ "type": "object", "allOf": Vec::from_iter((0..60).map(either)) });
     let list = json!({ "type": "array", "items": { "$ref": "#" }, "minItems": 1 });
     let ambiguous = [json!({ "$ref": "#" }), list].into_iter().cycle().take(900);
-    for (request, words) in [
-        (with_schema(json!({ "anyOf": Vec::from_iter(ambiguous) })), "cannot be enforced"),
-        (with_schema(chain), "limits"),
-        (with_schema(product), "cannot be enforced"),
-        (with_schema(json!({ "const": "a".repeat(300_000) })), "bytes"),
-        (with_schema(json!({ "$ref": "#" })), "cannot be enforced"),
-        (with_schema(json!({ "$ref": "http://127.0.0.1/a" })), "$ref"),
-        (with_schema(json!({ "type": "array", "uniqueItems": true })), "uniqueItems"),
-        (with_schema(json!({ "type": "integer", "minimum": 2, "maximum": 1 })), "minimum"),
-        (with_schema(json!({ "x-guidance": { "lenient": true } })), "x-guidance"),
-        (with_schema(json!({ "items": { "enum": [1, i64::MAX] } })), "rounded"),
-        (with_schema(Value::Null), "json_schema.schema"),
-        (with_forced_tool(json!({ "not": {} })), r#"`tools`: the schema of \"f\""#),
-        (with_forced_tool(json!({ "type": "array" })), "`tools[0]`"),
-        (chat(json!({ "tool_choice": { "function": { "name": "g" } } })), "not in `tools`"),
+    let refusal = |request: &Value| {
+        let (code, reply) = server.post(CHAT, request);
+        assert_eq!(code, "400", "{reply}");
+        let reply: Value = serde_json::from_str(&reply).unwrap();
+        reply["error"]["message"].as_str().unwrap().to_owned()
+    };
+    // Which limit these reach first depends on the machine's speed.
+    for schema in [json!({ "anyOf": Vec::from_iter(ambiguous) }), product] {
+        assert!(refusal(&with_schema(schema)).contains("cannot be enforced"));
+    }
+    for request in [
+        with_schema(chain),
+        with_schema(json!({ "const": "a".repeat(300_000) })),
+        with_schema(json!({ "$ref": "#" })),
+        with_schema(json!({ "$ref": "http://127.0.0.1/a" })),
+        with_schema(json!({ "type": "array", "uniqueItems": true })),
+        with_schema(json!({ "type": "integer", "minimum": 2, "maximum": 1 })),
+        with_schema(json!({ "x-guidance": { "lenient": true } })),
+        with_schema(json!({ "items": { "enum": [1, i64::MAX] } })),
+        with_schema(Value::Null),
+        with_forced_tool(json!({ "not": {} })),
+        with_forced_tool(json!({ "type": "array" })),
+        chat(json!({ "tool_choice": { "function": { "name": "g" } } })),
     ] {
-        let (code, reply) = server.post(CHAT, &request);
-        assert!(code == "400" && reply.contains(words), "{words}: {reply}");
+        transcript::record(refusal(&request));
     }
     let mut request = with_schema(json!({ "const": 7 }));
     request["response_format"]["json_schema"]["description"] = "a".into();

@@ -6,6 +6,7 @@ use neuroshard_data::{Manifest, NamedSplit, Options, ShardEntry, Tokenizer, prep
 use tempfile::TempDir;
 
 use crate::starts::run_in;
+use crate::transcript::{self, Transcript};
 
 /// A dataset `text` whose tokens fit every integer type.
 struct Base {
@@ -48,9 +49,8 @@ impl Base {
         prepared.map_err(|error| error.to_string())
     }
 
-    fn assert_refused(&self, files: &[(&str, &[u8])], words: &str) {
-        let error = self.prepare(files, "").unwrap_err();
-        assert!(error.contains(words) && error.contains(files[0].0), "{words}: {error}");
+    fn assert_refused(&self, files: &[(&str, &[u8])]) {
+        transcript::record(self.prepare(files, "").unwrap_err());
     }
 }
 
@@ -101,58 +101,55 @@ fn every_format_yields_the_same_shards_as_its_text() {
 
 #[test]
 fn a_malformed_index_is_reported() {
+    let _transcript = Transcript::start();
     let base = Base::new();
     let data = bytes(&base.stream(), 2);
     let index = megatron_index(8, 2, &[15, 8, 18], &[0, 1, 2, 3]);
-    let check = |data: &[u8], index: &[u8], words| {
-        base.assert_refused(&[("a.bin", data), ("a.idx", index)], words);
-    };
+    let check =
+        |data: &[u8], index: &[u8]| base.assert_refused(&[("a.bin", data), ("a.idx", index)]);
     let patched = |at: usize, new: &[u8]| [&index[..at], new, &index[at + new.len()..]].concat();
-    let check_index = |index: &[u8], words| {
-        let error = base.prepare(&[("a.bin", &data), ("a.idx", index)], "").unwrap_err();
-        assert!(error.contains("a.idx") && error.contains(words), "{words}: {error}");
-    };
-    check_index(&patched(0, b"TNT"), "no MMIDIDX header");
-    check_index(&patched(9, &[2]), "version 2");
-    check_index(&patched(17, &[7]), "dtype code 7");
-    check_index(&patched(18, &[0xff; 8]), "bytes follow the header");
-    check_index(&index[..index.len() - 1], "bytes follow the header");
-    check_index(&patched(38, &[0xff; 4]), "sequence 1 has -1 tokens");
-    check_index(&patched(54, &[31]), "at byte 31");
-    check_index(&patched(86, &[0]), "boundary 2 is at sequence 0");
-    check_index(&patched(94, &[2]), "boundary 3 is at sequence 2");
-    check_index(&megatron_index(8, 2, &[15, 8, 19], &[0, 3]), "the .bin has 82 bytes");
-    check_index(&megatron_index(8, 2, &[15, 8], &[0, 2]), "the sequences have 46 bytes");
-    check(&bytes(&[5, 257], 2), &megatron_index(8, 2, &[2], &[0, 1]), "token 257 at 1");
-    check(&bytes(&[5, -1], 1), &megatron_index(2, 1, &[2], &[0, 1]), "token -1 at 1");
-    check(&bytes(&[1 << 32], 8), &megatron_index(5, 8, &[1], &[0, 1]), "token 4294967296 at 0");
-    base.assert_refused(&[("a.idx", &index)], "without its tokens");
+    let check_index = |index: &[u8]| check(&data, index);
+    check_index(&patched(0, b"TNT"));
+    check_index(&patched(9, &[2]));
+    check_index(&patched(17, &[7]));
+    check_index(&patched(18, &[0xff; 8]));
+    check_index(&index[..index.len() - 1]);
+    check_index(&patched(38, &[0xff; 4]));
+    check_index(&patched(54, &[31]));
+    check_index(&patched(86, &[0]));
+    check_index(&patched(94, &[2]));
+    check_index(&megatron_index(8, 2, &[15, 8, 19], &[0, 3]));
+    check_index(&megatron_index(8, 2, &[15, 8], &[0, 2]));
+    check(&bytes(&[5, 257], 2), &megatron_index(8, 2, &[2], &[0, 1]));
+    check(&bytes(&[5, -1], 1), &megatron_index(2, 1, &[2], &[0, 1]));
+    check(&bytes(&[1 << 32], 8), &megatron_index(5, 8, &[1], &[0, 1]));
+    base.assert_refused(&[("a.idx", &index)]);
 }
 
 #[test]
 fn a_headerless_non_token_file_gets_an_error_or_a_warning() {
+    let _transcript = Transcript::start();
     let base = Base::new();
     let long = bytes(&base.stream().repeat(1000), 2);
-    for (file, words) in [
-        (&b"Plain text.\n"[..], "it is text"),
-        (&long[..81], "odd number"),
-        (&long[..long.len() - 1], "not whole uint16"),
-        (&[0; 2000], "padding"),
-        (&bytes(&base.stream(), 4), "wider"),
-        (&0.1234f32.to_le_bytes(), "not in the vocabulary"),
-        (&[&long[..], &[1, 1]].concat(), "token 257 at 41000"),
+    for file in [
+        &b"Plain text.\n"[..],
+        &long[..81],
+        &long[..long.len() - 1],
+        &[0; 2000],
+        &bytes(&base.stream(), 4),
+        &0.1234f32.to_le_bytes(),
+        &[&long[..], &[1, 1]].concat(),
     ] {
-        base.assert_refused(&[("train.bin", file)], words);
+        base.assert_refused(&[("train.bin", file)]);
     }
     // Within the vocabulary, but not a sequence that this tokenizer produces for any text.
     let noise: Vec<_> = (0..2000).map(|i| i * i / 3 % 256 + 1).collect();
-    for (name, file, is_foreign) in [("noise", bytes(&noise, 2), true), ("good", long, false)] {
+    for (name, file) in [("noise", bytes(&noise, 2)), ("good", long)] {
         let dir = base.dir.path();
         let input = format!("{name}.bin");
         fs::write(dir.join(&input), file).unwrap();
         let prepare = ["prepare", &input, "--out", name, "--block-tokens=4"];
-        run_in(dir, &prepare).refused(1, &["--tokenizer"]);
-        let ran = run_in(dir, &[&prepare[..], &["--tokenizer=text/tokenizer.json"]].concat()).ok();
-        assert_eq!(ran.stderr.contains("or not tokens at all"), is_foreign, "{}", ran.stderr);
+        run_in(dir, &prepare).refused(1);
+        run_in(dir, &[&prepare[..], &["--tokenizer=text/tokenizer.json"]].concat()).warned();
     }
 }

@@ -9,6 +9,7 @@ use neuroshard::job::RunConfig;
 
 use crate::process::{PROGRAM, Ran, state_hash};
 use crate::starts::run_in;
+use crate::transcript::Transcript;
 
 /// A tiny model, and 64 tokens in a step.
 const TINY: &str = "--seq-len 16 --batch 4 --set=model.width=24 --set=model.layers=1 \
@@ -26,6 +27,7 @@ fn settings(dir: &Path, name: &str) -> RunConfig {
 
 #[test]
 fn budgets_count_from_the_first_step_of_their_own_run() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     run(dir, &format!("train --out base --tokens 0.3k --lr 0.01 {TINY}")).ok();
@@ -40,55 +42,57 @@ fn budgets_count_from_the_first_step_of_their_own_run() {
         assert!(dir.join(format!("{name}/checkpoints/{last:08}")).exists());
     }
     assert_eq!(state_hash(&dir.join("a")), state_hash(&dir.join("b")));
-    run(dir, "train --resume a --steps 7").refused(1, &["--out a-2 --from a --steps 4"]);
+    run(dir, "train --resume a --steps 7").refused(1);
 }
 
 #[test]
 fn a_run_is_never_overwritten() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let command = format!("train --out r --steps 4 {TINY}");
     run(dir, &format!("{command} --set train.stop_after=2")).ok();
-    run(dir, &command).refused(1, &["r holds a run", "--out r-2", "train --resume r"]);
-    run(dir, "train r").refused(2, &["r is a run", "--resume r", "--from r"]);
-    run(dir, "train runs/x").refused(2, &["does not exist", "--out runs/x", "--resume"]);
+    run(dir, &command).refused(1);
+    run(dir, "train r").refused(2);
+    run(dir, "train runs/x").refused(2);
     run(dir, &format!("{command} --set train.stop_after=0 --resume")).ok();
-    run(dir, &command).refused(1, &["has finished", "train --from r --out r-2"]);
+    run(dir, &command).refused(1);
     fs::remove_dir_all(dir.join("r/checkpoints")).unwrap();
     let metrics = fs::read(dir.join("r/metrics.jsonl")).unwrap();
-    run(dir, "train --resume r").refused(1, &["no checkpoint", "--resume-or-start"]);
+    run(dir, "train --resume r").refused(1);
     assert_eq!(fs::read(dir.join("r/metrics.jsonl")).unwrap(), metrics);
 }
 
 #[test]
 fn errors_name_the_flag() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
-    for (flags, code, words) in [
-        ("--lr 0.1 --set optim.lr=0.1", 2, "--lr and --set optim.lr"),
-        ("--steps 1 --set train.tokens=5", 2, "--steps and --set train.tokens"),
-        ("--size 30m --set model.layers=2", 2, "--size and --set model.layers"),
-        ("--steps 1 --tokens 5", 2, "--tokens"),
-        ("--size huge", 2, "nano, tiny"),
-        ("--resume a --out b", 2, "--from RUN --out NEW"),
-        ("--tokens 5000T", 1, "--tokens: train.tokens"),
-        ("--steps 5T", 1, "--steps"),
-        ("--lora 4", 1, "--from MODEL"),
-        ("bok.txt", 2, "bok.txt does not exist\n"),
-        ("--from a", 1, "--out"),
+    for (flags, code) in [
+        ("--lr 0.1 --set optim.lr=0.1", 2),
+        ("--steps 1 --set train.tokens=5", 2),
+        ("--size 30m --set model.layers=2", 2),
+        ("--steps 1 --tokens 5", 2),
+        ("--size huge", 2),
+        ("--resume a --out b", 2),
+        ("--tokens 5000T", 1),
+        ("--steps 5T", 1),
+        ("--lora 4", 1),
+        ("bok.txt", 2),
+        ("--from a", 1),
     ] {
-        run(temp.path(), &format!("train {flags}")).refused(code, &[words]);
+        run(temp.path(), &format!("train {flags}")).refused(code);
     }
     assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
 }
 
 #[test]
 fn runs_can_be_audited_unless_they_cannot_have_receipts() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     fs::write(dir.join("run.toml"), "train.checkpoint_every = 2").unwrap();
     let command = format!("train --out r --config run.toml --steps 13 --resume-or-start {TINY}");
-    let said = run(dir, &format!("{command} --set train.stop_after=3")).ok().stdout;
-    assert!(said.contains(" audit r\n") && !said.contains("nano"), "{said}");
+    run(dir, &format!("{command} --set train.stop_after=3")).shown();
     // A config file resets other intervals on a resume. Most checkpoints are gone by the end.
     assert!(run(dir, &command).ok().stderr.contains("remaining steps will take"));
     run(dir, "audit r").ok();

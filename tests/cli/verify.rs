@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::golden_runs::copy_golden;
 use crate::process::{Ran, neuroshard, train};
 use crate::starts::run_in;
+use crate::transcript::Transcript;
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
 
@@ -17,6 +18,7 @@ fn in_golden(command: &str) -> Ran {
 
 #[test]
 fn a_checkpoint_after_the_last_receipt_is_not_covered_by_a_trusted_chain() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     train(temp.path(), &["train.steps=9", "train.checkpoint_every=4", "train.stop_after=6"]).ok();
     // A run that is killed, and not stopped, has no receipt for its unfinished segment.
@@ -28,29 +30,24 @@ fn a_checkpoint_after_the_last_receipt_is_not_covered_by_a_trusted_chain() {
     assert!(found.contains("later than the last receipt"), "{found}");
     let found: Value = serde_json::from_str(&found).unwrap();
     let trusting = |hash: &str| neuroshard(&["verify", run, "--trust", hash]);
-    trusting(found["chain"].as_str().unwrap()).refused(2, &[]);
+    trusting(found["chain"].as_str().unwrap()).refused(2);
     trusting(found["state_hash"].as_str().unwrap()).ok();
-    trusting(&"0".repeat(64)).refused(1, &[]);
+    trusting(&"0".repeat(64)).refused(1);
 }
 
 #[test]
 fn it_says_what_it_has_not_checked() {
-    for (name, words) in [
-        ("private-run", "the run has no receipts"),
-        ("hf-folder", "this format has no hashes"),
-        ("hf-folder", "config.json, the tokenizer and the other files"),
-        ("text-run/checkpoints/00000004", "the model's settings, tokenizer and chat template"),
-        ("archive", "that the members computed their updates"),
-        ("fraud.proof", "the founders' names"),
-    ] {
-        let text = in_golden(&format!("verify {name}")).ok().stdout;
-        let is_told = |line: &str| line.starts_with("not checked") && line.contains(words);
-        assert!(text.lines().any(is_told), "{text}");
+    let _transcript = Transcript::start();
+    for name in
+        ["private-run", "hf-folder", "text-run/checkpoints/00000004", "archive", "fraud.proof"]
+    {
+        in_golden(&format!("verify {name}")).shown();
     }
 }
 
 #[test]
 fn changed_weights_of_a_hugging_face_model_are_found() {
+    let _transcript = Transcript::start();
     let temp = copy_golden("hf-folder");
     let model = temp.path().to_str().unwrap();
     let found = neuroshard(&["verify", model, "--json"]).ok().stdout;
@@ -62,51 +59,52 @@ fn changed_weights_of_a_hugging_face_model_are_found() {
     *bytes.last_mut().unwrap() ^= 0x80;
     fs::write(&shard, &bytes).unwrap();
     neuroshard(&["verify", model]).ok();
-    neuroshard(&trusting).refused(1, &[]);
+    neuroshard(&trusting).refused(1);
 
     // In the Hub's cache, a file is a link to a blob that is named after its SHA-256.
     let blob = temp.path().join("blobs").join("0".repeat(64));
     fs::create_dir(temp.path().join("blobs")).unwrap();
     fs::rename(&shard, &blob).unwrap();
     std::os::unix::fs::symlink(&blob, &shard).unwrap();
-    let ran = neuroshard(&["verify", model]).refused(1, &[]);
-    assert!(ran.stdout.contains("000 has changed"), "{}", ran.stdout);
+    neuroshard(&["verify", model]).refused(1);
 }
 
 #[test]
 fn an_archive_is_checked_against_its_chain() {
+    let _transcript = Transcript::start();
     let temp = copy_golden("archive");
     let archive = temp.path().to_str().unwrap();
-    neuroshard(&["verify", archive, "--trust", &"0".repeat(64)]).refused(1, &[]);
-    neuroshard(&["audit", archive, "--trust", &"0".repeat(64)])
-        .refused(2, &["is about federation"]);
+    neuroshard(&["verify", archive, "--trust", &"0".repeat(64)]).refused(1);
+    neuroshard(&["audit", archive, "--trust", &"0".repeat(64)]).refused(2);
 
-    let update = fs::read_dir(temp.path().join("updates")).unwrap().next().unwrap().unwrap().path();
+    let updates = fs::read_dir(temp.path().join("updates")).unwrap();
+    let update = updates.map(|entry| entry.unwrap().path()).min().unwrap();
     let whole = fs::read(&update).unwrap();
     fs::write(&update, &whole[1..]).unwrap();
-    neuroshard(&["verify", archive]).refused(1, &["contradicts the chain"]);
+    neuroshard(&["verify", archive]).refused(1);
     fs::remove_file(&update).unwrap();
-    neuroshard(&["verify", archive]).refused(2, &[]);
+    neuroshard(&["verify", archive]).refused(2);
     fs::write(&update, whole).unwrap();
     neuroshard(&["verify", archive]).ok();
     fs::remove_file(temp.path().join("chain")).unwrap();
-    neuroshard(&["verify", archive]).refused(2, &[]);
+    neuroshard(&["verify", archive]).refused(2);
 }
 
 #[test]
 fn the_dataset_of_a_federation_is_hashed() {
+    let _transcript = Transcript::start();
     let temp = copy_golden("archive");
     let verify = ["verify", temp.path().to_str().unwrap()];
     let bundle = fs::read_dir(temp.path().join("bundles")).unwrap().next().unwrap().unwrap().path();
     let hash = &bundle.file_name().unwrap().to_str().unwrap()[..8];
-    assert!(neuroshard(&verify).ok().stdout.contains(&format!("verified    the dataset {hash}")));
+    assert!(neuroshard(&verify).shown().stdout.contains(hash));
     let shard = bundle.join("shard-000000.tokens");
     let mut bytes = fs::read(&shard).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(&shard, bytes).unwrap();
-    neuroshard(&verify).refused(1, &["shard-000000.tokens"]);
+    neuroshard(&verify).refused(1);
     fs::remove_dir_all(bundle).unwrap();
-    assert!(neuroshard(&verify).ok().stdout.contains("not checked the dataset"));
+    neuroshard(&verify).shown();
 }
 
 #[test]
@@ -118,19 +116,20 @@ fn spans_outside_of_the_sample_count_as_not_checked() {
 
 #[test]
 fn a_verb_or_a_flag_that_does_not_apply_is_an_error() {
-    for (command, words) in [
-        ("verify chats.parquet", ["is raw training data", "train chats.parquet"]),
-        ("verify formats/serve/chat.sse", ["is a completion", "--model MODEL"]),
-        ("verify dataset --trust archive/genesis.toml", ["--trust", "is a dataset"]),
-        ("audit fraud.proof", ["is a fraud proof", "verify fraud.proof"]),
-        ("audit muon-run/checkpoints/00000004", ["is a checkpoint", "audit muon-run\n"]),
-        ("audit muon-run --member anna", ["--member does not apply", "is a run"]),
-        ("audit muon-run --at 1 --all", ["--at", "--all"]),
-        ("audit archive --model muon-run", ["--model does not apply", "archive"]),
-        ("audit archive --set run.seed=1", ["--set run.seed", "no effect"]),
-        ("audit formats/serve/chat.sse --all", ["--all does not apply", "is a completion"]),
-        ("audit formats/serve/chat.sse", ["--model", "name the model"]),
+    let _transcript = Transcript::start();
+    for command in [
+        "verify chats.parquet",
+        "verify formats/serve/chat.sse",
+        "verify dataset --trust archive/genesis.toml",
+        "audit fraud.proof",
+        "audit muon-run/checkpoints/00000004",
+        "audit muon-run --member anna",
+        "audit muon-run --at 1 --all",
+        "audit archive --model muon-run",
+        "audit archive --set run.seed=1",
+        "audit formats/serve/chat.sse --all",
+        "audit formats/serve/chat.sse",
     ] {
-        in_golden(command).refused(2, &words);
+        in_golden(command).refused(2);
     }
 }

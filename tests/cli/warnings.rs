@@ -3,9 +3,11 @@
 use std::fs;
 
 use crate::process::{shell, train};
+use crate::transcript::{self, Transcript};
 
 #[test]
 fn a_warning_is_printed_in_the_form_of_other_messages() {
+    let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let run = temp.path().join("run");
     train(&run, &["train.steps=4", "train.checkpoint_every=2"]).ok();
@@ -16,8 +18,7 @@ fn a_warning_is_printed_in_the_form_of_other_messages() {
         shell(&script, &[run.to_str().unwrap()]).ok().stderr
     };
     let words = hash("");
-    assert!(words.starts_with("warning: ") && words.contains("weights.safetensors"), "{words}");
-    assert_eq!(words.lines().count(), 1, "{words}");
+    transcript::record(&words);
     assert_eq!(hash("RUST_LOG=warn"), words);
     assert_eq!(hash("RUST_LOG=error"), "");
 }
