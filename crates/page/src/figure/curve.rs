@@ -137,20 +137,24 @@ impl<'a> Curves<'a> {
         }
     }
 
-    /// Labels the first and the last value of the first line, above them, where a loss curve is not.
+    /// Labels the ends of the first line where no curve is: the first value above its point, and
+    /// the last to the right of all lines.
     pub fn label_ends(&self) -> String {
         let mut out = String::new();
         let Some(index) = self.lines.iter().position(|line| !line.is_empty()) else { return out };
         let line = &self.lines[index];
-        let last = line.last().filter(|_| line.len() > 1);
-        for (class, anchor, point) in [("first", "start", line.first()), ("last", "middle", last)] {
+        let right = self.lines.iter().filter_map(|line| Some(line.last()?.x)).fold(0.0, f64::max);
+        let labels = [
+            (line.first(), line[0].x, "class=\"first\" dx=\"4\" dy=\"-7\""),
+            (line[1..].last(), right, "class=\"last\" dx=\"8\" dy=\"5\""),
+        ];
+        for (point, x, attributes) in labels {
             let Some(point) = point.filter(|point| point.y.is_finite()) else { continue };
             _ = write!(
                 out,
-                "{}<text class=\"{class}\" x=\"{:.2}%\" y=\"{:.1}%\" dy=\"-9\" \
-                 text-anchor=\"{anchor}\">{}</text>",
+                "{}<text {attributes} x=\"{:.2}%\" y=\"{:.1}%\">{}</text>",
                 self.dot(index, point),
-                self.x_percent(point.x),
+                self.x_percent(x),
                 self.y_percent(point.y),
                 self.value_label(point.y)
             );

@@ -60,7 +60,7 @@ impl Canvas {
             // Without the names and states of members, the chart has their room.
             None => {
                 self.left = LEFT / 2;
-                self.plot_width = WIDTH - self.left - 2 * MARGIN;
+                self.plot_width = WIDTH - 2 * self.left;
                 height *= 2;
             }
         }
