@@ -249,10 +249,6 @@ fn invalid_amendments_are_refused() {
     assert_invalid(propose(dir, Changes { grow: true, ..Changes::default() }), "max_growths");
     assert_invalid(propose(dir, Changes { rollback: Some(1), ..Changes::default() }), "future");
     assert_refused!(
-        propose(dir, Changes { rollback: Some(0), ..Changes::default() }),
-        FederationError::NoRestorePoint { round: 0, oldest: None }
-    );
-    assert_refused!(
         propose(dir, Changes { data: Some(("text".into(), 1)), ..Changes::default() }),
         FederationError::NoSharedDataset
     );

@@ -80,7 +80,7 @@ pub struct Amendment {
     /// Rewards and fees.
     pub economy: Option<Economy>,
     /// Cancels the open round, and continues from the restore point before this earlier one, with
-    /// the model size of that time.
+    /// the model size of that time. 0 names the initial weights.
     pub rollback: Option<u64>,
 }
 
@@ -158,7 +158,10 @@ impl Amendment {
             Some(member) => name(&member.key),
             None => seat.to_string(),
         };
-        let mut lines = Vec::from_iter(self.rollback.map(|to| format!("roll back to round {to}")));
+        let mut lines = Vec::from_iter(self.rollback.map(|to| match to {
+            0 => "roll back to round 0, which undoes all training".to_owned(),
+            _ => format!("roll back to round {to}"),
+        }));
         for (key, grant) in &self.join {
             let grant = MemberChange::of_grant(*grant);
             lines.push(format!("admit {}: {}", name(key), grant.describe()));

@@ -58,7 +58,7 @@ pub struct ProposeArgs {
     remove: Vec<String>,
     #[command(flatten)]
     consent: ConsentArgs,
-    /// Continue from the newest restore point at or before this round.
+    /// Continue from the newest restore point at or before this round. 0 names the initial weights.
     #[arg(long, value_name = "ROUND", group = "change", help_heading = "Advanced")]
     rollback: Option<u64>,
     /// Grow the model to its next size.

@@ -196,17 +196,6 @@ pub enum FederationError {
     /// The federation has changed before the vote could count.
     #[error("another amendment was accepted first; check with `federation vote`, and try again")]
     Superseded,
-    /// The node has no restore point from which a rollback could continue.
-    #[error(
-        "--rollback {round}: this node has no restore point at or before that round; {}",
-        .oldest.map_or("it has none yet".into(), |it| format!("the oldest is at round {it}"))
-    )]
-    NoRestorePoint {
-        /// The requested round.
-        round: u64,
-        /// The round of its oldest restore point.
-        oldest: Option<u64>,
-    },
     /// A node lacks an intact copy of the snapshot from which a successor would start.
     #[error(
         "{dir} has no intact copy of the last agreed snapshot, before round {round}; run its node \

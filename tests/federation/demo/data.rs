@@ -7,7 +7,7 @@ use neuroshard_base::crypto::{Domain, Hasher};
 use neuroshard_data::{Manifest, Options, TOKENIZER_CONFIG, prepare};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, BundleState};
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::node::{NodeStatus, read_ledger};
 use serde_json::Value;
 
 use super::{Federation, Process, SHORT, ok, program, refused};
@@ -124,6 +124,41 @@ fn an_invitee_without_files_trains_a_given_model_and_contributes_its_text() {
     }
     export_and_continue(&federation);
     continue_with_the_mixture(&federation);
+}
+
+#[test]
+fn a_later_member_fetches_the_given_model_when_a_rollback_restores_it() {
+    let (nodes, trainers, keys) = Default::default();
+    let temp = tempfile::tempdir().unwrap();
+    let mut federation = Federation { nodes, trainers, keys, temp, number: 117 };
+    federation.train_base();
+    let text = federation.write_text("first.txt", ["a ", "b ", "c "]);
+    federation.add_dir();
+    let founder = federation.dir(0);
+    let [file, address, hf] = [federation.genesis(), federation.address(0), federation.file("hf")];
+    let new = ["federation", "create", &text, "--out", &file, "--dir", &founder, "--from", &hf];
+    let new = [&new[..], &["--advertise", &address]].concat();
+    ok(&with_sets(&new, RULES.split(' ').chain(SHORT.iter().copied())));
+    federation.start_node_with(0, &["--archive"]);
+    federation.start_trainer(0);
+    let history_start = |this: &Federation| read_ledger(&this.path(0)).map(|it| it.history_start());
+    federation.wait("round 0 is old", |this| history_start(this).is_ok_and(|round| round > 0));
+
+    let invitation = federation.invite(0);
+    let invitee = federation.add_dir();
+    federation.start_invitee(invitee, &invitation);
+    federation.start_trainer(invitee);
+    federation.wait_until_counted(invitee);
+    federation.pass_amendment(&[0], &["--rollback=0"]);
+    federation.wait_until_counted(invitee);
+    federation.wait_for_rounds(0, 6);
+    federation.trainers.fill_with(|| None);
+    federation.check_agreement();
+    let genesis: Genesis = toml::from_str(&fs::read_to_string(file).unwrap()).unwrap();
+    assert!(federation.history(invitee).has_bundle(genesis.federation.initial_weights.unwrap()));
+    let export = federation.file("export");
+    ok(&["export", &founder, &export]);
+    ok(&["audit", &export, "--data", &founder, "--set=device.threads=1"]);
 }
 
 /// A successor has the old dataset and the model's files, and names the rest of the mixture.

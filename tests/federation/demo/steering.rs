@@ -88,7 +88,7 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
         ("--set=federation.byzantine_fraction=0.3", "add --yes"),
         ("--grant=m7.votes=1", "neither a member"),
         ("--grant=m1.shares=many", "MEMBER.shares=N"),
-        ("--rollback=1", "no restore point at or before"),
+        ("--rollback=1000000", "is in the future"),
     ] {
         refused(&[&propose[..], &[change]].concat(), words);
     }

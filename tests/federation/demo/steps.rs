@@ -27,7 +27,7 @@ impl Federation {
 }
 
 #[test]
-fn a_volunteer_follows_steps_through_a_restart_a_growth_and_a_rollback() {
+fn a_volunteer_follows_steps_through_a_restart_a_growth_and_rollbacks() {
     let sets = ["federation.max_growths=1", "federation.snapshot_rounds=8"];
     let mut federation = Federation::with(33, 1, &sets);
     federation.start_all();
@@ -54,6 +54,9 @@ fn a_volunteer_follows_steps_through_a_restart_a_growth_and_a_rollback() {
     // The newest restore point at or before the open round.
     let open = read_ledger(&federation.path(0)).unwrap().open_round();
     federation.pass_amendment(&[0], &["--rollback", &open.to_string()]);
+    federation.wait_for_volunteers_update_after_a_snapshot();
+
+    federation.pass_amendment(&[0], &["--rollback=0"]);
     federation.wait_for_volunteers_update_after_a_snapshot();
 
     federation.pass_amendment(&[0], &["--set=federation.tokens=1"]);

@@ -153,7 +153,8 @@ impl History {
         place: RankPlace,
     ) -> Result<Replay, Error> {
         let first = rounds.start;
-        let snapshot = &self.base_path(setup, rounds.start);
+        let setup = &self.locate_weights(setup);
+        let snapshot = &self.snapshot_path(first);
         let rounds = &rounds.map(|n| self.require_closed(n)).collect::<Result<Vec<_>, _>>()?;
         self.locate(self.source()?, |it| Replay::new(setup, first, snapshot, rounds, it, place))
     }
@@ -300,12 +301,10 @@ impl History {
         self.dir.join(SNAPSHOTS).join(format!("{round:012}"))
     }
 
-    /// The file from which a replay starts at a round: a snapshot, or the initial weights.
-    pub fn base_path(&self, setup: &OuterSetup, round: u64) -> PathBuf {
-        match setup.initial_weights.filter(|_| round == 0) {
-            Some(bundle) => self.bundle_dir(bundle).join(super::WEIGHTS_FILE),
-            None => self.snapshot_path(round),
-        }
+    /// `setup` with the path that its initial weights have here, unless they are random.
+    pub fn locate_weights(&self, setup: &OuterSetup) -> OuterSetup {
+        let file = setup.initial_weights.map(|id| self.bundle_dir(id).join(super::WEIGHTS_FILE));
+        OuterSetup { weights_file: file.unwrap_or_default(), ..setup.clone() }
     }
 
     /// The path of the update with this hash.

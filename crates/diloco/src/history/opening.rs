@@ -17,7 +17,6 @@ use crate::diloco::RankPlace;
 pub struct OuterReader {
     setup: OuterSetup,
     history: History,
-    round: u64,
     slabs: CachedReplay,
     /// The hashes of all slabs, from the first opening on.
     hashes: Option<Vec<Hash>>,
@@ -52,7 +51,7 @@ impl OuterReader {
             return Err(Error::OutOfOrder { round, next: snapshot });
         }
         let slabs = CachedReplay::new(history.replay(setup, snapshot..round, RankPlace::SINGLE)?);
-        Ok(Self { setup: setup.clone(), history: history.clone(), round, slabs, hashes: None })
+        Ok(Self { setup: setup.clone(), history: history.clone(), slabs, hashes: None })
     }
 
     /// The elements `range` of the weight with the canonical index `tensor`.
@@ -71,14 +70,15 @@ impl OuterReader {
     }
 
     /// Opens what [`Self::read`] returns. The first opening derives all slabs for their hashes.
-    /// Before round 0, each one reads the whole file of the initial weights, if there is one.
+    /// For the initial state, each one reads the whole file of its weights, if there is one.
     pub fn open(&mut self, tensor: usize, range: Range<usize>) -> Result<OuterOpening, Error> {
-        let Self { setup, history, round, slabs, hashes } = self;
+        let Self { setup, history, slabs, hashes } = self;
+        let is_initial = slabs.replay.is_initial();
         let place = Place::find(setup, slabs.replay.size, tensor, range)?;
-        if place.range.is_empty() || *round == 0 && setup.initial_weights.is_none() {
+        if place.range.is_empty() || is_initial && setup.initial_weights.is_none() {
             return Ok(OuterOpening(Evidence::None));
         }
-        if *round == 0 {
+        if is_initial {
             let opening = InitialOpening::new(setup, history, place.name(), place.range.clone())?;
             return Ok(OuterOpening(Evidence::Initial(opening)));
         }
@@ -112,22 +112,24 @@ impl OuterOpening {
         let format = &setup.format;
         let size = usize::from(size);
         let place = Place::find(setup, size, tensor, range).ok()?;
-        if round == 0 && (size, state) != (0, format.initial_state()) {
+        // A rollback can bring the initial state back before any round.
+        let is_initial = (size, state) == (0, format.initial_state());
+        if round == 0 && !is_initial {
             return None;
         }
-        match (&self.0, round, setup.initial_weights) {
+        match (&self.0, is_initial, setup.initial_weights) {
             _ if place.range.is_empty() => Some(Vec::new()),
-            (Evidence::None, 0, None) => {
+            (Evidence::None, true, None) => {
                 let init = setup.plan.initialization();
                 let mut values = vec![0.0; place.range.len()];
                 let first = place.range.start;
                 fill_initial_weight(format.dims(0), init, place.name(), first, &mut values);
                 Some(values)
             }
-            (Evidence::Initial(opening), 0, Some(_)) => {
+            (Evidence::Initial(opening), true, Some(_)) => {
                 opening.verify(setup, place.name(), place.range.clone())
             }
-            (Evidence::State { slabs, slices }, 1.., _) => {
+            (Evidence::State { slabs, slices }, false, _) => {
                 let layout = place.layout;
                 // The layout, not the opening, determines what each hash covers.
                 let is_valid = slabs.len() == layout.slabs().len()

@@ -33,7 +33,11 @@ pub struct OuterModel {
 
 /// The hashes of consecutive slabs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct SlabHashes(Vec<Hash>);
+pub struct SlabHashes {
+    slabs: Vec<Hash>,
+    /// Whether they belong to the initial state, which has a hash of its own.
+    is_initial: bool,
+}
 
 impl OuterModel {
     /// This rank's slice of the state that follows from `replay`. `None` if `proceed` returns
@@ -74,7 +78,7 @@ impl OuterModel {
             next,
             size,
             slice,
-            hashes: SlabHashes(hashes),
+            hashes: SlabHashes { slabs: hashes, is_initial: replay.is_initial() },
             checksum,
         }))
     }
@@ -87,7 +91,7 @@ impl OuterModel {
         }
         let round = OpenRound::new(setup, closed, locator, *place)?;
         let mut rest = slice.part(0..slice.weights.len());
-        let slabs = setup.format.partition(*size).owned_slabs(*place).zip(&mut hashes.0);
+        let slabs = setup.format.partition(*size).owned_slabs(*place).zip(&mut hashes.slabs);
         let slabs =
             slabs.map(|((index, range), hash)| (index, rest.split_off_first(range.len()), hash));
         let slabs = Mutex::new(slabs.collect::<Vec<_>>().into_iter());
@@ -101,6 +105,7 @@ impl OuterModel {
             *checksum = checksum.wrapping_add(change?);
         }
         self.next += 1;
+        self.hashes.is_initial = false;
         Ok(self)
     }
 
@@ -146,7 +151,7 @@ impl OuterModel {
     /// The hash that receipts name as their outer state, if this rank is the only one.
     pub fn hash(&self) -> Hash {
         assert_eq!(self.place, RankPlace::SINGLE, "one rank has all slabs");
-        self.hashes.state(&self.setup, self.next)
+        self.hashes.state(&self.setup)
     }
 }
 
@@ -154,13 +159,13 @@ impl SlabHashes {
     /// Appends those of the following ranks.
     #[must_use]
     pub fn followed_by(mut self, others: Self) -> Self {
-        self.0.extend(others.0);
+        self.slabs.extend(others.slabs);
         self
     }
 
-    /// The hash of the state before round `next`, if these are the hashes of all its slabs.
-    pub fn state(&self, setup: &OuterSetup, next: u64) -> Hash {
-        setup.state_hash(next, combine_hashes(&self.0))
+    /// The hash of the state, if these are the hashes of all its slabs.
+    pub fn state(&self, setup: &OuterSetup) -> Hash {
+        setup.state_hash(self.is_initial, combine_hashes(&self.slabs))
     }
 }
 

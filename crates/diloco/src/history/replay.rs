@@ -22,7 +22,7 @@ use crate::diloco::{OuterState, RankPlace};
 pub struct ReplayInputs<'a> {
     /// The round before which the snapshot was taken. 0: the initial state.
     pub first: u64,
-    /// The snapshot, or the initial weights unless they are random.
+    /// The snapshot. The initial state has none.
     pub snapshot: &'a Path,
     /// The rounds from `first` on.
     pub rounds: &'a [ClosedRound],
@@ -35,7 +35,7 @@ pub struct ReplayInputs<'a> {
 pub struct StepInputs<'a> {
     /// The round before which the snapshot was taken. 0: the initial state.
     pub first: u64,
-    /// A whole snapshot or a volunteer's own, or the initial weights unless they are random.
+    /// A whole snapshot or a volunteer's own. The initial state has none.
     pub snapshot: &'a Path,
     /// The rounds from `first` on.
     pub rounds: &'a [ClosedRound],
@@ -46,7 +46,7 @@ pub struct StepInputs<'a> {
 /// The files that a host reads and writes for one round.
 #[derive(Clone, Copy)]
 pub struct RoundFiles<'a> {
-    /// The whole snapshot before the round, or the initial weights unless they are random.
+    /// The whole snapshot before the round. The initial state has none.
     pub state: &'a Path,
     pub closed: &'a ClosedRound,
     /// Finds the file of an update.
@@ -159,11 +159,15 @@ impl Replay {
         snapshot: &Path,
         source: OuterSource,
     ) -> Result<Self, Error> {
-        let (size, base) = if first > 0 {
-            let file = SnapshotFile::open(setup, source, snapshot, first)?;
+        let file = match first {
+            0 => None,
+            _ => SnapshotFile::open(setup, source, snapshot, first)?,
+        };
+        let (size, base) = if let Some(file) = file {
             (file.size, Base::Snapshot(file))
         } else if setup.initial_weights.is_some() {
-            let file = InitialWeights::open(&setup.storage, snapshot, setup.format.dims(0))?;
+            let file =
+                InitialWeights::open(&setup.storage, &setup.weights_file, setup.format.dims(0))?;
             (0, Base::Trained(file))
         } else {
             (0, Base::Initial)
@@ -212,6 +216,11 @@ impl Replay {
         first: u64,
     ) -> Self {
         Self { setup: setup.clone(), source, base, size, first, rounds: vec![], aggregate: vec![] }
+    }
+
+    /// Whether the state after all rounds is the initial one.
+    pub fn is_initial(&self) -> bool {
+        self.base.is_initial() && self.rounds.is_empty()
     }
 
     /// Whether the state has a momentum.
@@ -311,7 +320,7 @@ impl Replay {
             }
         }
         if has_base {
-            states.hashes.push(setup.state_hash(self.first, before.finish()));
+            states.hashes.push(setup.state_hash(self.base.is_initial(), before.finish()));
         }
         for (round, hasher) in self.rounds.iter_mut().zip(after) {
             // A growth computes these slabs again, which must not be written again.
@@ -320,6 +329,12 @@ impl Replay {
             states.steps.push(round.outcome());
         }
         Ok(())
+    }
+}
+
+impl Base {
+    fn is_initial(&self) -> bool {
+        matches!(self, Self::Initial | Self::Trained(_))
     }
 }
 

@@ -1,6 +1,7 @@
 //! The parameters that define a federation's outer states.
 
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
@@ -26,6 +27,8 @@ pub struct OuterSetup {
     pub(super) frozen_weights: Option<BlobRef>,
     /// Where the snapshots and updates are.
     pub storage: Storage,
+    /// The file of the initial weights; see [`History::locate_weights`](super::History).
+    pub weights_file: PathBuf,
 }
 
 impl OuterSetup {
@@ -43,6 +46,7 @@ impl OuterSetup {
                 .filter(|_| frozen_weights.is_none()),
             frozen_weights,
             storage: Storage::Shared,
+            weights_file: PathBuf::new(),
         })
     }
 
@@ -62,10 +66,10 @@ impl OuterSetup {
         RoundLimits { byzantine_weight: closed.byzantine_weight, lr_sum }
     }
 
-    /// The hash that receipts name for the state before round `next`, given the combined hash of
-    /// its slabs. It covers the weights; a wrong momentum shows in them one round later.
-    pub(super) fn state_hash(&self, next: u64, of_slabs: Hash) -> Hash {
-        if next == 0 { self.format.initial_state() } else { of_slabs }
+    /// The hash that receipts name for a state, given the combined hash of its slabs. It covers
+    /// the weights; a wrong momentum shows in them one round later.
+    pub(super) fn state_hash(&self, is_initial: bool, of_slabs: Hash) -> Hash {
+        if is_initial { self.format.initial_state() } else { of_slabs }
     }
 }
 

@@ -4,12 +4,15 @@
 //! Layout (little-endian): a header; then, for each slab, its weights, its momentum if the
 //! optimizer has one, and a CRC-32 of both. A rank can thus check its own slice for damage without
 //! reading the others'. A volunteer's own snapshots have another format tag, and no momentum.
+//!
+//! After a rollback to the initial state, the snapshot is only [`SnapshotRef::INITIAL_FILE`].
 
 use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::StoredFile;
+use neuroshard_protocol::SnapshotRef;
 
 use super::slab_file::{SlabWriter, checksum};
 use super::{Error, OuterSetup, OuterSource};
@@ -73,21 +76,28 @@ impl SnapshotWriter {
 
 impl SnapshotFile {
     /// Opens the snapshot before round `next`, for a state that follows `source`. The genesis file,
-    /// not the snapshot, bounds what is read.
+    /// not the snapshot, bounds what is read. `None` if it stands for the initial state.
     pub fn open(
         setup: &OuterSetup,
         source: OuterSource,
         path: &Path,
         next: u64,
-    ) -> Result<Self, Error> {
+    ) -> Result<Option<Self>, Error> {
         let damaged = |what| Err(Error::Damaged { path: path.to_owned(), what });
         let failed = |error| Error::from_io(path, error);
         let file = setup.storage.open(path).map_err(failed)?;
+        let length = file.size_bytes().map_err(failed)?;
+        let mut tag = [0; SnapshotRef::INITIAL_FILE.len()];
+        if length == tag.len() as u64 {
+            file.read_exact_at(&mut tag, 0).map_err(failed)?;
+            if tag == SnapshotRef::INITIAL_FILE {
+                return Ok(None);
+            }
+        }
         let mut header = [0; HEADER_BYTES as _];
         file.read_exact_at(&mut header, 0).map_err(failed)?;
         let header = Header::try_from_slice(&header).map_err(failed)?;
         let size = header.size as usize;
-        let length = file.size_bytes().map_err(failed)?;
         let is_whole = header.format == FORMAT;
         let state_bytes = if is_whole { setup.format.state_bytes } else { WEIGHT_BYTES };
         let expected = || setup.format.snapshot_length(size, state_bytes);
@@ -103,7 +113,7 @@ impl SnapshotFile {
         } else if size >= setup.format.sizes() || length != expected() {
             damaged("its length is wrong")
         } else {
-            Ok(Self { path: path.to_owned(), file, size, state_bytes })
+            Ok(Some(Self { path: path.to_owned(), file, size, state_bytes }))
         }
     }
 

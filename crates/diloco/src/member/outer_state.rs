@@ -103,7 +103,7 @@ impl ShardedOuterState {
         let hashes = |is_done| Some(self.model.as_ref().filter(|_| is_done)?.hashes().clone());
         let mine = reached.map(hashes).map_err(HistoryFailure::new);
         match from_all_ranks(self.world.as_ref(), mine, merge)? {
-            Ok(hashes) => self.state = hashes.map(|all| (round, all.state(&self.setup, round))),
+            Ok(hashes) => self.state = hashes.map(|all| (round, all.state(&self.setup))),
             Err(failure) => {
                 // The other ranks may have used an update that this one has found damaged.
                 self.model.take_if(|_| !failure.is_missing);

@@ -12,11 +12,11 @@ use neuroshard_diloco::diloco::{OuterState, RankPlace, Received, aggregate_round
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::{
     Bundle, Error, History, OuterOpening, OuterReader, OuterSetup, ReplayInputs, StreamedStates,
-    WEIGHTS_FILE, write_initial_weights,
+    WEIGHTS_FILE, verify_blob, write_initial_weights,
 };
 use neuroshard_protocol::{
     AcceptedUpdate, BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePosition, Seat,
-    UpdateReceipt, UpdateScale, WorkResult,
+    SnapshotRef, UpdateReceipt, UpdateScale, WorkResult,
 };
 use neuroshard_train::model::{self, GrownState, Growth};
 
@@ -235,7 +235,7 @@ impl Run {
                 model.hashes().clone()
             };
             let all = slots.iter_mut().enumerate().map(catch_up).reduce(|a, b| a.followed_by(b));
-            assert_eq!(all.unwrap().state(&self.setup, next), expected, "before {next}");
+            assert_eq!(all.unwrap().state(&self.setup), expected, "before {next}");
         }
     }
 }
@@ -411,10 +411,32 @@ fn outer_weights_are_opened_from_any_snapshot_and_after_a_rollback() {
     // A rollback names an old file as a later snapshot.
     run.history.add_snapshot(7, &run.snapshot(1)).unwrap();
     let ranges = [(8, 255..258), (0, 0..67 * 96), (1, 95..96), (2, 1001..3000), (8, 7..7)];
-    for rounds in [0..0, 0..3, 1..3, 7..7] {
+    fs::write(run.snapshot(9), SnapshotRef::INITIAL_FILE).unwrap();
+    for rounds in [0..0, 0..3, 1..3, 7..7, 9..9] {
         check_openings(&run.setup, &run.history, rounds, &ranges);
     }
     assert!(OuterReader::new(&run.setup, &run.history, 1, 0).is_err());
+}
+
+#[test]
+fn rounds_after_a_rollback_to_the_initial_state_start_without_momentum() {
+    let mut run = Run::new(67, |_| ());
+    let initial = run.expected.clone();
+    run.close();
+    run.close_empty(false);
+    fs::write(run.snapshot(2), SnapshotRef::INITIAL_FILE).unwrap();
+    verify_blob(&run.snapshot(2), SnapshotRef::initial_blob()).unwrap();
+    run.expected = initial;
+    run.close();
+    let mut slot = Some(run.history.load(&run.setup, 2..2).unwrap());
+    assert_eq!(slot.as_ref().unwrap().hash(), run.setup.format().initial_state());
+    run.history.catch_up(&run.setup, &mut slot, RankPlace::SINGLE, 2..3, &|| true).unwrap();
+    let model = slot.unwrap();
+    assert!(model.slice().weights == run.expected.weights);
+    assert_eq!(run.stream(2, 3).unwrap().hashes, [model.hash()]);
+    // A truncated snapshot must not pass for the initial state.
+    fs::write(run.snapshot(2), b"NSO6").unwrap();
+    assert!(run.history.load(&run.setup, 2..2).is_err());
 }
 
 #[test]
@@ -444,6 +466,10 @@ fn initial_weights_are_opened_against_their_bundle() {
     // A checksum follows every 65,536 elements.
     let ranges = [(0, 65_535..65_537), (0, 65_536..131_072), (0, 3..134_400), (13, 0..96)];
     check_openings(&setup, &run.history, 0..0, &ranges);
+    fs::write(run.snapshot(9), SnapshotRef::INITIAL_FILE).unwrap();
+    check_openings(&setup, &run.history, 9..9, &ranges);
+    let [first, restored] = [0, 9].map(|n| run.history.load(&setup, n..n).unwrap());
+    assert!(first.hash() == restored.hash() && first.slice().weights == restored.slice().weights);
     let random = OuterReader::new(&run.setup, &run.history, 0, 0).unwrap().open(0, 0..1).unwrap();
     assert_eq!(random.verify(&setup, 0, 0, setup.format().initial_state(), 0, 0..1), None);
 }

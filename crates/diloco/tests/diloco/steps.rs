@@ -88,7 +88,7 @@ impl Hosted {
                 model.hashes().clone()
             };
             let all = slots.iter_mut().enumerate().map(catch_up).reduce(|a, b| a.followed_by(b));
-            assert_eq!(all.unwrap().state(&run.setup, next), *expected, "before {next}");
+            assert_eq!(all.unwrap().state(&run.setup), *expected, "before {next}");
         }
     }
 }

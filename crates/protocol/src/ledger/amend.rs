@@ -58,7 +58,10 @@ impl Ledger {
     }
 
     fn rollback_target(&self, amendment: &Amendment) -> Option<RestorePoint> {
-        self.restore_points().get(&amendment.rollback?).copied()
+        match amendment.rollback? {
+            0 => Some(RestorePoint::initial(&self.rules)),
+            round => self.restore_points().get(&round).copied(),
+        }
     }
 
     /// Drops the proposals that can no longer take effect, and the backings of members that have

@@ -261,7 +261,7 @@ impl Ledger {
     }
 
     /// The snapshots to which the federation can roll back, by the round before which they
-    /// were taken.
+    /// were taken. It can also always roll back to round 0, which needs no snapshot.
     pub fn restore_points(&self) -> &BTreeMap<u64, RestorePoint> {
         self.restore_points.all()
     }
@@ -311,6 +311,11 @@ impl Ledger {
             0 => Some(self.rules.outer_state),
             _ => self.rounds.agreed_snapshot(round).map(|snapshot| snapshot.state),
         }
+    }
+
+    /// Whether a round starts from the initial state: the first, or one after a rollback to it.
+    pub fn starts_from_initial_state(&self, round: u64) -> bool {
+        self.agreed_state(round) == Some(self.rules.outer_state)
     }
 
     /// The outer states before the open round that a correct member vouches for: that of its agreed

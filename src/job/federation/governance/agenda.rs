@@ -90,8 +90,11 @@ impl<'a> LedgerView<'a> {
     /// The rounds of the restore points whose files this node can serve, oldest first.
     pub fn stored_restore_points(&self) -> Vec<u64> {
         let history = node_history(self.dir.path());
+        let weights = self.genesis.federation.initial_weights;
+        let initial = weights.is_none_or(|id| history.has_bundle(id)).then_some(0);
         let points = self.ledger.restore_points().keys().copied();
-        points.filter(|point| history.snapshot_path(*point).exists()).collect()
+        let stored = points.filter(|point| history.snapshot_path(*point).exists());
+        initial.into_iter().chain(stored).collect()
     }
 
     pub fn describe(&self, amendment: &Amendment) -> Vec<String> {

@@ -11,7 +11,6 @@ use neuroshard_protocol::{
 
 use super::agenda::LedgerView;
 use crate::job::Error;
-use crate::job::federation::error::FederationError;
 
 /// What an amendment changes: the arguments of `neuroshard federation propose`. All parts take
 /// effect together. A member is given by its name, by its public key, or as `seat:N`.
@@ -95,7 +94,8 @@ fn next_size(ledger: &Ledger) -> Result<u8, Error> {
     Ok(size)
 }
 
-/// The newest restore point at or before `round` whose file this node can serve.
+/// The newest restore point at or before `round` whose file this node can serve, or else the
+/// initial weights.
 fn restore_point(view: &LedgerView<'_>, round: u64) -> Result<u64, Error> {
     let open = view.ledger.open_round();
     if round > open {
@@ -103,8 +103,7 @@ fn restore_point(view: &LedgerView<'_>, round: u64) -> Result<u64, Error> {
         return Err(Error::invalid("--rollback", reason));
     }
     let points = view.stored_restore_points();
-    let found = points.iter().copied().rfind(|point| *point <= round);
-    Ok(found.ok_or(FederationError::NoRestorePoint { round, oldest: points.first().copied() })?)
+    Ok(points.into_iter().rfind(|point| *point <= round).unwrap_or(0))
 }
 
 /// Adds `key=value` to an amendment.

@@ -348,7 +348,7 @@ fn check_may_back(view: &LedgerView<'_>, seat: Seat, amendment: &Amendment) -> R
 /// Warns if a valid amendment would keep members from training.
 fn warn_of_stalls(view: &LedgerView<'_>, amendment: &Amendment) {
     if amendment.rollback.is_some_and(|round| !view.stored_restore_points().contains(&round)) {
-        tracing::warn!("this node lacks that snapshot; training waits until a member serves it");
+        tracing::warn!("this node lacks those weights; training waits until a member serves them");
     }
 }
 

@@ -10,7 +10,7 @@ use neuroshard_base::files::{self, ScratchDir};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, WEIGHTS_FILE};
 use neuroshard_node::node::{self, ChainFile, NodeStatus};
-use neuroshard_protocol::{BlobRef, Ledger, LedgerEvent, Seat, SpanId};
+use neuroshard_protocol::{BlobRef, Ledger, LedgerEvent, Seat, SnapshotRef, SpanId};
 use serde::{Deserialize, Serialize};
 use walkdir::WalkDir;
 
@@ -201,15 +201,15 @@ impl ArchivedSpan {
 
     /// Checks that the span's snapshot, if the chain names it, and any frozen weights are genuine.
     pub(super) fn check_snapshot(&self, genesis: &Genesis, history: &History) -> Result<(), Error> {
-        let initial = genesis.federation.initial_weights.filter(|_| self.snapshot == Some(0));
+        let is_initial =
+            self.snapshot == Some(0) || self.snapshot_blob == Some(SnapshotRef::initial_blob());
+        let initial = genesis.federation.initial_weights.filter(|_| is_initial);
         if let Some(id) = initial.or(genesis.frozen_weights()) {
             check_initial_weights(id, history)?;
         }
-        match (self.snapshot, self.snapshot_blob, initial) {
-            (Some(snapshot), Some(blob), None) => {
-                check_file(&history.snapshot_path(snapshot), blob)
-            }
-            _ => Ok(()),
+        match self.snapshot.zip(self.snapshot_blob) {
+            Some((snapshot, blob)) => check_file(&history.snapshot_path(snapshot), blob),
+            None => Ok(()),
         }
     }
 }

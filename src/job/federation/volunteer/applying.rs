@@ -296,8 +296,9 @@ impl Run {
 /// The file may have been here for a long time, and no node has read it since.
 fn check_final_weights(dir: &Path, genesis: &Genesis, ledger: &Ledger) -> Result<(), Error> {
     let first = ledger.open_round();
-    let snapshot = node_history(dir).snapshot_path(first);
-    let outer = OuterSetup::new(genesis, &genesis.member_plan(0)?)?;
+    let history = node_history(dir);
+    let snapshot = history.snapshot_path(first);
+    let outer = history.locate_weights(&OuterSetup::new(genesis, &genesis.member_plan(0)?)?);
     let inputs =
         StepInputs { first, snapshot: &snapshot, rounds: &[], locate: &|_| PathBuf::new() };
     let found = outer.follow_steps(inputs, None)?.hashes.pop();

@@ -105,7 +105,9 @@ pub fn round(path: &Path) -> Outcome {
 
 pub fn initial_weights(path: &Path) -> Outcome {
     let inputs = ReplayInputs { first: 0, snapshot: path, rounds: &[], locate: &|_| "".into() };
-    Ok(PRETRAINED.stream(inputs, None).map(drop)?)
+    let mut setup = PRETRAINED.clone();
+    setup.weights_file = path.to_owned();
+    Ok(setup.stream(inputs, None).map(drop)?)
 }
 
 /// Opens the first weights of the file in `dir`, and leaves a history there.

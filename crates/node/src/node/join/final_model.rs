@@ -35,7 +35,11 @@ pub(super) fn fetch(
     port.network.set_members(host);
     let history = Spool::open(&port.dir.join(SPOOL)).map_err(Error::from)?.history().clone();
     let federation = &genesis.federation;
-    let wanted = [federation.data_bundle, federation.model_files, genesis.frozen_weights()];
+    let weights = match ledger.starts_from_initial_state(round) {
+        true => federation.initial_weights,
+        false => genesis.frozen_weights(),
+    };
+    let wanted = [federation.data_bundle, federation.model_files, weights];
     let missing = wanted.into_iter().flatten().filter(|id| !history.has_bundle(*id));
     let bundles = missing.map(|id| fetch_index(port, id)).collect::<Result<Vec<_>, _>>()?;
     let files = bundles.iter().flat_map(Bundle::files).map(|file| file.blob);

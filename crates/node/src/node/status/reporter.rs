@@ -391,7 +391,7 @@ impl Reporter {
     }
 
     fn follow_losses(&mut self, ledger: &Ledger) -> LossStatus {
-        let points = ledger.restore_points().keys().copied();
+        let points = [0].into_iter().chain(ledger.restore_points().keys().copied());
         let vocab = self.sizes.first().map_or(usize::MAX, |dims| dims.vocab);
         self.losses.update(points, &self.rounds.closed, &self.curves.curves, vocab);
         self.losses.clone()

@@ -77,13 +77,9 @@ impl NodeStatus {
 
     pub(super) fn restore_topic(&self) -> Topic {
         let points = self.losses.restore_points.iter().rev();
-        let mut facts = Vec::from_iter(
-            points.map(|it| Fact::new(format!("before round {}", it.round), it.describe_losses())),
-        );
-        if facts.is_empty() {
-            facts.push(Fact::new("none", "until the first snapshot"));
-        }
-        Topic { title: "Restore points", facts }
+        let facts =
+            points.map(|it| Fact::new(format!("before round {}", it.round), it.describe_losses()));
+        Topic { title: "Restore points", facts: facts.collect() }
     }
 }
 

@@ -18,6 +18,14 @@ pub struct RestorePoint {
     pub size: u8,
 }
 
+impl RestorePoint {
+    /// The state before the first round.
+    pub(crate) fn initial(rules: &Rules) -> Self {
+        let snapshot = SnapshotRef { blob: SnapshotRef::initial_blob(), state: rules.outer_state };
+        Self { snapshot, batches: 0, size: 0 }
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct RestorePoints {
     points: BTreeMap<u64, RestorePoint>,
@@ -38,7 +46,7 @@ impl RestorePoints {
     }
 
     /// Keeps the snapshot before `round`, unless an older one was pinned within the last audit
-    /// window. The initial state is no restore point.
+    /// window. The initial state needs no pin, and must not displace that of a snapshot.
     pub fn pin(&mut self, round: u64, clocks: &Clocks) {
         let recent = self.pinned.filter(|pin| clocks.ticks(Window::Audit) < pin.until);
         if round > 0 && recent.is_none_or(|pin| round <= pin.round) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::crypto::{Hash, PeerId, ResumableHasher};
 
 use crate::{
     AcceptedUpdate, BlobRef, Charter, ClaimedRound, ClosedRound, DataShare, Member, Members,
@@ -18,6 +18,18 @@ pub struct SnapshotRef {
     pub blob: BlobRef,
     /// The hash of its outer state, as receipts name it.
     pub state: Hash,
+}
+
+impl SnapshotRef {
+    /// The whole file of a snapshot that stands for the initial state. It has no weights, because
+    /// they follow from the genesis file. So nobody has to compute, agree on or keep it.
+    pub const INITIAL_FILE: &[u8] = b"NSI1";
+
+    /// The blob of [`Self::INITIAL_FILE`].
+    pub fn initial_blob() -> BlobRef {
+        let hash = ResumableHasher::new(None).update(Self::INITIAL_FILE).finish();
+        BlobRef { hash, size_bytes: Self::INITIAL_FILE.len() as u64 }
+    }
 }
 
 /// A closed round, the open one, or the one after it.

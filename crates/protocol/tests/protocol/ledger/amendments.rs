@@ -172,7 +172,7 @@ fn invalid_settings_are_refused_with_their_reason() {
         (amendment(|it| it.economy = Some(economy)), "dataset_percent is 51"),
         (amendment(|it| it.byzantine_fraction = Some(ByzantineFraction(1001))), "byzantine"),
         (growth(1), "the model size is 1"),
-        (rollback(0), "no such restore point"),
+        (rollback(1), "no such restore point"),
         (Amendment::default(), "changes nothing"),
         (steps(2), "changes nothing"),
         (f.change(1, |it| it.key = Some(f.id(1))), "changes nothing"),

@@ -1,7 +1,7 @@
 //! The amendments that replace the model: rollbacks to restore points, and growth.
 
 use neuroshard_protocol::{
-    Amendment, LearningRate, LedgerEvent, RefusalReason, Rules, Seat, Window,
+    Amendment, LearningRate, LedgerEvent, RefusalReason, Rules, Seat, SnapshotRef, Window,
 };
 
 use super::{growing, growth, rollback};
@@ -83,6 +83,34 @@ fn a_rollback_cancels_the_open_round_and_repeats_neither_round_nor_data() {
 }
 
 #[test]
+fn the_initial_state_is_a_restore_point_before_any_snapshot_and_after_all_rotations() {
+    for rounds in [0, 2, 41] {
+        let mut f = Federation::new(&rules(4));
+        f.run_to(rounds);
+        let events = f.amend(&rollback(0));
+        assert!(events.contains(&LedgerEvent::RolledBack { cancelled: rounds, to: 0 }));
+        let next = rounds + 1;
+        let agreed = f.ledger.rounds().agreed_snapshot(next).unwrap();
+        assert_eq!((agreed.blob, agreed.state), (SnapshotRef::initial_blob(), state(0)));
+        assert_eq!(f.ledger.supported_states(), [state(0)].into());
+        assert_eq!(f.plan(next).schedule.batches_before, 0);
+        f.round(&ALL);
+        assert_eq!([next, next + 1].map(|n| f.ledger.starts_from_initial_state(n)), [true, false]);
+    }
+}
+
+#[test]
+fn backing_a_rollback_to_the_initial_state_unpins_no_snapshot() {
+    let mut f = Federation::new(&rules(4));
+    f.run_to(5);
+    f.each(&[0, 1], |f, m| f.back(m, &rollback(4)));
+    f.each(&[0, 1], |f, m| f.back(m, &rollback(0)));
+    f.each(&[0, 1], |f, m| f.withdraw(m, &rollback(4)));
+    f.run_to(21);
+    assert!(f.restore_points().contains(&4));
+}
+
+#[test]
 fn a_rollback_reopens_a_finished_run() {
     let mut f = Federation::new(&with_charter(rules(4), |charter| charter.total_batches = 48));
     f.train_to(6, &ALL);
@@ -130,7 +158,7 @@ fn a_rollback_restores_the_model_size_of_its_restore_point() {
     f.train_to(5, &ALL);
     f.amend(&growth(1));
     f.train_to(9, &ALL);
-    for (target, size) in [(4, 0), (8, 1)] {
+    for (target, size) in [(4, 0), (8, 1), (0, 0)] {
         let events = f.amend(&rollback(target));
         assert!(!events.iter().any(|event| matches!(event, LedgerEvent::ModelGrown { .. })));
         assert_eq!((f.ledger.charter().model_size, f.plan(f.open()).size), (size, size));

@@ -9,7 +9,7 @@ use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_protocol::participant::{
     Inventory, Orders, OuterOrder, Participant, ProofOrder, StoredUpdate, UpdateKey,
 };
-use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, Payload, SpanId};
+use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, Payload, SnapshotRef, SpanId};
 
 use super::checks::Checking;
 use super::links::{Download, Item};
@@ -164,10 +164,12 @@ impl Node {
         self.is_up && self.has_bytes(item) && !(is_snapshot && self.is_volunteer())
     }
 
-    /// After a rollback, one file is the snapshot before two rounds.
+    /// After a rollback, one file is the snapshot before two rounds. Every node knows the file
+    /// that stands for the initial state.
     pub fn has_bytes(&self, item: &Item) -> bool {
         match item {
             Item::Update(_) | Item::Step(..) | Item::Proof(_) => self.has(item),
+            Item::Snapshot(_, blob) if *blob == SnapshotRef::initial_blob() => true,
             Item::Snapshot(_, blob) => self.inventory.snapshots.values().any(|it| it == blob),
         }
     }

@@ -129,6 +129,15 @@ fn an_invitee_that_goes_offline_stops_neither_rounds_nor_amendments() {
 
 #[test]
 fn a_rollback_undoes_a_growth() {
+    roll_back_after_a_growth(4);
+}
+
+#[test]
+fn a_rollback_to_the_initial_state_undoes_a_growth() {
+    roll_back_after_a_growth(0);
+}
+
+fn roll_back_after_a_growth(to: usize) {
     let mut scenario = Scenario::new(3);
     scenario.allow_growth();
     scenario.rules.snapshot_rounds = 2;
@@ -137,11 +146,11 @@ fn a_rollback_undoes_a_growth() {
     scenario.policy.backs_growth = true;
     let has_grown = |world: &World| world.truth.closed.last().is_some_and(|it| it.plan.size == 1);
     let world = run_with(scenario, has_grown, |world| {
-        world.approve(Amendment { rollback: Some(4), ..Amendment::default() });
+        world.approve(Amendment { rollback: Some(to as u64), ..Amendment::default() });
     });
     assert_eq!(world.coverage["rollbacks across a growth"], 1);
     let cancelled = *world.truth.cancelled.first().unwrap() as usize;
-    assert_eq!(world.truth.closed[cancelled + 1].outer_state(), Some(world.truth.states[4]));
+    assert_eq!(world.truth.closed[cancelled + 1].outer_state(), Some(world.truth.states[to]));
 }
 
 #[test]

@@ -173,16 +173,16 @@ impl World {
         amendment
     }
 
-    /// Sometimes a restore point that an honest node can serve, if no other rollback is open.
+    /// Sometimes the initial state or a restore point that an honest node can serve, if no other
+    /// rollback is open.
     fn draw_rollback(&mut self) -> Option<u64> {
         let points = self.ledger.restore_points().iter().filter(|(round, point)| {
             let mut nodes = self.honest_validators();
             nodes.any(|node| node.inventory.snapshots.get(round) == Some(&point.snapshot.blob))
         });
-        let points: Vec<_> = points.map(|(round, _)| *round).collect();
+        let points: Vec<_> = points.map(|(round, _)| *round).chain([0]).collect();
         let is_open = self.operators.approved.iter().any(|it| it.rollback.is_some());
-        (!points.is_empty() && !is_open && self.random.chance(0.4))
-            .then(|| pick(&mut self.random, &points))
+        (!is_open && self.random.chance(0.4)).then(|| pick(&mut self.random, &points))
     }
 
     fn draw_change(&mut self, member: &Member) -> MemberChange {

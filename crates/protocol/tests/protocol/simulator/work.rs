@@ -6,8 +6,8 @@ use borsh::BorshSerialize;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey};
 use neuroshard_protocol::participant::{UpdateKey, WorkAssignment};
 use neuroshard_protocol::{
-    AcceptedUpdate, AuditFinding, BlobRef, ClosedRound, RoundPlan, Rules, SpanId, Testimony,
-    Transcript, UpdateReceipt, WorkResult,
+    AcceptedUpdate, AuditFinding, BlobRef, ClosedRound, RoundPlan, Rules, SnapshotRef, SpanId,
+    Testimony, Transcript, UpdateReceipt, WorkResult,
 };
 
 use super::scenario::Scenario;
@@ -147,6 +147,9 @@ impl Truth {
     }
 
     pub fn snapshot(&self, scenario: &Scenario, round: u64) -> BlobRef {
+        if self.states[round as usize] == self.states[0] {
+            return SnapshotRef::initial_blob();
+        }
         let hash = digest(&("snapshot", self.states[round as usize]));
         BlobRef { hash, size_bytes: scenario.snapshot_bytes(self.size(round)) }
     }
@@ -167,7 +170,8 @@ impl Truth {
         }
         let counted: Vec<_> =
             closed.updates.iter().map(|it| (it.weight, it.receipt.result.update)).collect();
-        self.states.push(match counted.is_empty() && !closed.grows {
+        // Even an empty round ends the initial state, whose hash does not cover its weights.
+        self.states.push(match counted.is_empty() && !closed.grows && before != self.states[0] {
             true => before,
             false => digest(&(before, counted, closed.byzantine_weight, closed.grows)),
         });

@@ -175,13 +175,13 @@ impl Bundles {
         let mut wanted = ledger.datasets_in_use();
         wanted.extend(history.bundles()?);
         wanted.extend(requested.iter().chain(&federation.model_files));
-        // A later member starts from a snapshot, unless it must replay one of the first spans.
-        let is_replayed = orders.audits.iter().any(|audit| audit.snapshot == 0);
-        let is_recent = match self.is_volunteer {
-            true => orders.training.as_ref().is_some_and(|order| order.snapshot == 0),
-            false => ledger.history_start() == 0,
-        };
-        let is_needed = is_recent || is_replayed || self.is_archive;
+        // A later member starts from a snapshot, unless a replay or a rollback leads further back.
+        let mut starts = Vec::from_iter(orders.audits.iter().map(|audit| audit.snapshot));
+        starts.extend(orders.fetch_snapshots.keys());
+        starts.extend(orders.training.as_ref().map(|order| order.snapshot));
+        starts.extend((!self.is_volunteer).then(|| ledger.history_start()));
+        let is_needed =
+            self.is_archive || starts.iter().any(|round| ledger.starts_from_initial_state(*round));
         wanted.extend(federation.initial_weights.filter(|_| is_needed));
         wanted.extend(self.genesis.frozen_weights());
         self.known.retain(|id, (_, phase)| match phase {

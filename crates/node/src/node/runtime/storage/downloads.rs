@@ -13,7 +13,7 @@ use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::aggregate::DriftSampler;
 use neuroshard_diloco::history::OuterSetup;
 use neuroshard_protocol::participant::{Inventory, Orders, StepOrder, UpdateKey};
-use neuroshard_protocol::{BlobRef, DisputeId, Ledger, RoundPlan};
+use neuroshard_protocol::{BlobRef, DisputeId, Ledger, RoundPlan, SnapshotRef};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
@@ -87,6 +87,7 @@ impl Downloads {
         orders: &Orders,
         inventory: &Inventory,
         proofs: &Proofs,
+        has_initial_state: bool,
         tasks: &mut Tasks,
     ) {
         let updates = orders.fetch_updates.iter().map(|key| Download::Update(*key));
@@ -104,6 +105,13 @@ impl Downloads {
             if !self.running.contains_key(&download) {
                 let task = match download {
                     Download::Update(key) => self.download_update(key, ledger, tasks),
+                    Download::Snapshot(round, blob) if blob == SnapshotRef::initial_blob() => {
+                        // Whoever finds this snapshot must also find the weights that it names.
+                        if !has_initial_state {
+                            continue;
+                        }
+                        self.write_initial_snapshot(round, tasks)
+                    }
                     Download::Snapshot(round, blob) => self.download_snapshot(round, blob, tasks),
                     Download::Step(order) => {
                         let Some(closed) = ledger.rounds().closed(order.round) else { continue };
@@ -159,6 +167,15 @@ impl Downloads {
                 })
             };
             spawn_blocking(check).await?
+        })
+    }
+
+    /// Every node knows this file, so that no member has to serve it.
+    fn write_initial_snapshot(&self, round: u64, tasks: &mut Tasks) -> AbortHandle {
+        let blobs = self.network.blobs().clone();
+        tasks.spawn(async move {
+            spawn_blocking(move || blobs.add_bytes(SnapshotRef::INITIAL_FILE)).await??;
+            Ok(StorageDone::Snapshot(round, SnapshotRef::initial_blob()).into())
         })
     }
 

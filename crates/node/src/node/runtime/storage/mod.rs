@@ -98,8 +98,7 @@ impl Storage {
         let format = outer.format();
         let blobs = network.blobs().clone();
         let files = OuterFiles {
-            setup: outer.clone(),
-            initial: history.base_path(outer, 0),
+            setup: history.locate_weights(outer),
             blobs: blobs.clone(),
             is_volunteer: own.is_volunteer(),
         };
@@ -154,9 +153,10 @@ impl Storage {
         self.network.set_place_limits(place_limits(ledger, inventory, &self.format, dataset_bytes));
         self.step_requests.answer(self.clock.now(), inventory, orders);
         self.report_pause(orders.paused_until);
-        self.downloads.update(ledger, orders, inventory, &self.proofs, tasks);
+        let has_initial_state = self.bundles.has_initial_state();
+        self.downloads.update(ledger, orders, inventory, &self.proofs, has_initial_state, tasks);
         let Some(order) = &orders.outer else { return Ok(()) };
-        self.outer.start(order, ledger, inventory, self.bundles.has_initial_state(), tasks)
+        self.outer.start(order, ledger, inventory, has_initial_state, tasks)
     }
 
     fn report_pause(&mut self, until: Option<Duration>) {

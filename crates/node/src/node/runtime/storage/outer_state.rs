@@ -2,7 +2,6 @@
 //! from the previous one. A host also stops after every round, to serve its coded step.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::path::PathBuf;
 
 use neuroshard_base::crypto::Hash;
@@ -65,8 +64,11 @@ impl OuterWorker {
                 inventory.states.clear();
                 inventory.working_state = None;
             }
-            OuterOrder::Apply(Range { start: 0, .. }) if !has_initial_state => return Ok(()),
-            OuterOrder::Apply(_) => {}
+            OuterOrder::Apply(rounds) => {
+                if ledger.starts_from_initial_state(rounds.start) && !has_initial_state {
+                    return Ok(());
+                }
+            }
         }
         let task = OuterTask::new(self.files.clone(), order, own, ledger, inventory);
         self.is_busy = true;

@@ -12,7 +12,7 @@ use neuroshard_diloco::history::{
     self, OuterSetup, ReplayInputs, RoundFiles, StepInputs, StreamedStates, verify_blob,
 };
 use neuroshard_protocol::participant::{Inventory, OuterOrder};
-use neuroshard_protocol::{BlobRef, ClosedRound, Ledger, Member};
+use neuroshard_protocol::{BlobRef, ClosedRound, Ledger, Member, SnapshotRef};
 
 use crate::node::Error;
 use crate::p2p::{BlobPin, BlobStore};
@@ -47,8 +47,6 @@ pub(crate) enum StoredState {
 #[derive(Clone)]
 pub(super) struct OuterFiles {
     pub setup: OuterSetup,
-    /// The initial weights.
-    pub initial: PathBuf,
     pub blobs: Arc<BlobStore>,
     /// Whether it follows steps, and has only weights.
     pub is_volunteer: bool,
@@ -135,9 +133,12 @@ impl OuterTask {
         for blob in &self.stored {
             verify_blob(&blobs.path_of(blob.hash), *blob)?;
         }
-        let states = rounds.iter().map(|&round| match round {
-            0 => Ok((0, setup.format().initial_state())),
-            _ => Ok((round, self.stream(round, &[], None)?.hashes[0])),
+        // The initial weights may still be on their way.
+        let is_initial =
+            |round| round == 0 || self.snapshots.get(&round) == Some(&SnapshotRef::initial_blob());
+        let states = rounds.iter().map(|&round| match is_initial(round) {
+            true => Ok((round, setup.format().initial_state())),
+            false => Ok((round, self.stream(round, &[], None)?.hashes[0])),
         });
         states.collect()
     }
@@ -197,12 +198,12 @@ impl OuterTask {
         setup.stream(ReplayInputs { first, snapshot, rounds, locate }, out)
     }
 
-    /// The file with the state before a round.
+    /// The file with the state before a round. The first round has none.
     fn state_path(&self, round: u64) -> PathBuf {
         match self.snapshots.get(&round) {
             _ if self.working_state == Some(round) => self.path(WORKING_STATE),
             Some(blob) => self.files.blobs.path_of(blob.hash),
-            None => self.files.initial.clone(),
+            None => PathBuf::new(),
         }
     }
 
