@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use neuroshard_base::shell::quote;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::export::DEFAULT_FILE_BYTES;
-use neuroshard_train::train::provenance::ExportLocation;
+use neuroshard_train::train::provenance::{ExportLocation, ExportManifest, ModelOrigin};
 use serde_json::json;
 
 use super::model_args::describe_source;
@@ -65,8 +65,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let format = args.export_format()?;
     let model = Model::open(&args.model)?;
     let summary = model.export(&args.out, format)?;
+    let manifest = ExportLocation::new(&args.out).read_manifest()?;
+    if let ModelOrigin::Federation(origin) = &manifest.origin
+        && let Some(warning) = origin.conviction_warning()
+    {
+        tracing::warn!("{warning}");
+    }
     if !args.json {
-        print_summary(args, &model, format, summary, out)?;
+        print_summary(args, &model, &manifest, summary, out)?;
         return Ok(CommandStatus::Done);
     }
     let name = match format {
@@ -78,7 +84,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         "model": model.path().to_string_lossy(), "step": model.step(), "rounds": model.rounds(),
         "out": args.out.to_string_lossy(), "format": name, "files": summary.files,
         "tensors": summary.tensors, "tensor_bytes": summary.tensor_bytes,
-        "manifest": ExportLocation::new(&args.out).read_manifest()?.hash(),
+        "manifest": manifest.hash(),
     }))?;
     Ok(CommandStatus::Done)
 }
@@ -123,7 +129,7 @@ fn parse_format(text: &str) -> Result<FormatName, &'static str> {
 fn print_summary(
     args: &Args,
     model: &Model,
-    format: ExportFormat,
+    manifest: &ExportManifest,
     summary: ExportSummary,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
@@ -132,14 +138,11 @@ fn print_summary(
     if let Some(note) = model.lineage()?.volunteer_warning() {
         out.line(format_args!("volunteers  {}", printable(&note)))?;
     }
-    out.line(format_args!(
-        "manifest    {}",
-        ExportLocation::new(&args.out).read_manifest()?.hash()
-    ))?;
+    out.line(format_args!("manifest    {}", manifest.hash()))?;
     let ExportSummary { files, tensors, tensor_bytes } = summary;
     let size = format!("{tensors} tensors, {:.2} MB", tensor_bytes as f64 / 1e6);
     let path = &args.out;
-    let (weights, command) = match format {
+    let (weights, command) = match manifest.export {
         ExportFormat::Adapter => {
             out.line(format_args!("adapter     {size}"))?;
             out.line(format_args!("directory   {}", path.display()))?;

@@ -289,6 +289,8 @@ fn the_model_of_a_federation_is_tied_to_its_archive() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     run(dir, &format!("export {archive} hf")).shown();
+    let card = fs::read_to_string(dir.join("hf/README.md")).unwrap();
+    assert!(card.contains("contains work that was proven false"), "{card}");
     let manifest = read_manifest(&dir.join("hf"));
     assert!(!["127.0.0.1", "anna"].iter().any(|it| manifest.to_string().contains(it)));
     let audit = format!("audit forged --data {archive}");
@@ -314,6 +316,7 @@ fn the_model_of_a_federation_is_tied_to_its_archive() {
         let chain = &mut manifest["origin"]["federation"]["chain"];
         chain["tokens"]["replayed"] = tokens["total"].clone();
         chain["snapshot"]["round"] = 1.into();
+        chain["false_updates"] = Value::Array(Vec::new());
     });
     run(dir, &audit).refused(1);
     let snapshot = |round: u64| format!("{archive}/snapshots/{round:012}");

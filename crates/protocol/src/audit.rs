@@ -148,6 +148,11 @@ pub enum Offence {
 }
 
 impl Offence {
+    /// Whether a fraud proof or a concession shows that the disputed update is false.
+    pub fn proves_update_false(self) -> bool {
+        matches!(self, Self::FalseTraining | Self::FalseUpdate | Self::Conceded)
+    }
+
     /// Whether an honest member can commit it, through faulty hardware or an absent trainer.
     pub(crate) fn is_excusable(self) -> bool {
         matches!(self, Self::Conceded | Self::TimedOut)

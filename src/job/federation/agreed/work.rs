@@ -9,8 +9,10 @@ use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::ScratchDir;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{self, ChainFile};
-use neuroshard_protocol::{CodeKind, DataSource, Ledger, LedgerEvent, SpanId, VolunteerTotals};
-use neuroshard_train::train::provenance::{AgreedSnapshot, ChainSummary};
+use neuroshard_protocol::{
+    CodeKind, Conviction, DataSource, Ledger, LedgerEvent, SpanId, VolunteerTotals,
+};
+use neuroshard_train::train::provenance::{AgreedSnapshot, ChainSummary, FalseUpdate};
 
 use super::model::RoundMixture;
 use crate::job::Error;
@@ -37,6 +39,8 @@ pub(crate) struct ModelWork {
     mixtures: BTreeMap<u64, Vec<DataSource>>,
     /// From the round that each rollback has restored to the one that it has cancelled.
     rollbacks: Vec<Range<u64>>,
+    /// Each with the height of its conviction, or else of the chain's first ledger.
+    false_updates: Vec<(u64, FalseUpdate)>,
 }
 
 /// An update of a closed round.
@@ -83,6 +87,10 @@ impl ModelWork {
         let mut chain = ChainFile::open(path)?;
         let mut ledger = chain.base.clone();
         self.first_round = ledger.open_round();
+        self.height = ledger.height();
+        for conviction in ledger.convictions().recent() {
+            self.add_conviction(conviction, ledger.height());
+        }
         while let Some((block, _)) = chain.next_block()? {
             let (next, events) = ledger.apply(&block)?;
             ledger = next;
@@ -117,6 +125,9 @@ impl ModelWork {
                 LedgerEvent::RolledBack { cancelled, to } if cancelled < self.end => {
                     self.rollbacks.push(to..cancelled);
                 }
+                LedgerEvent::Convicted(conviction) if conviction.round < self.end => {
+                    self.add_conviction(&conviction, height);
+                }
                 _ => continue,
             }
             self.height = height;
@@ -130,13 +141,25 @@ impl ModelWork {
         }
     }
 
+    fn add_conviction(&mut self, conviction: &Conviction, height: u64) {
+        if conviction.offence.proves_update_false() {
+            let update = FalseUpdate { author: conviction.member, round: conviction.round };
+            self.false_updates.push((height, update));
+        }
+    }
+
     /// The rounds that lead to the model, in order. Each range starts from the state in which the
     /// one before it ends.
     pub fn rounds(&self) -> Vec<Range<u64>> {
+        self.rounds_known_from(0)
+    }
+
+    /// The same for a reader whose chain begins in `first_round`, and lacks earlier rollbacks.
+    fn rounds_known_from(&self, first_round: u64) -> Vec<Range<u64>> {
         let mut ranges = Vec::new();
         let mut end = self.end;
         for undone in self.rollbacks.iter().rev() {
-            if undone.end < end {
+            if (first_round..end).contains(&undone.end) {
                 ranges.push(undone.end + 1..end);
                 end = undone.start;
             }
@@ -165,7 +188,7 @@ impl ModelWork {
         VolunteerTotals { updates: codes().count() as u64, public_updates }
     }
 
-    /// Counts from `first_round` on, with the attestations and snapshots up to block `height`.
+    /// Counts from `first_round` on, with what the blocks up to `height` say.
     pub fn summarize(&self, first_round: u64, height: u64) -> ChainSummary {
         let attested = self.attested.iter().filter(|(_, at)| **at <= height);
         let attested = BTreeSet::from_iter(attested.map(|(span, _)| span));
@@ -185,6 +208,12 @@ impl ModelWork {
         }
         let mut snapshots = self.snapshots.range(first_round..).map(|(_, agreed)| *agreed);
         summary.snapshot = snapshots.rfind(|(at, _)| *at <= height).map(|(_, snapshot)| snapshot);
+        let rounds = self.rounds_known_from(first_round);
+        for (at, update) in &self.false_updates {
+            if *at <= height && rounds.iter().any(|range| range.contains(&update.round)) {
+                summary.false_updates.push(*update);
+            }
+        }
         summary
     }
 }
@@ -199,5 +228,20 @@ mod tests {
         assert_eq!(rounds(vec![4..9, 12..15]), [0..4, 10..12, 16..20]);
         assert_eq!(rounds(vec![4..9, 2..15]), [0..2, 16..20]);
         assert_eq!(rounds(vec![4..9, 8..19]), [0..8, 20..20]);
+    }
+
+    #[test]
+    fn a_conviction_is_named_until_a_rollback_undoes_its_round() {
+        let named = |rollbacks, first_round, height| {
+            let author = neuroshard_base::crypto::PeerId::from_index(1);
+            let false_updates = vec![(50, FalseUpdate { author, round: 5 })];
+            let work = ModelWork { end: 20, rollbacks, false_updates, ..ModelWork::default() };
+            work.summarize(first_round, height).false_updates.len()
+        };
+        assert_eq!(named(vec![6..9, 12..15], 0, 50), 1);
+        assert_eq!(named(vec![6..9, 12..15], 0, 49), 0);
+        assert_eq!(named(vec![0..9, 12..15], 0, 50), 0);
+        // The audit must agree with an exporter whose chain begins after the rollback.
+        assert_eq!(named(vec![0..9, 12..15], 10, 50), 1);
     }
 }

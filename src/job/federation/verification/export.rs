@@ -84,7 +84,7 @@ impl ArchivedExport<'_> {
     }
 
     fn check_claims(&self, work: &ModelWork, report: &mut ExportAuditReport) {
-        let Some(claimed) = self.origin.chain else { return };
+        let Some(claimed) = &self.origin.chain else { return };
         if self.archive.chain.is_some_and(|chain| chain.height < claimed.height) {
             let why = format!("they need a chain up to block {}", claimed.height);
             return report.unchecked_claims.push(format!("the manifest's token counts: {why}"));
@@ -94,6 +94,9 @@ impl ArchivedExport<'_> {
             let text =
                 format!("the chain does not confirm the manifest's tokens, {}", claimed.tokens);
             report.differences.push(text);
+        }
+        if found.false_updates != claimed.false_updates {
+            report.differences.push("the manifest's convictions are not the chain's".to_owned());
         }
         if found.snapshot != claimed.snapshot {
             report.differences.push("the manifest's snapshot is not the agreed one".to_owned());

@@ -116,7 +116,7 @@ impl ConvictionStatus {
 
     /// Whether a fraud proof or a concession shows that its update for `round` is false.
     pub fn proves_round_false(&self) -> bool {
-        matches!(self.offence, Offence::FalseTraining | Offence::FalseUpdate | Offence::Conceded)
+        self.offence.proves_update_false()
     }
 
     /// Whether it rests on a fraud proof. Any other conviction can hit an honest member.

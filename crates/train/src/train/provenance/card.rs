@@ -86,16 +86,19 @@ fn describe_federation(federation: &FederationOrigin) -> Vec<String> {
         format!("Federation: `{}`", federation.hash),
         format!("Rounds: {}", federation.rounds),
     ];
-    facts.push(match federation.chain {
+    facts.push(match &federation.chain {
         Some(chain) => format!("Tokens since round {}: {}", chain.first_round, chain.tokens),
         None => "Tokens: not counted, because the chain was not at hand".to_owned(),
     });
-    if let Some(it) = federation.chain.and_then(|chain| chain.snapshot) {
+    if let Some(it) = federation.chain.as_ref().and_then(|chain| chain.snapshot) {
         facts.push(format!("Agreed snapshot: `{}`, before round {}", it.state, it.round));
     }
-    let caveat = "Members replay only a sample of each other's work, and an update stays in the \
-                  model even if it is found to be false. Nobody can replay private tokens.";
-    vec![TRAINED.to_owned(), format!("* {}", facts.join("\n* ")), caveat.to_owned()]
+    let caveat = "Members replay only a sample of each other's work, so a false update can go \
+                  unnoticed. Nobody can replay private tokens.";
+    let mut parts = vec![TRAINED.to_owned(), format!("* {}", facts.join("\n* "))];
+    parts.extend(federation.conviction_warning().map(|text| format!("**Warning.** {text}")));
+    parts.push(caveat.to_owned());
+    parts
 }
 
 fn describe_checks(manifest: &ExportManifest) -> String {

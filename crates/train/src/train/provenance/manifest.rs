@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
-use neuroshard_base::crypto::Hash;
+use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
 use serde::{Deserialize, Serialize};
@@ -107,7 +107,7 @@ pub struct FederationOrigin {
 }
 
 /// What the blocks of a chain up to `height` say about the rounds in a model.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ChainSummary {
     pub height: u64,
@@ -116,6 +116,37 @@ pub struct ChainSummary {
     pub tokens: TokenCounts,
     /// The last snapshot that the model builds on.
     pub snapshot: Option<AgreedSnapshot>,
+    /// The convictions whose rounds no rollback has undone, oldest first.
+    pub false_updates: Vec<FalseUpdate>,
+}
+
+/// An update in the model for which its author was convicted, by a fraud proof or a concession.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FalseUpdate {
+    pub author: PeerId,
+    pub round: u64,
+}
+
+impl FederationOrigin {
+    /// Names the convictions whose work is in the model, if there are any.
+    pub fn conviction_warning(&self) -> Option<String> {
+        let chain = self.chain.as_ref()?;
+        let oldest = chain.false_updates.iter().map(|update| update.round).min()?;
+        let describe = |update: &FalseUpdate| {
+            format!("round {} of the member {:.16}", update.round, update.author.to_string())
+        };
+        let mut text = format!(
+            "This model contains work that was proven false, and whose author was convicted: {}. \
+             Other work of the same author may be false too, and the model will fail its audit.",
+            Vec::from_iter(chain.false_updates.iter().map(describe)).join("; ")
+        );
+        if oldest < chain.first_round {
+            let first = chain.first_round;
+            text += &format!(" A rollback before round {first} would not be known here.");
+        }
+        Some(text)
+    }
 }
 
 /// The tokens of the updates in a federation's model.

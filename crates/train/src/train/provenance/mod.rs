@@ -16,7 +16,7 @@ pub use lineage::Lineage;
 pub use location::{CARD_FILE, ExportLocation};
 pub use manifest::{
     AgreedSnapshot, ChainSummary, ExportFormat, ExportManifest, ExportedFile, ExportedWeights,
-    FederationOrigin, ModelOrigin, TokenCounts,
+    FalseUpdate, FederationOrigin, ModelOrigin, TokenCounts,
 };
 use neuroshard_base::files::{self, StagedDir};
 pub use run_origin::{DatasetIdentity, RunOrigin, public_name};

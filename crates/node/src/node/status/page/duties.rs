@@ -23,7 +23,7 @@ impl NodeStatus {
 
     /// Everything that the operator should act on.
     pub(super) fn duties(&self, commands: &StartCommands, now: u64) -> Vec<Answer> {
-        let mut duties = Vec::new();
+        let mut duties = Vec::from_iter(self.rollback_duty(commands));
         if self.has_demo_ended() {
             return duties;
         }
@@ -66,6 +66,19 @@ impl NodeStatus {
             duties.push(Answer { detail, ..answer("Yes: read this warning", "", &fact) });
         }
         duties
+    }
+
+    /// Removing a cheater leaves its work in the model, and only the operators can undo that.
+    fn rollback_duty(&self, commands: &StartCommands) -> Option<Answer> {
+        let round = self.work.false_round?;
+        let fact = Fact::default()
+            .with_severity(Severity::Warning)
+            .fix_with(&format!("{} --rollback {round}", commands.propose));
+        let detail = format!(
+            "the model contains work from round {round} that was proven false, so it fails its \
+             audit. Earlier work of the same member may be false too"
+        );
+        Some(answer("Yes: decide on a rollback", &detail, &fact))
     }
 
     /// Whether `demo` has stopped this node, so that nobody needs to start it again.

@@ -178,6 +178,8 @@ fn the_most_severe_duty_is_shown_with_its_command() {
     assert_eq!(duty(&finished), expect("No", "chat now"));
     status.stops_at = Some(NOW);
     assert_eq!(duty(&status), expect("No", "chat now"));
+    status.work.false_round = Some(2);
+    assert_eq!(duty(&status).0, "Yes: decide on a rollback");
 }
 
 #[test]

@@ -302,6 +302,7 @@ impl WorkLog {
             updates: counted.updates,
             down_weighted_updates: self.history.down_weighted_updates,
             missed_rounds: ledger.open_round().saturating_sub(seen_rounds),
+            false_round: self.history.false_round(),
         }
     }
 

@@ -45,6 +45,8 @@ pub struct WorkTotals {
     pub down_weighted_updates: u64,
     /// The closed rounds that this node has not seen.
     pub missed_rounds: u64,
+    /// The oldest round in the model for which an invited member was convicted of false work.
+    pub false_round: Option<u64>,
 }
 
 impl NodeStatus {
@@ -337,6 +339,17 @@ impl WorkHistory {
                 && !mark.has(Mark::DOWN_WEIGHTED)
                 && !self.rollbacks.iter().any(|undone| undone.contains(&round))
         })
+    }
+
+    /// See [`WorkTotals::false_round`].
+    fn false_round(&self) -> Option<u64> {
+        // A node that has joined after a round may also have missed its rollback.
+        let is_seen = |it: &ConvictionStatus| {
+            self.row(RowOwner::Member(it.seat)).is_some_and(|row| row.index(it.round).is_some())
+        };
+        let proven = self.convictions.iter().filter(|it| it.proves_round_false() && is_seen(it));
+        let is_undone = |round: &u64| self.rollbacks.iter().any(|undone| undone.contains(round));
+        proven.map(|it| it.round).filter(|round| !is_undone(round)).min()
     }
 
     pub fn row(&self, owner: RowOwner) -> Option<&WorkRow> {

@@ -152,6 +152,7 @@ fn only_a_proof_or_a_concession_makes_a_round_false() {
     assert!(run.log.history.has_false_update_in_model());
     run.note(LedgerEvent::RolledBack { cancelled: 4, to: 3 });
     assert!(!run.log.history.has_false_update_in_model());
+    assert_eq!(run.log.history.false_round(), Some(1), "an audit fails for that one too");
     assert_eq!(run.picture(), ["uuuu-", "uuuX-", "u-Xd-"]);
     // The ledger has none of them, as if it had forgotten them.
     run.restart();
