@@ -47,7 +47,7 @@ impl<T> Downsampled<T> {
     }
 
     /// Appends an item. Each part is represented by its first item, which makes an unbiased sample.
-    /// For a curve, use [`Points::add`], which does not lose spikes.
+    /// For a curve, use [`Downsampled::add`], which does not lose spikes.
     pub fn sample(&mut self, item: T) {
         self.push_with(item, |_, _| {});
     }
