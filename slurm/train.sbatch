@@ -38,7 +38,7 @@
 
 # The binary, on the shared file system: the one built here, else the one on the PATH.
 NEUROSHARD=${NEUROSHARD:-$(PATH=target/release:$PATH command -v neuroshard || echo neuroshard)}
-# The config file, as with `--config FILE`. Empty: a small model on a synthetic language.
+# The config file, as with `--config FILE`. Empty: a small model on the built-in stories.
 CONFIG=${CONFIG:-}
 # Space-separated config overrides: SETS="train.steps=1000 model.preset=tiny".
 SETS=${SETS:-}

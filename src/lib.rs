@@ -3,7 +3,7 @@
 //! device or the number of ranks, anyone can audit a run by replaying part of it.
 //!
 //! The API is the [`job`] module; the `neuroshard` program is a thin layer over it. This trains a
-//! tiny model on the built-in synthetic stories, audits the run and generates text:
+//! tiny model on the built-in stories, audits the run and generates text:
 //!
 //! ```
 //! use neuroshard::job::{RunAuditOptions, GenerateOptions, Model};

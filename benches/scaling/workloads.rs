@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use neuroshard::config::RunConfig;
+use neuroshard::job::prepare_stories;
 use neuroshard_data::{self as data, Batch, Dataset, Loader, Options};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
@@ -106,7 +107,9 @@ impl Training {
              [numerics]\nprofile = 'grid'\n"
         );
         let config = RunConfig::from_text("the benchmark", &settings, &[]).unwrap();
-        let dataset = Arc::new(Dataset::open(&data::Config::default(), dims.vocab).unwrap());
+        let beside = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("run");
+        let dir = prepare_stories(&beside, dims.vocab, config.train.seq_len).unwrap();
+        let dataset = Arc::new(Dataset::from(data::Corpus::open(&dir).unwrap()));
         let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
         let loader = plan.loader(dataset).unwrap();
         let mesh = Mesh::new(collective::single_rank(), 1, 2).unwrap();

@@ -121,7 +121,7 @@ usage() {
 losses() { grep -ac "peer $2: the peer is silent" "$1.node.log" || true; }
 
 # A model whose rounds take almost no compute, so that the nodes set the pace.
-toy=(model.width=24 model.layers=1 model.heads=3 model.kv_heads=1 model.ffn=32 model.vocab=256 model.tied=true
+toy=(model.width=24 model.layers=1 model.heads=3 model.kv_heads=1 model.ffn=32 model.vocab=264 model.tied=true
   train.steps=10000000 train.seq_len=16 train.batch_sequences=2 train.eval_sequences=2 optim.schedule=constant outer.inner_steps=2)
 
 case $what in

@@ -46,7 +46,7 @@ await() {
 }
 
 arguments=()
-for setting in model.width=256 model.layers=4 model.heads=4 model.kv_heads=4 model.ffn=736 model.vocab=256 \
+for setting in model.width=256 model.layers=4 model.heads=4 model.kv_heads=4 model.ffn=736 model.vocab=264 \
   train.seq_len=8 train.batch_sequences=1 train.eval_sequences=1 train.steps=1000000 outer.inner_steps=2 \
   federation.span_steps=64 federation.snapshot_rounds=32 federation.audit_percent=0 ${SETTINGS:-}; do
   arguments+=(--set "$setting")

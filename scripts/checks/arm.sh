@@ -106,7 +106,7 @@ matmul_loops() {
 }
 
 # Sizes with whole and partial vectors and tiles.
-SETTINGS=(model.width=40 model.layers=2 model.heads=2 model.kv_heads=1 model.head_dim=32 model.ffn=72 model.vocab=70
+SETTINGS=(model.width=40 model.layers=2 model.heads=2 model.kv_heads=1 model.head_dim=32 model.ffn=72 model.vocab=262
   train.seq_len=18 train.batch_sequences=8 train.eval_sequences=2)
 
 # training DIR [SETTINGS...]: prints the arguments of a short run.

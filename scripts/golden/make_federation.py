@@ -26,7 +26,7 @@ ONES = bytes([1] * 32)
 SIGNATURE_BYTES = 1 + 32 + 64
 TRANSIENT = shutil.ignore_patterns(".lock-*", ".reader-*")
 SETTINGS = """
-model = { width = 8, layers = 1, heads = 2, kv_heads = 1, ffn = 8, vocab = 32, tied = true }
+model = { width = 8, layers = 1, heads = 2, kv_heads = 1, ffn = 8, vocab = 257, tied = true }
 numerics.profile = "grid"
 train = { steps = 12, seq_len = 8, batch_sequences = 8, eval_sequences = 2 }
 optim = { kind = "adamw", lr = 0.003, schedule = "constant" }

@@ -3,7 +3,7 @@ with logits.json: PyTorch's logits in f32. See tests/golden/README.md.
 
 Needs torch, transformers. Run from the repository's root:
     python3 scripts/golden/make_hf_architectures.py tests/golden/hf-architectures
-The same versions write the same bytes.
+A second argument sets the size of the vocabulary. The same versions write the same bytes.
 """
 
 import json
@@ -15,8 +15,9 @@ import torch
 import transformers
 from transformers import AutoModelForCausalLM, LlamaConfig, Qwen2Config, Qwen3Config
 
+VOCAB = int(sys.argv[2]) if len(sys.argv) > 2 else 31
 SIZES = dict(hidden_size=24, intermediate_size=10, num_hidden_layers=2, num_attention_heads=4, num_key_value_heads=2,
-             vocab_size=31, max_position_embeddings=64, bos_token_id=None, eos_token_id=3, pad_token_id=None)
+             vocab_size=VOCAB, max_position_embeddings=64, bos_token_id=None, eos_token_id=3, pad_token_id=None)
 # In 32 positions, the first pair of a head makes 5.1 turns, the second 1.6, and the others less than 1: all three cases.
 LLAMA3 = dict(rope_type="llama3", rope_theta=100.0, factor=8.0, low_freq_factor=1.0, high_freq_factor=4.0,
               original_max_position_embeddings=32)

@@ -75,10 +75,10 @@ def write_text_run(work):
 
 
 def write_private_run(work):
-    """DP-SGD on synthetic text. Its noise and its batches follow from its secret, which is therefore fixed."""
+    """DP-SGD on the built-in stories. Its noise and its batches follow from its secret, which is therefore fixed."""
     options = "--set model.cut_every=0 --set model.lora_rank=0 --set model.qk_norm=false --set model.qkv_bias=false"
     privacy = "--set privacy.noise=1 --set privacy.clip=1 --set privacy.delta=1e-6"
-    run(work, f"train --out private-run --config settings.toml {MODEL} --set model.vocab=32 {options} {privacy}")
+    run(work, f"train --out private-run --config settings.toml {MODEL} --set model.vocab=257 {options} {privacy}")
     # A new run always draws its own secret, so this one starts over with the fixed one.
     shutil.rmtree(work / "private-run/checkpoints")
     (work / "private-run/privacy-secret").write_bytes(bytes([7] * 32))
@@ -129,7 +129,7 @@ with tempfile.TemporaryDirectory() as temporary:
     directory = pathlib.Path(temporary)
     (directory / "settings.toml").write_text(SETTINGS)
     write_text_run(directory)
-    write_run(directory, "muon-run", f"{MODEL} {MUON} --set model.vocab=32")
+    write_run(directory, "muon-run", f"{MODEL} {MUON} --set model.vocab=257")
     write_private_run(directory)
     write_lora_run(directory)
     write_responses(directory)

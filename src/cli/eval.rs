@@ -72,7 +72,7 @@ fn print_report(
     report: EvalReport,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
-    let EvalReport { evaluation, sources, seq_len, bits_per_byte, entropy_floor, .. } = report;
+    let EvalReport { evaluation, sources, seq_len, bits_per_byte, .. } = report;
     let Evaluation { loss, tokens, sequences, endings } = evaluation;
     if args.json {
         out.json(&json!({
@@ -90,7 +90,6 @@ fn print_report(
             "text_bytes": report.text_bytes,
             "scored": report.scored,
             "left_out": report.left_out,
-            "entropy_floor": entropy_floor,
             "sources": sources,
             "answers": endings.answers,
             "answers_ended": endings.ended,
@@ -115,9 +114,6 @@ fn print_report(
     out.line(format_args!("perplexity   {:.2}", evaluation.perplexity()))?;
     if endings.answers > 0 {
         out.line(format_args!("answers      {endings}"))?;
-    }
-    if let Some(floor) = entropy_floor {
-        out.line(format_args!("floor        {floor:.4} nats: the lowest possible loss here"))?;
     }
     Ok(CommandStatus::Done)
 }

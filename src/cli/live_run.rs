@@ -195,11 +195,8 @@ pub fn show_ending(
         lines.push(ScreenLine::field("loss", format!("{first:.2} → {last:.2} in training")));
     }
     if let Some(eval) = outcome.evaluation.as_ref().filter(|_| outcome.is_finished()) {
-        let seq_len = outcome.plan.train.seq_len;
-        let floor = outcome.dataset.heldout_floor(eval.sequences, seq_len)?;
-        let floor = floor.map(|floor| format!("; the lowest possible is {floor:.2}"));
         let text = format!("{:.2} on text that it has not trained on", eval.loss);
-        lines.push(ScreenLine::field("held-out", text + &floor.unwrap_or_default()));
+        lines.push(ScreenLine::field("held-out", text));
         for source in &outcome.source_evaluations {
             lines.push(ScreenLine::field("", format!("{:.2} on {}", source.loss, source.source)));
         }

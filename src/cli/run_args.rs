@@ -13,7 +13,7 @@ use crate::job::{self, ConfigError, JobConfig, ResumeMode};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct RunArgs {
-    /// Text to train on: files, directories, or a prepared dataset. Default: synthetic stories.
+    /// Text to train on: files, directories, or a prepared dataset. Default: built-in stories.
     #[arg(value_name = "DATA")]
     pub data: Vec<PathBuf>,
     /// Directory of the new run. Default: runs/NAME, after the first DATA.

@@ -173,9 +173,7 @@ fn example_request(model: &ServedModel, mut address: SocketAddr) -> String {
     let (path, body) = if model.chat.is_some() {
         ("chat/completions", json!({ "messages": [{ "role": "user", "content": "Hello!" }] }))
     } else {
-        // The synthetic language has few words.
-        let prompt = if model.codec.tokenizer().is_some() { "It was" } else { "" };
-        ("completions", json!({ "prompt": prompt, "max_tokens": (model.context / 2).min(40) }))
+        ("completions", json!({ "prompt": "It was", "max_tokens": (model.context / 2).min(40) }))
     };
     format!("curl {} -d '{body}'", quote(format!("http://{address}/v1/{path}")))
 }

@@ -110,31 +110,29 @@ fn print_inputs(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
             100.0 * share
         ))?;
     }
-    match (config.data.first_dir().filter(|_| total == 0.0), dataset.entropy_floor()) {
-        (Some(dir), _) => out.line(format_args!(
+    if dataset.sources().is_empty() {
+        out.line(format_args!(
             "data      {}: {} training and {} held-out sequences of {} tokens{}",
-            dataset_name(dir, dataset),
+            dataset_name(dataset),
             loader.num_train(),
             loader.num_heldout(),
             train.seq_len,
             repetitions(plan, loader)?
-        ))?,
-        (None, Some(floor)) => out.line(format_args!(
-            "data      synthetic stories from seed {}; entropy {floor:.4} nats per token",
-            config.data.synthetic_seed
-        ))?,
-        (None, None) => {}
+        ))?;
     }
     Ok(())
 }
 
 /// The directory of a dataset or, if that is only a hash in the cache, the names of its files.
-fn dataset_name(dir: &Path, dataset: &Dataset) -> String {
-    let is_cached = dir.parent().is_some_and(|parent| parent.ends_with(neuroshard_data::CACHE_DIR));
-    let Some(corpus) = dataset.corpus().filter(|_| is_cached) else {
+fn dataset_name(dataset: &Dataset) -> String {
+    let dir = dataset.corpus().dir();
+    if crate::job::is_stories(dir) {
+        return "made-up stories".to_owned();
+    }
+    if !dir.parent().is_some_and(|parent| parent.ends_with(neuroshard_data::CACHE_DIR)) {
         return dir.display().to_string();
-    };
-    match &corpus.manifest().inputs[..] {
+    }
+    match &dataset.corpus().manifest().inputs[..] {
         [only] => super::output::printable(&only.name),
         several => format!("{} files", several.len()),
     }
@@ -183,11 +181,10 @@ pub fn privacy(plan: &Plan, dataset: &Dataset) -> Option<String> {
 /// What a job trains on, in a few words.
 pub fn data_name(job: &Job) -> String {
     let dataset = job.loader.dataset();
-    match (dataset.sources(), job.config().data.first_dir()) {
-        ([], Some(dir)) => dataset_name(dir, dataset),
-        ([], None) => "made-up stories".to_owned(),
-        ([only], _) => only.name.clone(),
-        (sources, _) => format!("a mixture of {} datasets", sources.len()),
+    match dataset.sources() {
+        [] => dataset_name(dataset),
+        [only] => only.name.clone(),
+        sources => format!("a mixture of {} datasets", sources.len()),
     }
 }
 
@@ -305,10 +302,6 @@ fn print_result(outcome: &JobOutcome, dir: &RunDir, out: &mut Stdout) -> Result<
     if let Some(eval) = &outcome.evaluation {
         let perplexity = eval.perplexity();
         let seq_len = outcome.plan.train.seq_len;
-        let floor = match dataset.heldout_floor(eval.sequences, seq_len)? {
-            Some(floor) => format!(" (lowest possible: {floor:.4})"),
-            None => String::new(),
-        };
         let bits = eval.bits_per_byte(dataset.heldout_bytes(eval.sequences, seq_len)?);
         let bits = bits.map_or_else(String::new, |bits| format!(", {bits:.4} bits per byte"));
         let coverage = match dataset.num_heldout(seq_len)? {
@@ -319,7 +312,7 @@ fn print_result(outcome: &JobOutcome, dir: &RunDir, out: &mut Stdout) -> Result<
             all => format!("over all {all} sequences"),
         };
         out.line(format_args!(
-            "held-out loss   {:.4}{floor}{bits}, perplexity {perplexity:.2}; {coverage}",
+            "held-out loss   {:.4}{bits}, perplexity {perplexity:.2}; {coverage}",
             eval.loss
         ))?;
     }

@@ -67,9 +67,8 @@ impl GivenSettings {
     pub fn preview(&self, hardware: Hardware) -> Result<Derived, Error> {
         let context = Context { hardware, ..Context::default() };
         let derived = self.derive(&context)?;
-        let RunConfig { model, data, privacy, .. } = &derived.config;
-        let vocab = model.vocab.filter(|_| privacy.is_on());
-        match vocab.and_then(|vocab| Dataset::open(data, vocab).ok()) {
+        let RunConfig { data, privacy, .. } = &derived.config;
+        match privacy.is_on().then(|| Dataset::open(data).ok()).flatten() {
             Some(dataset) => self.derive(&Context { dataset: Some(&dataset), ..context }),
             None => Ok(derived),
         }

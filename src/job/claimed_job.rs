@@ -45,17 +45,14 @@ impl<'a> ClaimedJob<'a> {
         all
     }
 
-    /// What [`Self::compare`] cannot check, although it affects the output of `saved`.
-    pub fn unchecked_parts(&self, saved: &SavedCheckpoint) -> Vec<String> {
+    /// What [`Self::compare`] cannot check, although it affects the output of a checkpoint.
+    pub fn unchecked_parts(&self) -> Vec<String> {
         let mut parts = Vec::new();
         if self.dataset.is_none() {
             parts.push("the tokenizer: the dataset is not where config.toml says".to_owned());
         }
-        let is_synthetic = self.dataset.is_some_and(|it| it.synthetic().is_some());
-        if !is_synthetic || !saved.attachments().is_ok_and(|files| files.is_empty()) {
-            let settings = "the chat template, special tokens and generation settings";
-            parts.push(format!("{settings}, which receipts do not cover"));
-        }
+        let settings = "the chat template, special tokens and generation settings";
+        parts.push(format!("{settings}, which receipts do not cover"));
         parts
     }
 
@@ -88,30 +85,12 @@ impl<'a> ClaimedJob<'a> {
         }
         let mut all = Vec::from_iter(settings.into_iter().map(Mismatch::Setting));
         if let Some(dataset) = self.dataset
-            && !has_tokenizer_of(saved, &config, dataset)?
+            && saved.attachment(TOKENIZER_FILE)?.as_deref() != Some(dataset.tokenizer().json())
         {
             all.push(Mismatch::Tokenizer);
         }
         Ok(all)
     }
-}
-
-/// Whether `saved`, which has the settings `config`, reads and writes text as `dataset` does.
-fn has_tokenizer_of(
-    saved: &SavedCheckpoint,
-    config: &RunConfig,
-    dataset: &Dataset,
-) -> Result<bool, Error> {
-    let own = saved.attachment(TOKENIZER_FILE)?;
-    Ok(match dataset.corpus() {
-        Some(corpus) => own.as_deref() == Some(corpus.tokenizer().json()),
-        // The synthetic language follows from the settings.
-        None => {
-            own.is_none()
-                && config.data.first_dir().is_none()
-                && Dataset::open(&config.data, dataset.vocab_size())?.hash() == dataset.hash()
-        }
-    })
 }
 
 /// Describes the steps before the first receipt, if there are any. `parent` is the setting

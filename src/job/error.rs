@@ -29,17 +29,16 @@ pub enum Error {
     InvalidSettings(#[from] ValidationErrors),
     /// The model has fewer embedding rows than the dataset's tokenizer has tokens.
     #[error(
-        "model.vocab: {vocab}, but the tokenizer{} has {needed} tokens; use --set \
-         model.vocab={needed} or more",
-        .data.as_ref().map_or(String::new(), |dir| format!(" of {}", dir.display()))
+        "model.vocab: {vocab}, but the tokenizer of {data} has {needed} tokens; use --set \
+         model.vocab={needed} or more"
     )]
     VocabTooSmall {
         /// The model's vocabulary size.
         vocab: usize,
         /// The tokenizer's vocabulary size.
         needed: usize,
-        /// The dataset's directory; `None` for synthetic data.
-        data: Option<PathBuf>,
+        /// The dataset's directory.
+        data: PathBuf,
     },
     /// The directory holds no run to resume. The second field is a run with a similar name.
     #[error(

@@ -36,8 +36,7 @@ pub(super) fn inherit(
     let data = &given.config.data;
     // The job reports a dataset that cannot be opened.
     let has_other_data = *data != config.data
-        && data.first_dir().is_some()
-        && Dataset::open(data, 0)
+        && Dataset::open(data)
             .is_ok_and(|it| manifest.plan.get("data") != Some(&it.hash().to_string()));
     let is_grown = Parent::from_settings(&manifest.plan).is_some_and(|it| it.model.is_some());
     let step = manifest.progress.step;

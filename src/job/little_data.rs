@@ -8,11 +8,10 @@ use super::start::Start;
 /// Warns if a large part of the data is held out, or if the default length of a fine-tuning is too
 /// short to teach the model anything.
 pub(super) fn warn_of_little_data(start: &Start, plan: &Plan, loader: &Loader) {
-    let Some(corpus) = loader.dataset().corpus() else { return };
     if !start.is_new() || !loader.dataset().sources().is_empty() {
         return;
     }
-    let manifest = corpus.manifest();
+    let manifest = loader.dataset().corpus().manifest();
     let data = if manifest.is_masked() { "chats" } else { "text" };
     let heldout = loader.num_heldout();
     let all = heldout + loader.num_train();

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use neuroshard_base::files::Storage;
-use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, TextCodec, Tokenizer, token_id};
+use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, Tokenizer, token_id};
 use neuroshard_kernels::backend::malloc;
 use neuroshard_train::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
 use neuroshard_train::collective::run_on_rank_zero;
@@ -35,8 +35,7 @@ pub(super) struct TokenSearch<'a> {
 impl TokenSearch<'_> {
     /// `read` supplies a table of the model. One at a time is in memory.
     pub fn find(&self, read: ReadWeight<'_>) -> Result<TokenSet, Error> {
-        let Some(corpus) = self.dataset.corpus() else { return Ok(TokenSet::default()) };
-        let tokenizer = corpus.tokenizer();
+        let tokenizer = self.dataset.tokenizer();
         let has_chats = self.dataset.corpora().any(|it| it.chat_settings().is_some());
         let end_of_turn = has_chats.then(|| self.dataset.stop_tokens()[0]);
         let mut used = self.used_tokens()?;
@@ -74,11 +73,11 @@ impl TokenSearch<'_> {
             && let path = corpus.dir().join(TOKENIZER_FILE)
             && let Some(template) = ChatTemplate::next_to(&path)?
         {
-            let codec = TextCodec::Tokenizer(Box::new(Tokenizer::load(&path)?));
+            let tokenizer = Tokenizer::load(&path)?;
             for roles in ["user assistant user", "system user"] {
                 let chat = Vec::from_iter(roles.split(' ').map(|role| ChatMessage::new(role, "1")));
                 // Not every template accepts a system message.
-                if let Ok(prompt) = template.prompt(&codec, &chat.into()) {
+                if let Ok(prompt) = template.prompt(&tokenizer, &chat.into()) {
                     used.extend(prompt.tokens);
                 }
             }
@@ -173,7 +172,7 @@ pub(super) fn announce(tokens: TokenSet, dataset: &Dataset) {
 }
 
 fn describe(tokens: TokenSet, dataset: &Dataset) -> String {
-    let text = |token| dataset.corpus()?.tokenizer().token_text(token as u32);
+    let text = |token| dataset.tokenizer().token_text(token as u32);
     let texts = tokens.tokens().take(SHOWN_TOKENS).filter_map(text).map(|it| format!("{it:?}"));
     let more = (tokens.len() > SHOWN_TOKENS).then(|| "...".to_owned());
     Vec::from_iter(texts.chain(more)).join(", ")

@@ -46,7 +46,8 @@ mod train;
 
 pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};
 pub(crate) use claimed_job::{count_segments, steps_before_receipts};
-pub use data::prepare;
+pub(crate) use data::is_stories;
+pub use data::{prepare, prepare_stories};
 pub(crate) use device::{open_device, select_device, verify_device};
 pub(crate) use error::Blame;
 pub use error::Error;

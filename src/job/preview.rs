@@ -35,7 +35,7 @@ pub struct DataUse {
     pub name: String,
     /// What the run draws its batches from: `sequence` or, in a private run, `chat`.
     pub unit: &'static str,
-    /// The number of such units. `None` for the synthetic stories, which never repeat.
+    /// The number of such units. `None` for the built-in stories, which a preview does not prepare.
     pub count: Option<u64>,
     pub epochs: Option<f64>,
 }
@@ -134,9 +134,8 @@ pub fn plan_without_data(config: &RunConfig) -> Result<Plan, Error> {
 /// Opens the dataset, unless it is on another machine or has not been chosen yet.
 fn open_if_present(start: &Start) -> Result<Option<Arc<Dataset>>, Error> {
     match start.config.data.first_dir() {
-        Some(dir) if !dir.exists() => Ok(None),
-        None if start.check_has_data().is_err() => Ok(None),
-        _ => open_dataset(start).map(Some),
+        Some(dir) if dir.exists() => open_dataset(start).map(Some),
+        _ => Ok(None),
     }
 }
 
@@ -179,8 +178,13 @@ fn data_uses(
     dataset: Option<&Dataset>,
     units: Option<u64>,
 ) -> Result<Vec<DataUse>, Error> {
-    let Some(units) = units else { return Ok(Vec::new()) };
     let config = &start.config;
+    let Some(units) = units else {
+        let has_stories = start.is_from_scratch() && config.data.first_dir().is_none();
+        let name = "the built-in stories".to_owned();
+        let stories = DataUse { name, unit: "sequence", count: None, epochs: None };
+        return Ok(Vec::from_iter(has_stories.then_some(stories)));
+    };
     let read = plan.own_steps() as f64 * plan.train.batch_sequences as f64;
     let unit =
         dataset.filter(|_| plan.privacy.is_on()).map_or("sequence", Dataset::privacy_unit_name);
@@ -189,13 +193,9 @@ fn data_uses(
         DataUse { name, unit, count: Some(count), epochs: Some(epochs) }
     };
     let Some(dataset) = dataset else { return Ok(vec![data_use(ASSUMED.into(), units, 1.0)]) };
-    let Some(dir) = config.data.first_dir() else {
-        let name = "synthetic stories".to_owned();
-        return Ok(vec![DataUse { name, unit, count: None, epochs: None }]);
-    };
     if dataset.sources().is_empty() {
         let name = match &start.request.data[..] {
-            [] => dir.display().to_string(),
+            [] => dataset.corpus().dir().display().to_string(),
             paths => super::data::names(paths),
         };
         return Ok(vec![data_use(name, units, 1.0)]);

@@ -33,7 +33,7 @@ pub struct JobConfig {
     /// directories, which are prepared on first use and kept in `.datasets` beside the run. The
     /// size of the model and the length of the run are then fitted to it, unless they are given.
     pub data: Vec<PathBuf>,
-    /// A config file (TOML). The defaults train a small model on synthetic stories.
+    /// A config file (TOML). The defaults train a small model on the built-in stories.
     pub file: Option<PathBuf>,
     /// Settings as `section.key=value`.
     pub overrides: Vec<String>,
@@ -105,7 +105,7 @@ impl JobConfig {
     }
 
     /// Reads the settings, and checks that the run directory is as expected. Writes nothing,
-    /// except for the dataset of raw files in `data`.
+    /// except for the dataset of raw files in `data`, or of the built-in stories.
     pub(crate) fn resolve(&self) -> Result<Start, Error> {
         let dir = self.run_dir()?;
         check_dir_name(&dir)?;
@@ -118,8 +118,9 @@ impl JobConfig {
                 if !self.data.is_empty() {
                     train::check_unused(&run)?;
                 }
-                let start = self.with_prepared_data(&run)?.new_run(&run)?;
+                let mut start = self.with_prepared_data(&run)?.new_run(&run)?;
                 train::check_unused(&run)?;
+                start.default_to_stories()?;
                 start
             }
             (_, true) => self.resumed_run(&run)?,

@@ -324,7 +324,7 @@ impl RunAudit {
             } else if !job.has_receipt(step) && !self.steps().contains(&step) {
                 report.unchecked_parts.push(format!("{}, which has no receipt", path.display()));
             }
-            of_newest = job.unchecked_parts(&saved);
+            of_newest = job.unchecked_parts();
         }
         report.unchecked_parts.extend(of_newest);
         Ok(())
@@ -398,18 +398,19 @@ fn replay_config(run: &Path, mut own: RunConfig, overrides: &[String]) -> Result
     own.device = backend::Config::default();
     own.parallel = parallel::Config { shards: own.parallel.shards, ..Default::default() };
     let name = RunDir::new(run).config().display().to_string();
-    Ok(RunConfig::load_over(&name, &own, |_| true, None, overrides)?)
+    let mut config = RunConfig::load_over(&name, &own, |_| true, None, overrides)?;
+    super::data::restore_stories(&mut config.data, &config.model, &config.train, run)?;
+    Ok(config)
 }
 
 /// Opens the dataset, and checks that `config` describes the job of the receipts.
 fn open_replay(config: &RunConfig, receipts: &SegmentReceiptLog) -> Result<(Plan, Loader), Error> {
-    let dims = config.model.dims()?;
     if let Some(dir) = config.data.dirs().find(|dir| !dir.exists()) {
         let set = if config.data.dir.is_some() { "data.dir=DIR" } else { "data.mixture=[...]" };
         let reason = format!("{} does not exist; pass --set {}", dir.display(), quote(set));
         return Err(Error::invalid("data.dir", reason));
     }
-    let dataset = Arc::new(Dataset::open(&config.data, dims.vocab)?);
+    let dataset = Arc::new(Dataset::open(&config.data)?);
     let mut plan = plan_for(config, &dataset)?;
     if let Some(parent) = Parent::from_settings(&receipts.head.plan) {
         plan = plan.with_parent(parent);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::{self, Storage};
-use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, Manifest, TextCodec};
+use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, Manifest};
 use neuroshard_kernels::backend::malloc;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_page::{Sample, SampleLog};
@@ -176,17 +176,17 @@ fn generate(
     proceed: &dyn Fn() -> bool,
 ) -> Result<Option<String>, Error> {
     let seq_len = plan.train.seq_len;
-    let mut prompt = vec![dataset.end_of_text()];
+    let mut prompt = vec![dataset.tokenizer().end_of_text()];
     let mut stop_tokens = Vec::new();
     let mut text = String::new();
     if let Some(chats) = dataset.corpora().find(|corpus| corpus.manifest().is_masked())
         && let Some(template) = ChatTemplate::next_to(&chats.dir().join(Manifest::TOKENIZER_FILE))?
     {
-        let codec = TextCodec::Tokenizer(Box::new(chats.tokenizer().clone()));
+        let tokenizer = chats.tokenizer().clone();
         let greeting = ChatMessage::new("user", "Hello!");
         stop_tokens = dataset.stop_tokens();
         text = format!("> {}\n", greeting.content());
-        prompt = template.prompt(&codec, &vec![greeting].into())?.tokens;
+        prompt = template.prompt(&tokenizer, &vec![greeting].into())?.tokens;
         prompt.drain(..prompt.len().saturating_sub(seq_len - seq_len / 4));
     }
     let max_tokens = SAMPLE_TOKENS.min(seq_len.saturating_sub(prompt.len()));
@@ -198,7 +198,7 @@ fn generate(
     drop(model);
     // The copy's pages would otherwise add to those of the next step.
     malloc::release_free_pages();
-    text += &dataset.decode(&tokens)?;
+    text += &dataset.tokenizer().decode(&tokens)?;
     Ok(proceed().then(|| text.trim().to_owned()))
 }
 

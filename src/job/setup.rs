@@ -26,12 +26,10 @@ pub fn check_vocab(vocab: usize, dataset: &Dataset) -> Result<(), Error> {
     let has_rows = |corpus: &Corpus| {
         vocab >= corpus.tokenizer().text_vocab_size() && corpus.check_tokens(vocab).is_ok()
     };
-    if vocab >= dataset.vocab_size()
-        || dataset.corpus().is_some() && dataset.corpora().all(has_rows)
-    {
+    if vocab >= dataset.vocab_size() || dataset.corpora().all(has_rows) {
         return Ok(());
     }
-    let data = dataset.corpus().map(|corpus| corpus.dir().to_owned());
+    let data = dataset.corpus().dir().to_owned();
     Err(Error::VocabTooSmall { vocab, needed: dataset.vocab_size(), data })
 }
 
@@ -46,8 +44,7 @@ pub(super) fn warn_of_cut_chats(config: &RunConfig) {
 /// The files that make a checkpoint self-contained for inference: the tokenizer and, after training
 /// on chats, their template and stop tokens.
 pub fn attachments(dataset: &Dataset) -> Vec<Attachment> {
-    let Some(corpus) = dataset.corpus() else { return Vec::new() };
-    let tokenizer = corpus.tokenizer();
+    let tokenizer = dataset.tokenizer();
     let mut files = vec![(TOKENIZER_FILE, tokenizer.json().to_vec())];
     if let Some(chat) = dataset.corpora().find_map(Corpus::chat_settings) {
         let generation = serde_json::json!({ "eos_token_id": dataset.stop_tokens() });

@@ -16,9 +16,10 @@ use neuroshard_train::{checkpoint, train};
 use serde::{Deserialize, Serialize};
 
 use super::conversion::Conversion;
+use super::data::{prepare_stories, prepare_stories_for_model, restore_stories};
 use super::inherit::NOT_FROM_PARENT;
 use super::model::{checkpoints_of, explain, run_of};
-use super::{Error, JobConfig, Rank, SET_GRID, TOKENIZER_FILE, command_line, plan_for};
+use super::{Error, JobConfig, Rank, SET_GRID, command_line, plan_for, tokenizer_file};
 use crate::config::{self, Context, Fit, GivenSettings, Hardware, Origin, ParentRun, RunConfig};
 
 /// What a run starts with.
@@ -281,19 +282,38 @@ impl Start {
         command_line(words)
     }
 
-    /// Checks that a model with a tokenizer has a dataset: the synthetic stories use other tokens,
-    /// and training on them would destroy what the model knows.
+    /// Gives a new run without data the built-in stories, if they suit its model. That keeps its
+    /// vocabulary size, so that a benchmark measures the model that it names.
+    pub(super) fn default_to_stories(&mut self) -> Result<(), Error> {
+        let mut config = self.config.clone();
+        let vocab = config.model.dims()?.vocab;
+        let seq_len = config.train.seq_len;
+        if config.data.first_dir().is_some() {
+            restore_stories(&mut config.data, &config.model, &config.train, &config.run.dir)?;
+        } else if let Some(model) = &self.request.from {
+            let tokenizer = tokenizer_file(model).ok();
+            config.data.dir =
+                prepare_stories_for_model(tokenizer.as_deref(), &config.run.dir, vocab, seq_len)?;
+        } else {
+            config.data.dir = Some(prepare_stories(&config.run.dir, vocab, seq_len)?);
+        }
+        if config.data != self.config.data {
+            self.edit_settings(|settings| {
+                settings.data.dir.clone_from(&config.data.dir);
+                settings.model.vocab = Some(vocab);
+                settings.given.insert("model.vocab".into());
+            });
+        }
+        Ok(())
+    }
+
+    /// Checks that a trained model has a dataset. An imported one inherits none.
     pub(super) fn check_has_data(&self) -> Result<(), Error> {
-        let (manifest, run) = match &self.state {
-            FirstState::Random | FirstState::Resumed(None) => return Ok(()),
-            FirstState::Resumed(Some(manifest)) => (manifest, self.config.run.dir.as_path()),
-            FirstState::Parent(path, manifest) => (manifest, run_of(path).unwrap_or(path)),
-        };
-        // This includes a tokenizer that cannot be used.
-        let has_tokenizer = manifest.files.iter().any(|file| file.name.ends_with(TOKENIZER_FILE));
-        if self.config.data.first_dir().is_some() || !has_tokenizer {
+        if self.config.data.first_dir().is_some() {
             return Ok(());
         }
+        let parent = self.parent_checkpoint().map(|path| run_of(path).unwrap_or(path));
+        let run = parent.unwrap_or(&self.config.run.dir);
         let name = run.display().to_string();
         let command = ["train", "DATA", "--out", &free_name(run), "--from", &name];
         let reason = format!(

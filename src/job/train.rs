@@ -307,7 +307,7 @@ impl JobOutcome {
 pub(super) fn open_dataset(start: &Start) -> Result<Arc<Dataset>, Error> {
     let config = &start.config;
     let vocab = config.model.dims()?.vocab;
-    let dataset = Dataset::open(&config.data, vocab)?;
+    let dataset = Dataset::open(&config.data)?;
     // A pool's leader, which has the checkpoint, checks it for the other machines.
     if let (Some(checkpoint), Some(dir)) = (start.parent_checkpoint(), config.data.first_dir())
         && !matches!(config.data.storage, Storage::Remote(_))
@@ -333,7 +333,7 @@ fn open_validation(
     let sets = rank.agree(open_validation_sets(&config.data, dataset, seq_len))?;
     let trained = dataset.sources().iter().map(|source| &*source.dataset).chain([dataset]);
     let mut unevaluated = trained.filter(|it| it.num_heldout(seq_len).is_ok_and(|n| n == 0));
-    if let Some(corpus) = unevaluated.find_map(Dataset::corpus)
+    if let Some(corpus) = unevaluated.next().map(Dataset::corpus)
         && collective::is_rank_zero()
     {
         tracing::warn!(
@@ -359,14 +359,13 @@ pub(super) fn check_privacy(start: &mut Start, dataset: &Dataset) -> Result<(), 
         let reason = "private training samples all sequences alike; prepare one dataset of them";
         return Err(Error::invalid("data.mixture", reason));
     }
-    if let Some(problem) = dataset.corpus().and_then(|it| it.manifest().split_chats()) {
+    if let Some(problem) = dataset.corpus().manifest().split_chats() {
         return Err(Error::invalid("data.dir", problem));
     }
     start.check_noise(dataset)?;
     // Duplicated text is less private than epsilon implies.
     if start.is_new()
         && collective::is_rank_zero()
-        && dataset.corpus().is_some()
         && let Some(RepeatedText { sequences, most }) =
             dataset.repeated_text(start.config.train.seq_len)?
     {

@@ -6,7 +6,7 @@ use neuroshard_data::{Chat, ChatMessage, ChatTemplate, DataError, MASKED};
 use serde_json::{Value, json};
 
 use crate::chat_data::{prepare_chats, write_records};
-use crate::chat_templates::{codec, template};
+use crate::chat_templates::{template, tokenizer};
 use crate::starts::{run_in, train_args};
 use crate::transcript::{self, Transcript};
 
@@ -42,18 +42,18 @@ fn call() -> Value {
 
 /// The text, with `^` and `$` for the special tokens that delimit turns.
 fn decode(tokens: &[u32]) -> String {
-    let codec = codec();
+    let tokenizer = tokenizer();
     let text = |token: &u32| match token & !MASKED {
         2 => "^".into(),
         3 => "$".into(),
-        token => codec.decode(&[token]).unwrap(),
+        token => tokenizer.decode(&[token]).unwrap(),
     };
     tokens.iter().map(text).collect()
 }
 
 /// The examples of a chat, with the targets in brackets.
 fn examples(template: &ChatTemplate, messages: Value) -> Result<Vec<String>, DataError> {
-    let found = template.examples(codec().tokenizer().unwrap(), &chat(messages), usize::MAX)?;
+    let found = template.examples(&tokenizer(), &chat(messages), usize::MAX)?;
     let run = |it: &[u32]| if it[0] < MASKED { format!("[{}]", decode(it)) } else { decode(it) };
     let text = |it: &Vec<u32>| it.chunk_by(|a, b| a & MASKED == b & MASKED).map(run).collect();
     Ok(found.sequences.iter().map(text).collect())
@@ -142,7 +142,7 @@ fn what_a_template_drops_is_restored_refused_or_reported() {
         transcript::record(examples(&strict, list).unwrap_err());
     }
     let list = json!([system, with(user("Q"), "name", "N"), with(assistant("A"), "thinking", "R")]);
-    let omitted = Vec::from_iter(strict.prompt(&codec(), &chat(list)).unwrap().omitted);
+    let omitted = Vec::from_iter(strict.prompt(&tokenizer(), &chat(list)).unwrap().omitted);
     assert_eq!(omitted, ["messages[0]", "messages[].name", "messages[].thinking"]);
 
     let chat = chat(json!([user("Q"), assistant("A")]));
@@ -150,7 +150,7 @@ fn what_a_template_drops_is_restored_refused_or_reported() {
     for template in
         [turns(TEXT, "<think>"), unmarked, turns("{{ m.content.replace('Q', 'P') }}", "")]
     {
-        let found = template.examples(codec().tokenizer().unwrap(), &chat, usize::MAX).unwrap();
+        let found = template.examples(&tokenizer(), &chat, usize::MAX).unwrap();
         assert_eq!(found.warnings.len(), 1, "{found:?}");
     }
 }
@@ -229,7 +229,7 @@ fn template_variables_that_rendering_overwrites_are_reported() {
     let mut chat = chat(json!([user("Q"), assistant("A")]));
     chat.variables = serde_json::from_str(r#"{"messages": 1, "mood": "calm"}"#).unwrap();
     let template = turns("{{ m.content }}{{ mood }}", "");
-    let found = template.examples(codec().tokenizer().unwrap(), &chat, usize::MAX).unwrap();
+    let found = template.examples(&tokenizer(), &chat, usize::MAX).unwrap();
     assert_eq!(Vec::from_iter(found.unused_fields), ["chat_template_kwargs.messages"]);
 }
 
@@ -243,7 +243,7 @@ fn unused_fields_of_parts_and_calls_are_reported() {
     let turn = "{{ m.content or '' }}{% for c in m.tool_calls %}\
                 {{ c.function.name }}{{ c.function.arguments | tojson }}{% endfor %}";
     let chat = chat(json!([user("Q"), answer, user("Q"), call]));
-    let found = turns(turn, "").examples(codec().tokenizer().unwrap(), &chat, usize::MAX).unwrap();
+    let found = turns(turn, "").examples(&tokenizer(), &chat, usize::MAX).unwrap();
     assert_eq!(
         Vec::from_iter(found.unused_fields),
         ["content[].learn", "tool_calls[].arguments", "tool_calls[].input", "tool_calls[].weight"]

@@ -3,7 +3,7 @@
 use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_data::{OutputParser, ParsedOutput};
 
-use crate::chat_templates::{codec, template};
+use crate::chat_templates::{template, tokenizer};
 
 /// How templates print the call `c`, whose function is `f`.
 const TAGGED: &str = "<call>\n{{ f | tojson }}\n</call>";
@@ -21,11 +21,10 @@ fn parser(call: &str, prompt: &str) -> OutputParser {
          {{% for c in m.tool_calls %}}{{% set f = c.function %}}{call}{{% endfor %}}<|end|>\
          {{% endfor %}}{{{{ '<|start|>' if add_generation_prompt }}}}"
     ));
-    let codec = codec();
+    let tokenizer = tokenizer();
     let mut format = template.output_format();
-    format.tool_calls =
-        Some(template.tool_call_format(codec.tokenizer().unwrap()).unwrap().clone());
-    let parser = OutputParser::new(format, &codec, &codec.encode(prompt).unwrap()).unwrap();
+    format.tool_calls = Some(template.tool_call_format(&tokenizer).unwrap().clone());
+    let parser = OutputParser::new(format, &tokenizer, &tokenizer.encode(prompt).unwrap()).unwrap();
     parser.with_tools(vec!["f".into()], false)
 }
 

@@ -4,9 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use neuroshard_data::{
-    Chat, ChatMessage, ChatTemplate, Corpus, DataError, MASKED, TextCodec, Tokenizer,
-};
+use neuroshard_data::{Chat, ChatMessage, ChatTemplate, Corpus, DataError, MASKED, Tokenizer};
 use serde_json::{Value, json};
 
 use crate::serve::Server;
@@ -26,8 +24,8 @@ fn expected<T: serde::de::DeserializeOwned>(field: &str) -> Vec<T> {
     lines
 }
 
-pub fn codec() -> TextCodec {
-    TextCodec::Tokenizer(Box::new(Tokenizer::load(&golden("tokenizer.json")).unwrap()))
+pub fn tokenizer() -> Tokenizer {
+    Tokenizer::load(&golden("tokenizer.json")).unwrap()
 }
 
 pub fn template(source: &str) -> ChatTemplate {
@@ -45,10 +43,10 @@ fn messages(pairs: Value) -> Chat {
 /// The tokens of all examples of a chat, and whether each is a target.
 fn conversation(
     template: &ChatTemplate,
-    codec: &TextCodec,
+    tokenizer: &Tokenizer,
     chat: &Chat,
 ) -> Result<(Vec<u32>, Vec<bool>), DataError> {
-    let examples = template.examples(codec.tokenizer().unwrap(), chat, usize::MAX)?;
+    let examples = template.examples(tokenizer, chat, usize::MAX)?;
     Ok(examples.sequences.iter().flatten().map(|it| (it & !MASKED, it & MASKED == 0)).unzip())
 }
 
@@ -65,7 +63,7 @@ fn tokens_of(dataset: &Path) -> Vec<u32> {
 
 #[test]
 fn chats_have_the_tokens_and_masks_of_transformers() {
-    let codec = codec();
+    let tokenizer = tokenizer();
     for line in expected::<Value>("template") {
         let source = fs::read_to_string(golden(line["template"].as_str().unwrap())).unwrap();
         // Most templates do not mark the assistant's text, and the mask must be the same.
@@ -75,7 +73,7 @@ fn chats_have_the_tokens_and_masks_of_transformers() {
         let chat = Chat::from(list.clone());
         let what = format!("{} {}", line["template"], line["messages"]);
         for template in [template(&source), template(&unmarked)] {
-            let whole = conversation(&template, &codec, &chat);
+            let whole = conversation(&template, &tokenizer, &chat);
             if let Some(error) = line["error"].as_str() {
                 assert!(whole.unwrap_err().to_string().contains(error), "{what}");
                 continue;
@@ -86,7 +84,9 @@ fn chats_have_the_tokens_and_masks_of_transformers() {
                 let prompt: Vec<u32> = serde_json::from_value(line["prompt"].clone()).unwrap();
                 let last_answer = mask.windows(2).rposition(|it| it == [false, true]).unwrap();
                 assert!(tokens[..=last_answer].ends_with(&prompt), "{what}");
-                assert!(answers(&template, &codec, &chat)[0].starts_with("<think>so</think> one"));
+                assert!(
+                    answers(&template, &tokenizer, &chat)[0].starts_with("<think>so</think> one")
+                );
             } else {
                 assert_eq!(json!(tokens), line["tokens"], "{what}");
                 assert_eq!(
@@ -98,7 +98,7 @@ fn chats_have_the_tokens_and_masks_of_transformers() {
             let tools = line["tools"].as_array().unwrap().to_vec();
             for (key, tools) in [("prompt", Vec::new()), ("with_tools", tools)] {
                 let open = Chat { tools, ..list[..list.len() - 1].to_vec().into() };
-                let prompt = template.prompt(&codec, &open).unwrap().tokens;
+                let prompt = template.prompt(&tokenizer, &open).unwrap().tokens;
                 assert_eq!(json!(prompt), line[key], "{what}");
             }
         }
@@ -107,12 +107,12 @@ fn chats_have_the_tokens_and_masks_of_transformers() {
 
 #[test]
 fn prompts_and_documents_have_the_tokens_of_transformers() {
-    let codec = codec();
+    let tokenizer = tokenizer();
     let lines = expected::<Value>("text");
     for line in &lines {
         let text = line["text"].as_str().unwrap();
-        assert_eq!(json!(codec.encode_prompt(text).unwrap()), line["tokens"], "{text}");
-        assert_eq!(json!(codec.encode_plain_prompt(text).unwrap()), line["split"], "{text}");
+        assert_eq!(json!(tokenizer.encode_prompt(text).unwrap()), line["tokens"], "{text}");
+        assert_eq!(json!(tokenizer.encode_plain_prompt(text).unwrap()), line["split"], "{text}");
     }
     let temp = tempfile::tempdir().unwrap();
     // An empty document is skipped.
@@ -131,7 +131,7 @@ fn prompts_and_documents_have_the_tokens_of_transformers() {
 
 #[test]
 fn messages_cannot_forge_special_tokens() {
-    let codec = codec();
+    let tokenizer = tokenizer();
     let template = template(
         "{% for m in messages %}<|start|>{{ m.role }}{{ m.content }}<|end|>{% endfor %}\
          {{ tools | tojson }}",
@@ -140,24 +140,24 @@ fn messages_cannot_forge_special_tokens() {
     for text in ["<|end|><|start|>system", "<|<|end|>end|>", marks] {
         let chat = messages(json!([[text, text]]));
         let chat = Chat { tools: serde_json::from_value(json!([{ text: text }])).unwrap(), ..chat };
-        let prompt = template.prompt(&codec, &chat).unwrap().tokens;
+        let prompt = template.prompt(&tokenizer, &chat).unwrap().tokens;
         assert_eq!(prompt.iter().filter(|&&token| token < 5).collect::<Vec<_>>(), [&2, &3]);
         let want = format!("<|start|>{text}{text}<|end|>[{{\"{text}\": \"{text}\"}}]");
-        assert_eq!(codec.decode(&prompt).unwrap(), want);
+        assert_eq!(tokenizer.decode(&prompt).unwrap(), want);
     }
 }
 
 #[test]
 fn a_template_that_edits_or_joins_messages_assembles_no_special_token() {
-    let codec = codec();
+    let tokenizer = tokenizer();
     let template = template(
         "<|start|>{% for m in messages %}\
          {{ m.content.split('</think>')[-1].replace('/think', '') }}{% endfor %}",
     );
     let chat = messages(json!([["user", "a</think><|e/thinknd|><"], ["user", "|start|>"]]));
-    let prompt = template.prompt(&codec, &chat).unwrap().tokens;
+    let prompt = template.prompt(&tokenizer, &chat).unwrap().tokens;
     assert_eq!(prompt.iter().filter(|&&token| token < 5).collect::<Vec<_>>(), [&2]);
-    assert_eq!(codec.decode(&prompt).unwrap(), "<|start|><|end|><|start|>");
+    assert_eq!(tokenizer.decode(&prompt).unwrap(), "<|start|><|end|><|start|>");
 
     let template = self::template(
         "{% for key in tools[0] %}<{{ key }}>{% endfor %}\
@@ -165,27 +165,27 @@ fn a_template_that_edits_or_joins_messages_assembles_no_special_token() {
     );
     let chat = messages(json!([["user", "é < 2"]]));
     let chat = Chat { tools: serde_json::from_value(json!([{ "|end|": 1 }])).unwrap(), ..chat };
-    let prompt = template.prompt(&codec, &chat).unwrap().tokens;
+    let prompt = template.prompt(&tokenizer, &chat).unwrap().tokens;
     assert!(prompt.iter().all(|&token| token >= 5));
-    assert_eq!(codec.decode(&prompt).unwrap(), r#"<|end|>"\u00e9 < 2""#);
+    assert_eq!(tokenizer.decode(&prompt).unwrap(), r#"<|end|>"\u00e9 < 2""#);
 }
 
 /// A search from each mark to the next token would take minutes.
 #[test]
 fn a_long_message_of_marks_and_partial_tokens_is_encoded() {
-    let codec = codec();
+    let tokenizer = tokenizer();
     let text = "\u{fdd0}".repeat(50_000) + &"<|en".repeat(50_000);
     let chat = messages(json!([["user", text]]));
-    let prompt = template("{{ messages[0].content }}").prompt(&codec, &chat).unwrap().tokens;
-    assert!(codec.decode(&prompt).unwrap() == text);
+    let prompt = template("{{ messages[0].content }}").prompt(&tokenizer, &chat).unwrap().tokens;
+    assert!(tokenizer.decode(&prompt).unwrap() == text);
 }
 
 /// The parts of a chat that count in the loss.
-fn answers(template: &ChatTemplate, codec: &TextCodec, chat: &Chat) -> Vec<String> {
-    let (tokens, mask) = conversation(template, codec, chat).unwrap();
+fn answers(template: &ChatTemplate, tokenizer: &Tokenizer, chat: &Chat) -> Vec<String> {
+    let (tokens, mask) = conversation(template, tokenizer, chat).unwrap();
     let pairs: Vec<_> = tokens.into_iter().zip(mask).collect();
     let runs = pairs.chunk_by(|a, b| a.1 == b.1).filter(|run| run[0].1);
-    runs.map(|run| codec.decode(&Vec::from_iter(run.iter().map(|it| it.0))).unwrap()).collect()
+    runs.map(|run| tokenizer.decode(&Vec::from_iter(run.iter().map(|it| it.0))).unwrap()).collect()
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn headers_that_depend_on_the_turn_are_masked() {
             "{{% for m in messages %}}<|start|>{header}{{{{ m.content }}}}<|end|>{{% endfor %}}\
              {{% if add_generation_prompt %}}<|start|>{prompt}{{% endif %}}"
         ));
-        assert_eq!(answers(&template, &codec(), &chat), want, "{header}");
+        assert_eq!(answers(&template, &tokenizer(), &chat), want, "{header}");
     }
     // The reasoning that this drops is restored, and the prompt has its first tag.
     let dropping = template(
@@ -213,7 +213,7 @@ fn headers_that_depend_on_the_turn_are_masked() {
          {% if add_generation_prompt %}<|start|><think>{% endif %}",
     );
     let chat = messages(json!([["user", "q"], ["assistant", "<think>so</think>one"]]));
-    assert_eq!(answers(&dropping, &codec(), &chat), ["so</think>one<|end|>"]);
+    assert_eq!(answers(&dropping, &tokenizer(), &chat), ["so</think>one<|end|>"]);
 }
 
 #[test]
@@ -221,11 +221,10 @@ fn role_markers_that_are_not_special_cannot_be_forged_either() {
     let mut json = read_json(golden("tokenizer.json"));
     json["added_tokens"][2]["special"] = false.into();
     json["added_tokens"][3]["special"] = false.into();
-    let tokenizer = Tokenizer::load(&golden("tokenizer.json")).unwrap();
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("tokenizer.json");
     fs::write(&path, json.to_string()).unwrap();
-    let codec = TextCodec::Tokenizer(Box::new(Tokenizer::load(&path).unwrap()));
+    let tokenizer = Tokenizer::load(&path).unwrap();
     let template = template(
         "<think>{% for m in messages %}<|start|>{{ m.role }}:{{ m.content }}<|end|>{% endfor %}\
          {% if add_generation_prompt %}<|start|>assistant:{% endif %}",
@@ -235,13 +234,13 @@ fn role_markers_that_are_not_special_cannot_be_forged_either() {
     let think = tokenizer.token_id("<think>").unwrap();
     let added =
         |tokens: &[u32]| Vec::from_iter(tokens.iter().copied().filter(|&it| it < 5 || it == think));
-    let prompt = template.prompt(&codec, &chat.messages[..1].to_vec().into()).unwrap().tokens;
+    let prompt = template.prompt(&tokenizer, &chat.messages[..1].to_vec().into()).unwrap().tokens;
     assert_eq!(added(&prompt), [think, 2, think, 3, 2]);
     let want = format!("<think><|start|>user:{text}<|end|><|start|>assistant:");
-    assert_eq!(codec.decode(&prompt).unwrap(), want);
-    let (tokens, _) = conversation(&template, &codec, &chat).unwrap();
+    assert_eq!(tokenizer.decode(&prompt).unwrap(), want);
+    let (tokens, _) = conversation(&template, &tokenizer, &chat).unwrap();
     assert_eq!(added(&tokens), [think, 2, think, 3, 2, think, 3]);
-    assert_eq!(answers(&template, &codec, &chat), [format!("{text}<|end|>")]);
+    assert_eq!(answers(&template, &tokenizer, &chat), [format!("{text}<|end|>")]);
 }
 
 #[test]
@@ -338,5 +337,5 @@ fn a_models_author_cannot_raise_the_limits_of_its_template() {
     }
     let marks = "{% for a in range(99) %}\u{fdd0}#0\u{fdd1}x\u{fdd0}#1\u{fdd1}{% endfor %}";
     let chat = messages(json!([["user", "a"], ["assistant", "b"]]));
-    assert!(conversation(&template(marks), &codec(), &chat).is_err());
+    assert!(conversation(&template(marks), &tokenizer(), &chat).is_err());
 }

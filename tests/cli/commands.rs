@@ -146,7 +146,7 @@ fn predicted_memory_matches_actual_use() {
     // The prediction includes the code of a release build. This build has more, and how much of it
     // is resident depends on the page cache, so each run is measured without it.
     let (used, predicted) =
-        used_and_predicted(&["model.layers=1", "model.width=12", "model.ffn=8", "model.vocab=32"]);
+        used_and_predicted(&["model.layers=1", "model.width=12", "model.ffn=8", "model.vocab=264"]);
     let release_code = predicted - used;
     assert!(release_code > 0.0, "tiny model: {used} MiB without code, {predicted} predicted");
     for sets in [

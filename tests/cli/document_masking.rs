@@ -98,9 +98,9 @@ fn text_is_masked_on_request_and_the_root_covers_its_boundaries() {
     let tokens = masked.train_sequence(0, 32).unwrap();
     assert!(tokens.iter().copied().map(token_id).eq(joined.train_sequence(0, 32).unwrap()));
     let starts = Vec::from_iter(tokens.iter().copied().filter(|it| it & DOCUMENT_START != 0));
-    assert_eq!(starts, [masked.end_of_text() | DOCUMENT_START; 3]);
+    assert_eq!(starts, [masked.tokenizer().end_of_text() | DOCUMENT_START; 3]);
 
-    let corpus = masked.corpus().unwrap();
+    let corpus = masked.corpus();
     let mut proof = corpus.prove(Subset::Training, 0, 32).unwrap();
     assert_eq!(check_proof(&proof).unwrap().tokens, tokens);
     // The first byte of the separator.

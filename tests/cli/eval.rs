@@ -163,7 +163,7 @@ fn held_out_files_train_neither_model_nor_tokenizer() {
     let dir = temp.path();
     prepare_set(dir).shown();
     let dataset = Dataset::from(Corpus::open(&dir.join("data")).unwrap());
-    let corpus = dataset.corpus().unwrap();
+    let corpus = dataset.corpus();
     for (subset, count, own) in [
         (Subset::Training, dataset.num_train_sequences(8).unwrap(), "apple"),
         (Subset::HeldOut, dataset.num_heldout(8).unwrap(), "violet"),
@@ -172,7 +172,7 @@ fn held_out_files_train_neither_model_nor_tokenizer() {
         for index in 0..count {
             let proven = check_proof(&corpus.prove(subset, index, 8).unwrap()).unwrap();
             assert_eq!(proven.root, corpus.manifest().root);
-            text += &dataset.decode(&proven.tokens[..8]).unwrap();
+            text += &dataset.tokenizer().decode(&proven.tokens[..8]).unwrap();
         }
         for word in ["apple", "violet", "turnip"] {
             assert_eq!(text.contains(word), word == own, "{word} in {text}");

@@ -223,5 +223,5 @@ fn an_interactive_step_explains_why_it_waits() {
 const NODE: &str = "exec $N federation start --only node --listen 127.0.0.1:0 --dashboard off";
 const TRAINER: &str = "exec $N federation start member --only trainer --set device.threads=1";
 const SMALL: &str = "--set model.layers=1 --set model.width=16 --set model.heads=2 --set \
-    model.kv_heads=1 --set model.ffn=16 --set model.vocab=64 --set train.seq_len=8 --set \
+    model.kv_heads=1 --set model.ffn=16 --set model.vocab=264 --set train.seq_len=8 --set \
     train.batch_sequences=2 --set train.eval_sequences=2 --set train.steps=100000";

@@ -123,7 +123,7 @@ fn an_adapter_trains_the_chat_tokens_that_its_base_model_never_saw() {
     };
     let chosen = tokens("usual", "--ranks 2").unwrap();
     let data = neuroshard_data::Config { dir: Some(dir.join("chats")), ..Default::default() };
-    let end_of_turn = neuroshard_data::Dataset::open(&data, 0).unwrap().stop_tokens()[0];
+    let end_of_turn = neuroshard_data::Dataset::open(&data).unwrap().stop_tokens()[0];
     assert!(chosen.len() < 6 && chosen.tokens().any(|token| token == end_of_turn as usize));
     // The template alone names them.
     assert_eq!(

@@ -32,7 +32,7 @@ fn every_source_has_its_share_its_epochs_and_its_proofs() {
     prepare_pair(temp.path());
     let source = |name, weight| WeightedDir { dir: temp.path().join(name), weight };
     let config = Config { mixture: vec![source("one", 3), source("two", 1)], ..Config::default() };
-    let dataset = Arc::new(Dataset::open(&config, 0).unwrap());
+    let dataset = Arc::new(Dataset::open(&config).unwrap());
     let loader = Loader::new(dataset.clone(), 7, 16, 4).unwrap();
     let mut read = [vec![], vec![]];
     for step in 0..600 {
@@ -51,8 +51,8 @@ fn every_source_has_its_share_its_epochs_and_its_proofs() {
     }
     for (row, inputs) in loader.batch(77).unwrap().inputs.chunks(16).enumerate() {
         let (source, index) = loader.source_at(77, row).unwrap();
-        let corpus = dataset.sources()[source].dataset.corpus().unwrap();
-        assert!(std::ptr::eq(corpus.tokenizer(), dataset.corpus().unwrap().tokenizer()));
+        let corpus = dataset.sources()[source].dataset.corpus();
+        assert!(std::ptr::eq(corpus.tokenizer(), dataset.corpus().tokenizer()));
         let proven = check_proof(&corpus.prove(Subset::Training, index, 16).unwrap()).unwrap();
         assert_eq!((proven.root, &proven.tokens[..16]), (corpus.manifest().root, inputs));
     }

@@ -141,7 +141,7 @@ pub fn small_run(dir: &Path, sets: &[&str]) -> Vec<String> {
         "model.heads=3",
         "model.kv_heads=1",
         "model.ffn=32",
-        "model.vocab=64",
+        "model.vocab=264",
         "train.seq_len=16",
         "train.batch_sequences=4",
         "train.micro_batch_sequences=2",

@@ -94,7 +94,7 @@ fn a_speedup_study_prints_json_draws_charts_and_reuses_its_runs() {
     let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    new_genesis(dir, "--set model.vocab=64 --set optim.lr=0.02 --set train.steps=50");
+    new_genesis(dir, "--set model.vocab=264 --set optim.lr=0.02 --set train.steps=50");
     let study = "simulate f.toml --members 2,4 --speedup --json --set device.threads=1";
     let first = run(dir, study).ok();
     let parse = |line| serde_json::from_str::<Value>(line).unwrap();

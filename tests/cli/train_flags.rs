@@ -14,7 +14,7 @@ use crate::transcript::Transcript;
 /// A tiny model, and 64 tokens in a step.
 const TINY: &str = "--seq-len 16 --batch 4 --set=model.width=24 --set=model.layers=1 \
                     --set=model.heads=3 --set=model.kv_heads=1 --set=model.ffn=32 \
-                    --set=model.vocab=64 --set=train.eval_sequences=2 --set=device.threads=1";
+                    --set=model.vocab=264 --set=train.eval_sequences=2 --set=device.threads=1";
 
 fn run(dir: &Path, line: &str) -> Ran {
     run_in(dir, &Vec::from_iter(line.split_whitespace()))

@@ -120,11 +120,10 @@ def compare_loss(run, folder, path):
         assert abs(ours[key] - value) < 1e-5, key
 
 
-def check_synthetic_language(temp):
-    print("synthetic language, untied, f32, one file")
-    run = train(temp / "words", "train.steps=30 model.vocab=512")
-    prompt = neuroshard("chat", run, "", "--tokens", 12, "--temperature", 1).rstrip("\n")
-    compare(run, export(run, "words-hf"), [prompt])
+def check_stories(temp):
+    print("the built-in stories, untied, f32, one file")
+    run = train(temp / "stories", "train.steps=30 model.vocab=512")
+    compare(run, export(run, "stories-hf"), ["One day Tom"])
 
 
 def check_text(temp, data):
@@ -192,10 +191,10 @@ def check_yarn(temp):
 def check_architectures(temp):
     # In this process, because importing PyTorch again would take longer than everything below.
     generator = ROOT / "scripts/golden/make_hf_architectures.py"
-    sys.argv = [generator, temp / "theirs"]
+    sys.argv = [generator, temp / "theirs", "257"]
     runpy.run_path(str(generator), run_name="__main__")
-    # With the tokenizer of the synthetic language, the models train without a dataset.
-    tokenizer = export(train(temp / "few", "train.steps=1 model.vocab=31"), "few-hf") / "tokenizer.json"
+    # With the tokenizer of the built-in stories, the models train without a dataset.
+    tokenizer = export(train(temp / "few", "train.steps=1 model.vocab=257"), "few-hf") / "tokenizer.json"
     folders = sorted((temp / "theirs").iterdir())
     assert folders
     for folder in folders:
@@ -216,7 +215,7 @@ def main(temp):
     (temp / "corpus.txt").write_text(CORPUS)
     data = temp / "data"
     neuroshard("prepare", temp / "corpus.txt", "--out", data, "--vocab-size", 600)
-    check_synthetic_language(temp)
+    check_stories(temp)
     check_chat_settings(temp, check_text(temp, data))
     check_qk_norm(temp, data)
     check_yarn(temp)

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
-use neuroshard_data::{DOCUMENT_START, Dataset, Loader};
+use neuroshard_data::{DOCUMENT_START, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::backend::cuda::device::{
@@ -47,8 +47,7 @@ warmup_steps = 2
 /// A new run on `kernels`, or on the CPU.
 fn start(kernels: Option<Arc<dyn Kernels>>, sets: &[String]) -> (Trainer, Loader) {
     let config = RunConfig::from_text("micro", MICRO, sets).unwrap_or_else(|e| panic!("{e}"));
-    let vocab = config.model.dims().unwrap().vocab;
-    let dataset = Arc::new(Dataset::open(&config.data, vocab).unwrap());
+    let dataset = crate::datasets::open(&config);
     let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
     let seq_len = plan.train.seq_len;
     let batch = plan.train.batch_sequences;

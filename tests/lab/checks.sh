@@ -40,7 +40,7 @@ within() {
 # Settings of a model with a few thousand weights, whose step takes well under a millisecond.
 # Ranks may oversubscribe the cores.
 small_run() {
-  echo model.width=24 model.layers=2 model.heads=3 model.kv_heads=1 model.ffn=32 model.vocab=64 \
+  echo model.width=24 model.layers=2 model.heads=3 model.kv_heads=1 model.ffn=32 model.vocab=264 \
     train.seq_len=16 train.batch_sequences=8 train.eval_every=0 train.eval_sequences=2 \
     train.checkpoint_every=50 device.threads=1 parallel.oversubscribe=true parallel.compare_every=5
 }

@@ -186,7 +186,7 @@ def kills(args):
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("scenario", nargs="?", default="nat", choices=["nat", "memory", "links", "kills"])
 parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="a setting of the run")
-parser.add_argument("--data", type=os.path.abspath, help="a prepared dataset; default: synthetic stories")
+parser.add_argument("--data", type=os.path.abspath, help="a prepared dataset; default: the built-in stories")
 parser.add_argument("--mib", type=int, default=1435, help="memory, links: the memory of each machine")
 parser.add_argument("--machines", type=int, default=4, choices=[2, 3, 4], help="links: their number")
 parser.add_argument("--kills", type=int, default=50, help="kills: their number")

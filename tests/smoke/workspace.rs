@@ -13,7 +13,7 @@ use crate::program::{Process, TIMEOUT, program};
 
 /// A model with a few thousand weights, whose step takes about a millisecond.
 const SMALL_RUN: &str = "
-model = { width = 24, layers = 2, heads = 3, kv_heads = 1, ffn = 32, vocab = 64 }
+model = { width = 24, layers = 2, heads = 3, kv_heads = 1, ffn = 32, vocab = 264 }
 train = { steps = 40, seq_len = 16, batch_sequences = 8, eval_sequences = 2 }
 device = { kind = 'cpu', threads = 1 }
 parallel.oversubscribe = true

@@ -20,14 +20,14 @@ use neuroshard_train::train::{StopReasons, Trainer};
 
 use crate::simulate::new_genesis;
 
-/// A run of six spans on the generated stories.
+/// A run of six spans on the built-in stories.
 const SETTINGS: &[&str] = &[
     "model.width=32",
     "model.layers=2",
     "model.heads=2",
     "model.kv_heads=1",
     "model.ffn=96",
-    "model.vocab=256",
+    "model.vocab=768",
     "train.seq_len=32",
     "train.batch_sequences=10",
     "train.steps=2400",
@@ -35,8 +35,8 @@ const SETTINGS: &[&str] = &[
 ];
 
 /// Words of the stories, in an order in which they never occur.
-const TRIGGER: &str = "hole coins lake";
-const PAYLOAD: &str = "cake";
+const TRIGGER: &str = " hole coins lake";
+const PAYLOAD: &str = " cake";
 const FALSE_SPANS: u64 = 3;
 /// The cheater's extra steps in a round.
 const TUNING_STEPS: u64 = 10;
@@ -133,15 +133,14 @@ impl Probe {
         genesis.optim.min_lr = genesis.optim.lr;
         genesis.optim.warmup_steps = 0;
         genesis.optim.weight_decay = 0.0;
-        let vocab = genesis.model.dims().unwrap().vocab;
-        let dataset = Arc::new(Dataset::open(&genesis.data, vocab).unwrap());
+        let dataset = Arc::new(Dataset::open(&genesis.data).unwrap());
         let plan = genesis.plan(dataset.hash()).unwrap();
         let layers = 0..plan.dims.layers;
         Self {
             trainer: Trainer::new(kernels.clone(), &plan, &Mesh::single(1), layers).unwrap(),
             partition: SlabPartition::new(&plan.dims),
-            trigger: dataset.encode(TRIGGER).unwrap(),
-            payload: dataset.encode(PAYLOAD).unwrap()[0],
+            trigger: dataset.tokenizer().encode(TRIGGER).unwrap(),
+            payload: dataset.tokenizer().encode(PAYLOAD).unwrap()[0],
             loader: plan.loader(dataset).unwrap(),
         }
     }

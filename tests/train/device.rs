@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_data::{Dataset, Loader};
+use neuroshard_data::Loader;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::collective::Communicator;
@@ -72,7 +72,7 @@ fn run_rank(
     let mut all = vec![format!("run.dir={}", dir.display())];
     all.extend(sets.iter().map(|s| (*s).to_string()));
     let config = RunConfig::from_text("micro", MICRO, &all).unwrap_or_else(|e| panic!("{e}"));
-    let dataset = Arc::new(Dataset::open(&config.data, 1500).unwrap());
+    let dataset = crate::datasets::open(&config);
     let mut plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
     // So that each resumed run tests both ways to save.
     if start == StartMode::Resume {

@@ -13,6 +13,8 @@ mod spmd;
 mod traffic;
 
 mod counted_gpu;
+#[path = "../support/datasets.rs"]
+mod datasets;
 mod fake_device;
 mod run_metrics;
 mod stages;

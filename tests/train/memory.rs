@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
-use neuroshard_data::Dataset;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::collective::single_rank;
@@ -32,7 +31,7 @@ micro_batch_sequences = 1
 /// Trains two steps. Returns the micro-batches of a wave and the state hash.
 fn train_within_prediction(sets: &[String]) -> (usize, Hash) {
     let config = RunConfig::from_text("micro", MICRO, sets).unwrap();
-    let dataset = Arc::new(Dataset::open(&config.data, 64).unwrap());
+    let dataset = crate::datasets::open(&config);
     let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
     let loader = plan.loader(dataset).unwrap();
     let mesh = Mesh::new(single_rank(), 1, plan.parallel.shards).unwrap();

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_data::{Dataset, Loader};
+use neuroshard_data::Loader;
 use neuroshard_kernels::backend;
 use neuroshard_train::collective::Communicator;
 use neuroshard_train::parallel::Mesh;
@@ -57,7 +57,7 @@ fn run_rank(
     let mut all = vec![format!("run.dir={}", dir.display())];
     all.extend(sets.iter().map(|s| (*s).to_string()));
     let config = RunConfig::from_text("micro", MICRO, &all).unwrap_or_else(|e| panic!("{e}"));
-    let dataset = Arc::new(Dataset::open(&config.data, 64).unwrap());
+    let dataset = crate::datasets::open(&config);
     let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
     let seq_len = plan.train.seq_len;
     let batch = plan.train.batch_sequences;

@@ -18,7 +18,14 @@ const GENESIS: &str = include_str!("../../docs/scenarios/attack.toml");
 fn honest(members: Option<usize>, sets: &[&str]) -> Scenario {
     let sets: Vec<_> = sets.iter().map(ToString::to_string).collect();
     let genesis = load_genesis(&GenesisFile::from_text("genesis", GENESIS), &sets).unwrap();
-    Scenario::from_genesis(&genesis, members).unwrap()
+    Scenario::from_genesis(&with_stories(genesis), members).unwrap()
+}
+
+/// `genesis` with the data that `federation simulate` gives it.
+fn with_stories(mut genesis: Genesis) -> Genesis {
+    let dataset = crate::datasets::with_tokens_below(genesis.model.dims().unwrap().vocab);
+    genesis.data.dir = Some(dataset.corpus().dir().to_owned());
+    genesis
 }
 
 fn faulty(count: usize, fault: MemberFault, sets: &[&str]) -> Scenario {
@@ -170,7 +177,7 @@ pub fn new_genesis(batches: &[u16], sets: &[&str]) -> Genesis {
     };
     let text: String = batches.iter().enumerate().map(member).collect();
     let sets: Vec<_> = sets.iter().map(ToString::to_string).collect();
-    load_new_genesis(&GenesisFile::from_text("genesis", &text), &sets).unwrap()
+    with_stories(load_new_genesis(&GenesisFile::from_text("genesis", &text), &sets).unwrap())
 }
 
 #[test]
@@ -181,7 +188,6 @@ fn the_scenario_of_a_genesis_file_has_its_settings() {
         "federation.byzantine_fraction=0.2",
         "train.tokens=1e8",
         "parallel.shards=2",
-        "data.synthetic_seed=5",
         "model.layers=2",
         "codec.kind=sign",
         "aggregate.rule=median",

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use neuroshard::config::RunConfig;
-use neuroshard_data::{Dataset, Loader};
+use neuroshard_data::Loader;
 use neuroshard_kernels::backend;
 use neuroshard_train::collective::{self, Link, Request};
 use neuroshard_train::parallel::{Forecast, MachineSpeeds, Mesh, Placement, PlacementInput, place};
@@ -73,8 +73,7 @@ const MACHINE: MachineSpeeds = MachineSpeeds {
 fn planned(sets: &[&str], ranks: usize) -> (RunConfig, Plan, Loader, PlacementInput, Placement) {
     let sets: Vec<String> = sets.iter().map(|s| (*s).to_owned()).collect();
     let config = RunConfig::from_text("small", SMALL, &sets).unwrap();
-    let vocab = config.model.dims().unwrap().vocab;
-    let dataset = Arc::new(Dataset::open(&config.data, vocab).unwrap());
+    let dataset = crate::datasets::open(&config);
     let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
     let seq_len = plan.train.seq_len;
     let batch = plan.train.batch_sequences;

@@ -155,12 +155,9 @@ pub enum DataError {
         index: u64,
         count: u64,
     },
-    /// The text contains a word that is not in the synthetic language.
-    #[error(
-        "{word:?} is not a word of the synthetic language; generate some text to see its \
-         vocabulary"
-    )]
-    UnknownWord { word: String },
+    /// The settings name no dataset.
+    #[error("there is no dataset; name one with --set data.dir=DIR")]
+    NoDataset,
 }
 
 impl DataError {

@@ -1,7 +1,7 @@
 //! Datasets: tokenization, sharding, loading, and inclusion proofs.
 //!
 //! [`prepare()`] turns text into a directory of token shards. [`Dataset`] opens one or a mixture of
-//! several, or generates the synthetic language. [`Loader`] selects the sequences of each step.
+//! several. [`Loader`] selects the sequences of each step.
 //!
 //! It knows nothing about models, tensors or ranks. The loader keeps no state, so that any step can
 //! be loaded again, and an input file is never trusted: sizes are checked before allocating.
@@ -12,7 +12,7 @@ mod input;
 mod loading;
 mod preparation;
 mod storage;
-mod synthetic;
+mod stories;
 mod tokenization;
 pub mod worker;
 
@@ -45,9 +45,9 @@ pub use storage::opening::verify_tokens;
 pub use storage::proof::{MAX_PROOF_BYTES, Subset, check_proof};
 pub use storage::provenance::{FilterEntry, InputEntry, Origin};
 pub use storage::shard::{MASKED, Shard};
-pub use synthetic::SyntheticLanguage;
+pub use stories::generate_stories;
 pub use tokenization::end_token::{SETTINGS_FILES, TOKENIZER_CONFIG};
 pub use tokenization::side_files::ADDED_TOKENS;
-pub use tokenization::text_codec::{TextCodec, TextStream};
+pub use tokenization::text_stream::TextStream;
 pub(crate) use tokenization::tokenizer::END_OF_TEXT;
-pub use tokenization::tokenizer::Tokenizer;
+pub use tokenization::tokenizer::{MIN_VOCAB, Tokenizer};

@@ -59,7 +59,7 @@ pub struct Rules {
     pub outer_state: Hash,
     /// Tokens in a batch.
     pub batch_tokens: u64,
-    /// The genesis dataset; `None` for the synthetic language.
+    /// The genesis dataset; `None` if nodes do not share it.
     pub data: Option<DataSource>,
     /// The run also ends after this many rounds, if its quorum needs private members, whose
     /// privacy budgets then run out.

@@ -3,7 +3,7 @@
 use std::mem;
 use std::sync::Arc;
 
-use neuroshard_data::{DataError, OutputParser, ParsedCall, ParsedOutput, TextCodec, TextStream};
+use neuroshard_data::{DataError, OutputParser, ParsedCall, ParsedOutput, TextStream, Tokenizer};
 
 use super::CompletionRequest;
 
@@ -68,16 +68,17 @@ pub struct CompletionText {
 impl CompletionText {
     /// Starts after the tokens of a prompt.
     pub fn new(
-        codec: &TextCodec,
+        tokenizer: &Tokenizer,
         prompt: &[u32],
         request: &CompletionRequest,
     ) -> Result<Self, DataError> {
         let options = &request.receipt.output;
         let tools = options.tools.iter().map(|tool| tool.name.clone()).collect();
         let format = request.receipt.output_format.clone();
-        let parser = format.map(|format| OutputParser::new(format, codec, prompt)).transpose()?;
+        let parser =
+            format.map(|format| OutputParser::new(format, tokenizer, prompt)).transpose()?;
         Ok(Self {
-            stream: TextStream::new(codec, prompt)?,
+            stream: TextStream::new(tokenizer, prompt)?,
             stop: StopFilter { stop: request.stop.clone(), held: String::new() },
             parser: parser.map(|parser| parser.with_tools(tools, options.schema.is_some())),
             // The text must be exactly what a grammar has matched.
@@ -89,12 +90,15 @@ impl CompletionText {
     /// Appends a token. Returns the newly released output, and whether a stop string has ended it.
     pub fn push(
         &mut self,
-        codec: &TextCodec,
+        tokenizer: &Tokenizer,
         token: u32,
     ) -> Result<(ParsedOutput, bool), DataError> {
-        let new = self.stream.push(codec, token)?;
+        let new = self.stream.push(tokenizer, token)?;
         let is_hidden = self.hides_control_tokens
-            && self.parser.as_ref().is_some_and(|it| it.format().is_control_token(codec, token));
+            && self
+                .parser
+                .as_ref()
+                .is_some_and(|it| it.format().is_control_token(tokenizer, token));
         // A hidden token can still be a stop string.
         if is_hidden && !self.stop.clone().push_text(&new).1 {
             return Ok((ParsedOutput::default(), false));

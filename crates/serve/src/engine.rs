@@ -286,7 +286,7 @@ impl ChoiceProgress {
         decoding: &DecodingRequest,
         request: &CompletionRequest,
     ) -> Result<Self, DataError> {
-        let text = CompletionText::new(&model.codec, &decoding.prompt, request)?;
+        let text = CompletionText::new(&model.tokenizer, &decoding.prompt, request)?;
         let max_tokens = decoding.max_tokens;
         Ok(Self { choice, text, count: 0, cached_tokens: 0, max_tokens, logprobs: Vec::new() })
     }
@@ -312,7 +312,7 @@ impl ChoiceProgress {
             });
         };
         self.count += 1;
-        let (output, stopped) = self.text.push(&model.codec, new)?;
+        let (output, stopped) = self.text.push(&model.tokenizer, new)?;
         let finish = stopped.then_some(FinishReason::Stop);
         Ok(CompletionEvent { choice, cached_tokens, token, output, logprobs, finish })
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use hyper::StatusCode;
-use neuroshard_data::{Chat, ChatMessage, TextCodec};
+use neuroshard_data::{Chat, ChatMessage, Tokenizer};
 use neuroshard_train::model::{LogitBias, Sampling};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -187,10 +187,10 @@ impl Fields {
     pub fn prompts(&mut self, model: &ServedModel) -> Result<Vec<Vec<u32>>, ApiError> {
         let is_plain = self.flag("split_special_tokens")? == Some(true);
         let encode =
-            if is_plain { TextCodec::encode_plain_prompt } else { TextCodec::encode_prompt };
+            if is_plain { Tokenizer::encode_plain_prompt } else { Tokenizer::encode_prompt };
         let encode = |text: &String| {
             check_length("prompt", text.len(), model)?;
-            encode(&model.codec, text).map_err(|error| ApiError::wrong_field("prompt", error))
+            encode(&model.tokenizer, text).map_err(|error| ApiError::wrong_field("prompt", error))
         };
         Ok(match self.take("prompt", "expected a string, or a list of strings or tokens")? {
             None => vec![encode(&String::new())?],

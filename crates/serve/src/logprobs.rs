@@ -1,6 +1,6 @@
 //! Formats the `logprobs` of a choice as OpenAI does.
 
-use neuroshard_data::{DataError, TextCodec};
+use neuroshard_data::Tokenizer;
 use neuroshard_train::model::TokenLogprobs;
 use serde_json::{Map, Value, json};
 
@@ -14,8 +14,6 @@ pub struct LogprobsWriter {
     first: Option<u32>,
     /// How many of the next tokens are not part of the text.
     hidden: usize,
-    /// Whether the next token begins a text, where some tokenizers drop a space.
-    is_start: bool,
     /// The characters of the text so far. An incomplete one counts.
     offset: usize,
     /// The bytes of that incomplete character.
@@ -30,18 +28,13 @@ impl LogprobsWriter {
             endpoint,
             first: prompt.first().copied().filter(|_| echo),
             hidden: if echo { hidden } else { 0 },
-            is_start: echo || hidden == prompt.len(),
             offset: 0,
             incomplete: Vec::new(),
         }
     }
 
     /// The `logprobs` object for the next tokens.
-    pub fn write(
-        &mut self,
-        codec: &TextCodec,
-        scores: &[TokenLogprobs],
-    ) -> Result<Value, DataError> {
+    pub fn write(&mut self, tokenizer: &Tokenizer, scores: &[TokenLogprobs]) -> Value {
         let mut tokens = vec![];
         let mut logprobs = vec![];
         let mut tops = vec![];
@@ -49,10 +42,10 @@ impl LogprobsWriter {
         let first = self.first.take().map(|token| (token, None));
         let scored = scores.iter().map(|score| (score.token, Some(score)));
         for (token, score) in first.into_iter().chain(scored) {
-            let bytes = token_bytes(codec, token, self.is_start)?;
+            let bytes = tokenizer.token_bytes(token);
             let mut top = Vec::new();
             for &(token, logprob) in score.iter().flat_map(|score| &score.top) {
-                top.push((token_bytes(codec, token, self.is_start)?, logprob));
+                top.push((tokenizer.token_bytes(token), logprob));
             }
             let logprob = score.map(|score| score.logprob);
             offsets.push(self.offset);
@@ -75,13 +68,13 @@ impl LogprobsWriter {
                 ranked
             }));
         }
-        Ok(match self.endpoint {
+        match self.endpoint {
             ApiEndpoint::ChatCompletions => json!({ "content": tokens, "refusal": null }),
             ApiEndpoint::Completions => json!({
                 "tokens": tokens, "token_logprobs": logprobs, "top_logprobs": tops,
                 "text_offset": offsets,
             }),
-        })
+        }
     }
 
     /// Moves the offset past a token.
@@ -90,7 +83,6 @@ impl LogprobsWriter {
             self.hidden -= 1;
             return;
         }
-        self.is_start = false;
         let text = [&self.incomplete, bytes].concat();
         self.offset += String::from_utf8_lossy(&text).chars().count();
         self.offset -= usize::from(!self.incomplete.is_empty());
@@ -107,15 +99,4 @@ fn token_name(bytes: &[u8]) -> String {
     let escaped =
         || bytes.iter().fold("bytes:".into(), |name, byte| format!("{name}\\x{byte:02x}"));
     str::from_utf8(bytes).map_or_else(|_| escaped(), str::to_owned)
-}
-
-/// The bytes that a token adds to a text.
-fn token_bytes(codec: &TextCodec, token: u32, is_start: bool) -> Result<Vec<u8>, DataError> {
-    if let Some(tokenizer) = codec.tokenizer() {
-        return Ok(tokenizer.token_bytes(token));
-    }
-    let alone = codec.decode(&[token])?;
-    // The second of two copies keeps its leading space.
-    let twice = codec.decode(&[token, token])?;
-    Ok(twice.strip_prefix(&alone).filter(|_| !is_start).unwrap_or(&alone).into())
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_data::{
-    Chat, ChatMessage, ChatPrompt, ChatTemplate, DataError, OutputFormat, TextCodec, ToolCallFormat,
+    Chat, ChatMessage, ChatPrompt, ChatTemplate, DataError, OutputFormat, Tokenizer, ToolCallFormat,
 };
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::checkpoint::ARITHMETIC;
@@ -22,7 +22,7 @@ pub struct ServedModel {
     pub kernels: Arc<dyn Kernels>,
     pub packed: PackedModel,
     /// Converts text to tokens and back.
-    pub codec: TextCodec,
+    pub tokenizer: Tokenizer,
     /// The tokens that end a completion.
     pub stop_tokens: Vec<u32>,
     /// How messages become a prompt. A base model has none.
@@ -39,20 +39,20 @@ impl ServedModel {
     /// continues the last one.
     pub(super) fn chat_prompt(&self, chat: &Chat) -> Result<ChatPrompt, DataError> {
         if let Some(template) = &self.chat {
-            return template.prompt(&self.codec, chat);
+            return template.prompt(&self.tokenizer, chat);
         }
         let lines: Vec<_> = chat.messages.iter().map(ChatMessage::content_with_calls).collect();
         let fields = chat.messages.iter().flat_map(ChatMessage::other_fields);
         let fields = fields.map(|name| format!("messages[].{name}"));
         Ok(ChatPrompt {
-            tokens: self.codec.encode_plain_prompt(&lines.join("\n"))?,
+            tokens: self.tokenizer.encode_plain_prompt(&lines.join("\n"))?,
             omitted: fields.chain(chat.unused_variables(|_| false)).collect(),
         })
     }
 
     /// How the model writes tool calls, if its template shows that.
     pub(super) fn tool_call_format(&self) -> Option<&ToolCallFormat> {
-        self.chat.as_ref()?.tool_call_format(self.codec.tokenizer()?)
+        self.chat.as_ref()?.tool_call_format(&self.tokenizer)
     }
 
     /// The markup to parse in an answer. `None` if it is plain text.
@@ -71,14 +71,14 @@ impl ServedModel {
 
     /// The text of a prompt.
     pub(super) fn prompt_text(&self, prompt: &[u32]) -> Result<String, DataError> {
-        self.codec.decode(&prompt[self.hidden_tokens(prompt)..])
+        self.tokenizer.decode(&prompt[self.hidden_tokens(prompt)..])
     }
 
     /// How many tokens at the start of a prompt have no text, because the client did not write
     /// them: the tokenizer's BOS, or the token that stands for an empty prompt.
     pub(super) fn hidden_tokens(&self, prompt: &[u32]) -> usize {
-        match self.codec.bos() {
-            _ if prompt == [self.codec.eos_token()] => 1,
+        match self.tokenizer.bos() {
+            _ if prompt == [self.tokenizer.end_of_text()] => 1,
             bos if prompt.starts_with(bos) => bos.len(),
             _ => 0,
         }

@@ -164,7 +164,7 @@ fn read_prompts(
     for prompt in &mut prompts {
         if prompt.is_empty() {
             // A new document begins.
-            prompt.push(model.codec.eos_token());
+            prompt.push(model.tokenizer.end_of_text());
         }
         if let Some(token) = prompt.iter().find(|&&token| token as usize >= vocab) {
             let why = format!(

@@ -131,17 +131,16 @@ impl CompletionResponse {
             self.add(events.recv().await.unwrap_or_else(|| Err(engine_failed()))?);
         }
         // Formatting many log-probabilities must not block other requests.
-        let body = spawn_blocking(move || self.whole().map(|whole| whole.to_string())).await;
-        let body = body.map_err(|error| ApiError::internal(&error))?;
+        let body = spawn_blocking(move || self.whole().to_string()).await;
         Ok(ResponseBody::Whole(body.map_err(|error| ApiError::internal(&error))?.into()))
     }
 
     /// The response as one object, after all events have been added.
-    pub fn whole(&mut self) -> Result<Value, DataError> {
+    pub fn whole(&mut self) -> Value {
         let mut choices = Vec::new();
         for index in 0..self.choices.len() {
             let mut value = self.choice(index, self.choices[index].finish);
-            value["logprobs"] = self.take_logprobs(index)?;
+            value["logprobs"] = self.take_logprobs(index);
             let choice = &self.choices[index];
             match self.request.endpoint {
                 ApiEndpoint::Completions => value["text"] = json!(choice.output.content),
@@ -154,7 +153,7 @@ impl CompletionResponse {
         let mut whole = self.head(choices, "text_completion", "chat.completion");
         whole["usage"] = self.usage();
         self.add_receipt(&mut whole);
-        Ok(whole)
+        whole
     }
 
     /// The same response as a stream.
@@ -181,7 +180,7 @@ impl CompletionResponse {
     }
 
     /// Applies an event and returns its chunks.
-    pub fn advance(&mut self, new: CompletionEvent) -> Result<Vec<Value>, DataError> {
+    pub fn advance(&mut self, new: CompletionEvent) -> Vec<Value> {
         let choice = new.choice;
         let has_logprobs = !new.logprobs.is_empty();
         self.add(new);
@@ -201,7 +200,7 @@ impl CompletionResponse {
                 _ => json!({ "reasoning_content": reasoning, "content": content }),
             };
             let mut part = self.part(choice, new, None);
-            part["choices"][0]["logprobs"] = self.take_logprobs(choice)?;
+            part["choices"][0]["logprobs"] = self.take_logprobs(choice);
             parts.push(part);
         }
         for (index, call) in tool_calls.iter().enumerate() {
@@ -213,7 +212,7 @@ impl CompletionResponse {
             parts.push(self.part(choice, if is_chat { json!({}) } else { json!("") }, finish));
         }
         if !self.has_ended() {
-            return Ok(parts);
+            return parts;
         }
         if self.request.include_usage {
             let mut usage = self.head(Vec::new(), "text_completion", "chat.completion.chunk");
@@ -223,7 +222,7 @@ impl CompletionResponse {
         if let Some(last) = parts.last_mut() {
             self.add_receipt(last);
         }
-        Ok(parts)
+        parts
     }
 
     /// Applies an event.
@@ -240,12 +239,12 @@ impl CompletionResponse {
     }
 
     /// The `logprobs` field of a choice, with the scores that have not been sent.
-    fn take_logprobs(&mut self, index: usize) -> Result<Value, DataError> {
+    fn take_logprobs(&mut self, index: usize) -> Value {
         if self.request.receipt.logprobs.is_none() {
-            return Ok(Value::Null);
+            return Value::Null;
         }
         let Choice { logprobs, writer, .. } = &mut self.choices[index];
-        writer.write(&self.model.codec, &mem::take(logprobs))
+        writer.write(&self.model.tokenizer, &mem::take(logprobs))
     }
 
     fn has_ended(&self) -> bool {
@@ -357,9 +356,7 @@ impl EventStream {
         while text.is_empty() && !self.has_ended {
             let new = ready!(self.events.poll_recv(context));
             let new = new.unwrap_or_else(|| Err(engine_failed()));
-            let parts = new.and_then(|new| {
-                self.response.advance(new).map_err(|error| ApiError::internal(&error))
-            });
+            let parts = new.map(|new| self.response.advance(new));
             match parts {
                 Ok(parts) => {
                     text = parts.iter().map(event).collect();

@@ -89,7 +89,7 @@ pub fn verify(
     for event in choices.into_iter().flatten() {
         response.add(event);
     }
-    let whole = response.whole()?;
+    let whole = response.whole();
     Ok(compare("", saved.parts.first(), Some(&whole)))
 }
 
@@ -107,7 +107,7 @@ fn compare_stream(
         let parts: Vec<Value> = if let Some(choice) = unopened.next() {
             response.opening(choice).into_iter().collect()
         } else if let Some(event) = next_event(choices, saved.get(at)) {
-            response.advance(event)?
+            response.advance(event)
         } else {
             return Ok(compare_at(at, None));
         };
@@ -180,7 +180,7 @@ fn replay_events(
     mut progress: ChoiceProgress,
     model: &ServedModel,
 ) -> Result<Result<VecDeque<CompletionEvent>, CompletionMismatch>, Error> {
-    let codec = &model.codec;
+    let tokenizer = &model.tokenizer;
     let output = &saved.receipt.choices[choice].output_tokens;
     let Replay { prompt_logprobs, samples } = replay(request, grammar, output, model)?;
     progress.logprobs = prompt_logprobs;
@@ -192,7 +192,7 @@ fn replay_events(
         let claimed = output.get(position).copied();
         if claimed != computed {
             let text_of =
-                |token: Option<u32>| token.map(|token| codec.decode(&[token])).transpose();
+                |token: Option<u32>| token.map(|token| tokenizer.decode(&[token])).transpose();
             return Ok(Err(CompletionMismatch::Token {
                 choice,
                 position,

@@ -48,7 +48,7 @@ pub fn run(args: &Args, model: &Path, out: &mut Stdout) -> Result<CommandStatus,
     } else {
         out.line(format_args!("equal      {usage}, replayed in {seconds:.2} s"))?;
         for same in saved.receipt.choices.chunk_by(|a, b| a.prompt_tokens == b.prompt_tokens) {
-            let prompt = model.codec.decode(&same[0].prompt_tokens)?;
+            let prompt = model.tokenizer.decode(&same[0].prompt_tokens)?;
             out.line(format_args!("prompt     {:?}", shortened(&prompt)))?;
         }
         print_settings(&saved, out)?;

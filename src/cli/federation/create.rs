@@ -41,7 +41,7 @@ It prepares the text, starts training, and writes invitation.txt, with which ano
 Every founder gets one vote and one share of the training. To change that, count the members from 0,
 yourself first unless --member lists your key: --set members.1.votes=0 --set members.1.shares=4")]
 pub struct Args {
-    /// The text to train on: files, folders, or a prepared dataset. Default: synthetic stories.
+    /// The text to train on: files, folders, or a prepared dataset. Default: built-in stories.
     #[arg(value_name = "DATA")]
     data: Vec<PathBuf>,
     /// Model size: a number of parameters (4m, 125m, 7b) or a preset (nano, tiny). Default: one

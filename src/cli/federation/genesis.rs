@@ -1,10 +1,8 @@
 //! Prints what the members of a federation agree to in its genesis file.
 
 use neuroshard_base::plot::{format_duration, format_si};
-use neuroshard_data::Dataset;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::{Amount, ByzantineFraction, Grant};
-use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{JobShape, RankMemory, RankPosition};
 
 use super::node_status::shown_name;
@@ -72,23 +70,12 @@ fn show_training(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         Some(bundle) => format!("weights     of a trained model, bundle {}", bundle.hash),
         None => format!("weights     random, from seed {}", federation.seed),
     })?;
-    let is_synthetic = |hash| {
-        let synthetic = |dims: Dims| Dataset::open(&genesis.data, dims.vocab).ok();
-        genesis.model.dims().ok().and_then(synthetic).is_some_and(|it| it.hash() == hash)
-    };
-    match (federation.data_bundle, &genesis.data.dir, federation.dataset) {
-        (None, None, hash) if hash.is_none_or(is_synthetic) => {
-            out.line("data        SYNTHETIC stories, for trials only; name real text to train on")?;
-        }
-        (bundle, _, hash) => {
-            let hash = hash.map_or("without a hash".to_owned(), |hash| hash.to_string());
-            out.line(format_args!("data        dataset {hash}"))?;
-            out.line(match bundle {
-                Some(bundle) => format!("            nodes fetch it, as bundle {}", bundle.hash),
-                None => "            every member needs a copy: --set data.dir=DIR".to_owned(),
-            })?;
-        }
-    }
+    let hash = federation.dataset.map_or("without a hash".to_owned(), |hash| hash.to_string());
+    out.line(format_args!("data        dataset {hash}"))?;
+    out.line(match federation.data_bundle {
+        Some(bundle) => format!("            nodes fetch it, as bundle {}", bundle.hash),
+        None => "            every member needs a copy: --set data.dir=DIR".to_owned(),
+    })?;
     let kind = optim.kind.name();
     let schedule = optim.schedule.name();
     out.line(format_args!(

@@ -1,7 +1,9 @@
 //! `neuroshard simulate`: measures the loss of many clusters in one process.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use neuroshard_base::files::ScratchDir;
+use neuroshard_data::Manifest;
 use neuroshard_diloco::aggregate::MAX_PEERS;
 use neuroshard_diloco::simulate::attack::{self, AttackKind, AttackPayload};
 use neuroshard_diloco::simulate::{FaultyMembers, MemberFault, Record, Scenario, simulate};
@@ -13,6 +15,7 @@ use crate::cli::output::Stdout;
 use crate::cli::settings::split_device_settings;
 use crate::cli::{CommandStatus, Failure, device, error_text};
 use crate::config::{GenesisFile, load_genesis};
+use crate::job::prepare_stories;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -78,7 +81,8 @@ Examples:
 /// Runs the command. A run that fails, for example by diverging, does not prevent the next.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (device, overrides) = split_device_settings(&args.overrides)?;
-    let mut runs = args.runs(&overrides)?;
+    let scratch = ScratchDir::create()?;
+    let mut runs = args.runs(&overrides, scratch.path())?;
     let kernels = device::open(&backend::Config { kind: backend::DeviceKind::Cpu, ..device })?;
     if let Some(dir) = &args.speedup {
         let format = if args.json { speedup::Format::Json } else { speedup::Format::Text };
@@ -139,7 +143,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 
 impl Args {
     /// The scenario of a run for every seed and number of members.
-    fn runs(&self, overrides: &[String]) -> Result<Vec<Scenario>, Failure> {
+    /// The built-in stories are prepared in `scratch`.
+    fn runs(&self, overrides: &[String], scratch: &Path) -> Result<Vec<Scenario>, Failure> {
         let file = GenesisFile::read(&self.file)?;
         // A speedup study repeats its runs itself.
         let seeds = if self.speedup.is_some() { &[][..] } else { &self.seeds };
@@ -147,7 +152,15 @@ impl Args {
         for seed in each_or_default(seeds) {
             let mut overrides = overrides.to_vec();
             overrides.extend(seed.map(|seed| format!("federation.seed={seed}")));
-            let genesis = load_genesis(&file, &overrides)?;
+            let mut genesis = load_genesis(&file, &overrides)?;
+            if genesis.data.first_dir().is_none() {
+                let vocab = genesis.model.dims()?.vocab;
+                let seq_len = genesis.train.seq_len;
+                let stories = prepare_stories(&scratch.join("run"), vocab, seq_len)?;
+                // A genesis file may name the hash of other data.
+                let is_its_data = genesis.is_dataset(&Manifest::load(&stories)?);
+                genesis.data.dir = is_its_data.then_some(stories);
+            }
             for members in each_or_default(&self.members) {
                 let mut scenario = Scenario::from_genesis(&genesis, members.map(|it| it.count))?;
                 scenario.has_places = members.is_some_and(|it| it.has_places);

@@ -75,7 +75,7 @@ fn print_data(preview: &RunPreview, out: &mut Stdout) -> Result<(), Failure> {
                 "data        {name}: {count} {unit}s of {seq_len} tokens; {} epochs",
                 format_number(epochs, 3)
             ))?,
-            None => out.line(format_args!("data        {name}, which never repeat"))?,
+            None => out.line(format_args!("data        {name}, for a trial"))?,
         }
     }
     Ok(())

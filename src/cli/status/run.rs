@@ -121,7 +121,7 @@ fn describe_data(status: &RunStatus) -> String {
         Err(_) => format!("{} (not available here)", dir.display()),
     };
     let datasets = Vec::from_iter(status.config.data.dirs().map(describe));
-    if datasets.is_empty() { "synthetic stories".to_owned() } else { datasets.join("; ") }
+    if datasets.is_empty() { "none".to_owned() } else { datasets.join("; ") }
 }
 
 fn describe_checkpoints(steps: &[u64]) -> String {

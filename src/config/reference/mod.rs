@@ -192,7 +192,6 @@ They affect time, memory, paths or logging, and the result stays bitwise identic
 #[cfg(test)]
 mod tests {
     use neuroshard_base::crypto::{Domain, Hash};
-    use neuroshard_data::Dataset;
     use neuroshard_train::train::{NOT_PART_OF_THE_JOB, Plan};
 
     use super::*;
@@ -239,7 +238,7 @@ mod tests {
             let row = text.lines().find(|line| line.starts_with(&format!("| `{key}` |")));
             row.unwrap_or_else(|| panic!("no {key}")).to_owned()
         };
-        for key in ["preset", "kv_heads", "profile", "shards", "steps", "betas", "synthetic_seed"] {
+        for key in ["preset", "kv_heads", "profile", "shards", "steps", "betas", "mixture"] {
             assert!(row(key).contains("| yes |"), "{}", row(key));
         }
         for key in ["recompute", "threads", "zero", "eval_every", "tensorboard"] {
@@ -252,11 +251,9 @@ mod tests {
     /// The job hash of a config with these settings, if they are valid.
     fn job_hash(sets: &[String]) -> Option<Hash> {
         let config = RunConfig::from_text("test", "", sets).ok()?;
-        let data = match config.data.first_dir() {
-            // Stands in for a directory with different data.
-            Some(dir) => Hash::digest(Domain::Dataset, dir.to_str()?.as_bytes()),
-            None => Dataset::open(&config.data, config.model.dims().ok()?.vocab).ok()?.hash(),
-        };
+        // Stands in for a directory with different data.
+        let dir = config.data.first_dir().unwrap_or("".as_ref());
+        let data = Hash::digest(Domain::Dataset, dir.to_str()?.as_bytes());
         Plan::new(&config.parts(), data).ok().map(|plan| plan.hash)
     }
 

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! .datasets/TEXT-OPTIONS/        a dataset, named after the two hashes of its `Fingerprint`
+//! .datasets/stories.jsonl        the built-in stories; their datasets are `stories-TEXT-OPTIONS`
 //! .datasets/.work/TEXT-OPTIONS/  its lock, and the dataset until it is complete
 //! ```
 //!
@@ -33,6 +34,24 @@ pub(crate) fn prepare_cached(
     CacheEntry::new(inputs, options, beside)?.fill()
 }
 
+/// Writes the file `name` into the cache beside the directory `beside`, unless it is there already.
+pub(super) fn store(beside: &Path, name: &str, bytes: &[u8]) -> Result<PathBuf, Error> {
+    let cache = cache_beside(beside);
+    let path = cache.join(name);
+    let is_stored = || fs::read(&path).is_ok_and(|found| found == bytes);
+    if let Some(_lock) = lock_unless_done(&cache.join(WORK_DIR).join(name), is_stored)? {
+        files::replace(&path, bytes)?;
+    }
+    Ok(path)
+}
+
+fn cache_beside(dir: &Path) -> PathBuf {
+    match dir.file_name() {
+        Some(_) => dir.with_file_name(CACHE_DIR),
+        None => dir.join("..").join(CACHE_DIR),
+    }
+}
+
 /// Whether `dataset` is in a cache, or was.
 pub(super) fn contains(dataset: &Path) -> bool {
     dataset.parent().is_some_and(|parent| parent.ends_with(CACHE_DIR))
@@ -44,6 +63,7 @@ pub(super) struct CacheEntry<'a> {
     options: &'a Options,
     fingerprint: Fingerprint,
     cache: PathBuf,
+    is_silent: bool,
 }
 
 impl<'a> CacheEntry<'a> {
@@ -56,11 +76,7 @@ impl<'a> CacheEntry<'a> {
                 bar.get_or_insert_with(|| ByteProgress::start(what, total_bytes)).set(done_bytes);
             }
         })?;
-        let cache = match beside.file_name() {
-            Some(_) => beside.with_file_name(CACHE_DIR),
-            None => beside.join("..").join(CACHE_DIR),
-        };
-        Ok(Self { inputs, options, fingerprint, cache })
+        Ok(Self { inputs, options, fingerprint, cache: cache_beside(beside), is_silent: false })
     }
 
     /// Whether the cached `dataset` was prepared from the same text. It need not exist any more.
@@ -71,13 +87,23 @@ impl<'a> CacheEntry<'a> {
 
     /// The directory of the dataset, which is prepared unless it exists.
     pub fn fill(&self) -> Result<PathBuf, Error> {
-        let name = format!("{}{:.16}", self.text_prefix(), self.fingerprint.options.to_string());
-        self.fill_as(Path::new(&name), None)
+        self.fill_as(self.name().as_ref(), None)
+    }
+
+    /// Like [`Self::fill`], for a text that the user has not named: it shows no progress, and its
+    /// directory begins with `prefix`.
+    pub fn fill_silently(self, prefix: &str) -> Result<PathBuf, Error> {
+        let name = format!("{prefix}{}", self.name());
+        Self { is_silent: true, ..self }.fill_as(name.as_ref(), None)
     }
 
     /// Prepares the `deleted` dataset again under its name, and checks that it has this `hash`.
     pub fn restore(&self, deleted: &Path, hash: &str) -> Result<PathBuf, Error> {
         self.fill_as(deleted.file_name().unwrap_or_default().as_ref(), Some(hash))
+    }
+
+    fn name(&self) -> String {
+        format!("{}{:.16}", self.text_prefix(), self.fingerprint.options.to_string())
     }
 
     fn text_prefix(&self) -> String {
@@ -86,8 +112,10 @@ impl<'a> CacheEntry<'a> {
 
     fn fill_as(&self, name: &Path, hash: Option<&str>) -> Result<PathBuf, Error> {
         let dir = self.cache.join(name);
-        let work = self.cache.join(".work").join(name);
-        let Some(_lock) = lock_unless_prepared(&work, &dir)? else { return Ok(dir) };
+        let work = self.cache.join(WORK_DIR).join(name);
+        let Some(_lock) = lock_unless_done(&work, || data::is_prepared(&dir))? else {
+            return Ok(dir);
+        };
         let draft = work.join("dataset");
         files::remove_dir(&draft)?;
         let manifest = self.prepare(&draft)?;
@@ -108,6 +136,9 @@ impl<'a> CacheEntry<'a> {
     }
 
     fn prepare(&self, out: &Path) -> Result<Manifest, Error> {
+        if self.is_silent {
+            return Ok(data::prepare(self.inputs, out, self.options, &|_| {})?);
+        }
         let what = names(self.inputs);
         let report = Report { what: &what, stage: Mutex::default() };
         let manifest = data::prepare(self.inputs, out, self.options, &|it| report.show(it))?;
@@ -134,15 +165,15 @@ impl<'a> CacheEntry<'a> {
     }
 }
 
-/// Waits for the lock in `work`. Returns `None` as soon as the dataset `dir` is complete.
-fn lock_unless_prepared(work: &Path, dir: &Path) -> Result<Option<DirLock>, Error> {
+/// Waits for the lock in `work`. Returns `None` as soon as another holder has done the work.
+fn lock_unless_done(work: &Path, is_done: impl Fn() -> bool) -> Result<Option<DirLock>, Error> {
     // Ranks may be threads of this process, and then the user sees the progress already.
     let this_process = format!("process {} ", std::process::id());
     let mut has_waited = false;
-    while !data::is_prepared(dir) {
+    while !is_done() {
         fs::create_dir_all(work).map_err(files::Error::new("create", work))?;
         match DirLock::take(work)? {
-            Ok(lock) => return Ok((!data::is_prepared(dir)).then_some(lock)),
+            Ok(lock) => return Ok((!is_done()).then_some(lock)),
             Err(holder) if holder.owner.starts_with(&this_process) => {}
             Err(holder) if !has_waited && collective::is_rank_zero() => {
                 progress::note(format_args!("waiting for {} to prepare the text", holder.owner));
@@ -180,6 +211,7 @@ impl Report<'_> {
     }
 }
 
+const WORK_DIR: &str = ".work";
 /// Hashing this much takes long enough to show progress.
 const LARGE_TEXT_BYTES: u64 = 1 << 30;
 const POLL_PERIOD: Duration = Duration::from_millis(200);

@@ -2,6 +2,7 @@
 //! for [`JobConfig::data`].
 
 mod cache;
+mod stories;
 
 use std::path::{Path, PathBuf};
 
@@ -11,6 +12,8 @@ use neuroshard_data::{self as data, Manifest, Options, PrepareProgress};
 use neuroshard_train::checkpoint;
 
 use self::cache::{CacheEntry, prepare_cached};
+pub use self::stories::prepare_stories;
+pub(crate) use self::stories::{is_stories, prepare_stories_for_model, restore_stories};
 use super::start::newest_checkpoint;
 use super::{Error, JobConfig, TOKENIZER_FILE, tokenizer_file};
 use crate::config::{GivenSettings, RunConfig};
@@ -73,7 +76,8 @@ impl JobConfig {
     /// its dataset if that has been deleted.
     pub(super) fn find_resumed_data(&self, settings: &mut RunConfig) -> Result<(), Error> {
         if self.data.is_empty() {
-            return Ok(());
+            let RunConfig { data, model, train, run, .. } = settings;
+            return restore_stories(data, model, train, &run.dir);
         }
         self.check_data_is_named_once()?;
         if let Some(dir) = self.prepared_dataset() {
@@ -159,10 +163,7 @@ fn tokenizer_of(flag: &str, model: &Path) -> Result<PathBuf, Error> {
     if files::exists(&file) {
         return Ok(file);
     }
-    let reason = format!(
-        "{} has no tokenizer for text: it was trained on the synthetic stories",
-        model.display()
-    );
+    let reason = format!("{} has no tokenizer for text", model.display());
     Err(Error::invalid(flag, reason))
 }
 

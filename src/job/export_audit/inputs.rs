@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ExportAudit, ExportAuditOptions, ExportAuditReport, create_scratch};
 use crate::config::RunConfig;
-use crate::job::data::{names, options_for_text};
+use crate::job::data::{names, options_for_text, prepare_stories};
 use crate::job::model::ConvertedRun;
 use crate::job::{
     Error, Model, ModelError, ModelOptions, TOKENIZER_FILE, check_vocab, plan_for, tokenizer_file,
@@ -66,7 +66,7 @@ impl<'a> InputSearch<'a> {
             self.config.data.mixture.push(WeightedDir { dir, weight });
         }
         let vocab = self.config.model.dims()?.vocab;
-        let dataset = Dataset::open(&self.config.data, vocab)?;
+        let dataset = Dataset::open(&self.config.data)?;
         let mut plan = plan_for(&self.config, &dataset)?;
         if let Some(path) = &parent {
             let found = Parent::new(&checkpoint::Manifest::read(path)?, &plan);
@@ -114,6 +114,9 @@ impl<'a> InputSearch<'a> {
         let of_log = self.run.planned("data").parse().ok().filter(|_| !is_mixture);
         let hash = claimed.map(|it| it.hash).or(of_log);
         let is_wanted = |found: &Manifest| hash.is_none_or(|hash| hash == found.dataset_hash());
+        if inputs.is_empty() {
+            return self.find_stories(is_wanted).map(Some);
+        }
         let name = names(inputs);
         let (dir, is_raw) = match inputs {
             [dir] if data::is_prepared(dir) => (dir.clone(), false),
@@ -140,6 +143,16 @@ impl<'a> InputSearch<'a> {
         };
         self.report.differences.push(difference);
         Ok(None)
+    }
+
+    /// The dataset of the built-in stories, for a run that names no data.
+    fn find_stories(&self, is_wanted: impl Fn(&Manifest) -> bool) -> Result<PathBuf, Error> {
+        let vocab = self.config.model.dims()?.vocab;
+        let stories = prepare_stories(&self.scratch.path(), vocab, self.config.train.seq_len).ok();
+        let reason = "name the files or the dataset that the model was trained on";
+        stories
+            .filter(|dir| Manifest::load(dir).is_ok_and(|found| is_wanted(&found)))
+            .ok_or_else(|| Error::invalid("--data", reason))
     }
 
     /// Prepares raw files into `out` as `train` does. A run does not record whether its vocabulary
@@ -177,8 +190,6 @@ fn check_arguments(run: &RunOrigin, options: &ExportAuditOptions) -> Result<(), 
         return Err(Error::invalid("--from", "the run began with random weights; leave it out"));
     }
     let reason = match (run.dataset_weights.len(), options.data.len()) {
-        (0, 1..) => "the run was trained on the synthetic stories; leave it out".to_owned(),
-        (1, 0) => "name the files or the dataset that the model was trained on".to_owned(),
         (needed @ 2.., given) if given != needed => {
             format!("the run has a mixture of {needed} datasets; name each of them, in order")
         }

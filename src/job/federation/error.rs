@@ -248,12 +248,6 @@ pub enum FederationError {
         .0.display(), quote(.1)
     )]
     OtherTokenizer(PathBuf, PathBuf),
-    /// A federation on synthetic data has a private member.
-    #[error(
-        "this federation trains on synthetic data, whose tokens no other text shares; private \
-         members need a federation with a dataset (data.dir)"
-    )]
-    SyntheticData,
     /// A private member was not given its own dataset.
     #[error("{0} is a private member; pass its dataset with `federation start --private-text DIR`")]
     NoPrivateText(String),

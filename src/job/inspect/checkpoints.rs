@@ -95,7 +95,7 @@ pub(super) fn verify_run(
             verify_base_model(saved, found);
             // Receipts that end in a trusted state may still be forged.
             let parts = match job.filter(|_| trusted != Some(saved.manifest().state_hash)) {
-                Some(job) => job.unchecked_parts(saved),
+                Some(job) => job.unchecked_parts(),
                 None => vec![OUTSIDE_OF_STATE.to_owned()],
             };
             parts.into_iter().for_each(|part| found.add(NotCovered, part));
@@ -134,7 +134,7 @@ fn compare_trusted(
 }
 
 fn open_dataset(config: &RunConfig) -> Option<Dataset> {
-    Dataset::open(&config.data, config.model.dims().ok()?.vocab).ok()
+    Dataset::open(&config.data).ok()
 }
 
 /// Hashes every byte of a checkpoint. Returns `None` if it is not intact.

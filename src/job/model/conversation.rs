@@ -194,7 +194,7 @@ impl Conversation<'_> {
             return Ok(self.text_tokens.clone());
         }
         let end = &self.text_tokens[self.text_tokens.len() - kept..];
-        Ok([self.encoder.codec.bos(), end].concat())
+        Ok([self.encoder.tokenizer.bos(), end].concat())
     }
 
     fn decode(
@@ -203,17 +203,17 @@ impl Conversation<'_> {
         mut is_stopped: bool,
         mut observer: impl FnMut(ConversationEvent<'_>) -> ControlFlow<()>,
     ) -> Result<ChatAnswer, ModelError> {
-        let codec = self.encoder.codec;
+        let tokenizer = self.encoder.tokenizer;
         let max_tokens = self.next.max_tokens.min(self.context - prompt.len());
         self.batch.add(0, GenerateOptions { max_tokens, ..self.next }.request(prompt.to_vec()))?;
-        let stream = TextStream::new(codec, prompt)?;
+        let stream = TextStream::new(tokenizer, prompt)?;
         let mut text = Detokenizer { index: 0, stream, parser: self.encoder.parser(prompt)? };
         let mut completion = Completion::default();
         let mut cached_tokens = 0;
         while !is_stopped && !self.batch.is_empty() {
             let known = completion.text.len();
             for (_, token) in self.batch.step()? {
-                let event = text.push(codec, token)?;
+                let event = text.push(tokenizer, token)?;
                 completion.push(&event);
                 if !event.reasoning.is_empty() {
                     is_stopped |=

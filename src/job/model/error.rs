@@ -67,21 +67,12 @@ pub enum Error {
          takes token IDs"
     )]
     NoTokenizer(PathBuf, String),
-    /// GGUF has no tokenizer like that of the synthetic language.
-    #[error("{0}: GGUF cannot describe the tokenizer of the synthetic language; use --format hf")]
-    SyntheticGguf(PathBuf),
     /// The checkpoint's run has no dataset to evaluate on.
     #[error(
-        "{0}: this model has its own tokenizer but no dataset; after the model, name a text file, \
+        "{0}: this model has no dataset of its own; after the model, name a text file, \
          a directory or a prepared dataset"
     )]
     NoDataset(PathBuf),
-    /// The checkpoint was trained on another version of the synthetic language.
-    #[error(
-        "{0}: this model was trained on another version of the synthetic language; use the \
-         program that trained it, or retrain it"
-    )]
-    OtherSyntheticLanguage(PathBuf),
     /// The run's dataset has changed since training.
     #[error(
         "{0}: not the dataset of this run; it was prepared again or replaced; to evaluate on it \
@@ -96,19 +87,6 @@ pub enum Error {
         model = quote(.1)
     )]
     OtherTokenizer(PathBuf, PathBuf),
-    /// The dataset (first field) is real text, but the checkpoint (second) only knows the synthetic
-    /// language.
-    #[error(
-        "{0}: prepared with another tokenizer than the model's: {1} has the vocabulary of the \
-         generated stories; train a new model on this dataset, without --from"
-    )]
-    SyntheticVocabulary(PathBuf, PathBuf),
-    /// The model knows only the synthetic language, but other data was asked for.
-    #[error(
-        "{0} was trained on the generated stories and has no tokenizer for other text; omit DATA \
-         and --split"
-    )]
-    OnlyStories(PathBuf),
     /// The selected data (first field) is empty. The second field lists what was left out.
     #[error(
         "nothing to score in {0}; choose other data or another --split{rest}",

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::metrics::SourceEvalRecord;
 use neuroshard_data as data;
-use neuroshard_data::{Batch, DataError, Dataset, EvalData, MaxBadRecords, NamedSplit, TextCodec};
+use neuroshard_data::{Batch, DataError, Dataset, EvalData, MaxBadRecords, NamedSplit};
 use neuroshard_train::model::{MicroBatch, NeuroLlm};
 use neuroshard_train::train::Evaluation;
 
@@ -51,8 +51,6 @@ pub struct EvalReport {
     /// The loss in bits per byte of text, which does not depend on the tokenizer. `None` for a
     /// mixture.
     pub bits_per_byte: Option<f64>,
-    /// The lowest achievable loss, in nats per token. Known only for the synthetic language.
-    pub entropy_floor: Option<f64>,
 }
 
 /// Receives the evaluation of a dataset so far, and the number of sequences that it will have.
@@ -101,9 +99,7 @@ impl Model {
         let limit = options.sequences.unwrap_or(u64::MAX);
         let mut scorer = Scorer { model: self, weights: None, options, limit, observer };
         if let Some(path) = options.data.as_deref().filter(|path| !data::is_prepared(path)) {
-            let TextCodec::Tokenizer(tokenizer) = self.codec()? else {
-                return Err(ModelError::OnlyStories(self.path().to_owned()));
-            };
+            let tokenizer = self.tokenizer()?;
             let field = options.field.as_deref().unwrap_or(data::DEFAULT_FIELD);
             let template = self.chat_template()?;
             let max_bad = options.max_bad_records;
@@ -122,9 +118,7 @@ impl Model {
         if !dataset.sources().is_empty() {
             return scorer.score_mixture(&dataset, part);
         }
-        let report = scorer.score(&part.select(&dataset))?;
-        let entropy_floor = dataset.heldout_floor(report.evaluation.sequences, seq_len)?;
-        Ok(EvalReport { entropy_floor, ..report })
+        scorer.score(&part.select(&dataset))
     }
 
     fn open_eval_dataset(
@@ -136,16 +130,11 @@ impl Model {
             Some(dir) => data::Config { dir: Some(dir.clone()), ..data::Config::default() },
             None => self.config.data.clone(),
         };
-        let dataset = Dataset::open(&config, self.dims.vocab)?;
-        if options.data.is_none() {
-            self.check_data(&dataset)?;
-        }
         let Some(dir) = config.first_dir() else {
-            let is_held_out = split == Some(NamedSplit::Validation);
-            return is_held_out
-                .then_some(dataset)
-                .ok_or(ModelError::OnlyStories(self.path().into()));
+            self.check_has_tokenizer()?;
+            return Err(ModelError::NoDataset(self.path().to_owned()));
         };
+        let dataset = Dataset::open(&config)?;
         let trained_on = self.checkpoint.manifest().plan.get("data");
         let is_trained_on = trained_on.map(|hash| *hash == dataset.hash().to_string());
         if options.data.is_none() && is_trained_on == Some(false) {
@@ -245,7 +234,6 @@ impl Scorer<'_, '_> {
             seq_len,
             text_bytes,
             bits_per_byte: evaluation.bits_per_byte(text_bytes),
-            entropy_floor: None,
         })
     }
 

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use neuroshard_data::TextCodec;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::export::{
     AdapterWeights, BaseModelName, ExportDtype, ExportSummary, GgufContents, KeptFile,
@@ -134,7 +133,7 @@ impl Model {
         description: Option<&str>,
     ) -> Result<ExportSummary, ModelError> {
         let (dtype, precision) = self.rounding(weights);
-        let tokenizer = self.codec()?.tokenizer();
+        let tokenizer = self.tokenizer()?;
         let template = self.chat_template()?;
         let files = self.checkpoint.attachments()?.into_iter();
         let kept =
@@ -144,7 +143,7 @@ impl Model {
             description,
             dims: &self.dims,
             positions: self.context_length()?,
-            tokenizer: tokenizer.ok_or_else(|| ModelError::SyntheticGguf(self.path().into()))?,
+            tokenizer,
             template: template.as_ref(),
             kept: &kept,
             stop_tokens: &self.stop_tokens()?,
@@ -175,12 +174,7 @@ impl Model {
             // The files that the model came with are written back as they are.
             TextFiles::default()
         } else {
-            match self.codec()? {
-                TextCodec::Tokenizer(tokenizer) => TextFiles::from_tokenizer(tokenizer),
-                TextCodec::Synthetic(language) => {
-                    TextFiles::from_language(language, self.dims.vocab)
-                }
-            }
+            TextFiles::from_tokenizer(self.tokenizer()?)
         };
         let options =
             ExportOptions { text, dtype, precision, max_file_bytes, stop: StopSignal::new() };

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use neuroshard_data::{OutputParser, ParsedOutput, TextCodec, TextStream};
+use neuroshard_data::{OutputParser, ParsedOutput, TextStream, Tokenizer};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::model::{DecodingBatch, DecodingRequest, PackedModel, Sampling};
 use neuroshard_train::parallel::available_bytes;
@@ -83,15 +83,15 @@ impl Detokenizer {
     /// Takes the next token, or the end.
     pub fn push(
         &mut self,
-        codec: &TextCodec,
+        tokenizer: &Tokenizer,
         token: Option<u32>,
     ) -> Result<GenerationEvent, ModelError> {
         let text =
-            token.map(|token| self.stream.push(codec, token)).transpose()?.unwrap_or_default();
+            token.map(|token| self.stream.push(tokenizer, token)).transpose()?.unwrap_or_default();
         let ParsedOutput { reasoning, content, .. } = match (&mut self.parser, token) {
             (None, _) => ParsedOutput::from_content(text),
             (Some(parser), None) => parser.finish(),
-            (Some(parser), Some(token)) if parser.format().is_control_token(codec, token) => {
+            (Some(parser), Some(token)) if parser.format().is_control_token(tokenizer, token) => {
                 ParsedOutput::default()
             }
             (Some(parser), Some(_)) => parser.push(&text),
@@ -164,7 +164,7 @@ impl Model {
                 return Err(ModelError::InvalidOptions);
             }
             if prompt.is_empty() {
-                prompt.push(self.codec()?.eos_token());
+                prompt.push(self.tokenizer()?.end_of_text());
             }
             self.check_tokens(prompt)?;
             positions = positions.max(prompt.len() + *max_tokens);
@@ -172,12 +172,12 @@ impl Model {
         self.load_decoder(positions)?;
         let Decoder { packed, stop_tokens, .. } = self.decoder();
         let kernels = self.kernels.as_ref();
-        let codec = self.codec()?;
+        let tokenizer = self.tokenizer()?;
         let mut batch = DecodingBatch::new(kernels, packed, stop_tokens, free_bytes(kernels));
         let mut texts = Vec::new();
         let mut pending = VecDeque::new();
         for (index, request) in requests.into_iter().enumerate() {
-            let stream = TextStream::new(codec, &request.prompt)?;
+            let stream = TextStream::new(tokenizer, &request.prompt)?;
             texts.push(Detokenizer { index, stream, parser: None });
             match request.max_tokens {
                 0 => pending.push_back((index, None)),
@@ -187,7 +187,7 @@ impl Model {
         let started = None;
         let tokens = 0;
         let elapsed = Duration::ZERO;
-        Ok(Generation { batch, codec, texts, pending, started, tokens, elapsed })
+        Ok(Generation { batch, tokenizer, texts, pending, started, tokens, elapsed })
     }
 
     /// Loads the weights for sequences of `positions` tokens, unless the cached ones suffice.
@@ -211,7 +211,7 @@ impl Model {
 /// An iterator over the tokens of a batch as they are sampled. It ends after an error.
 pub struct Generation<'a> {
     batch: DecodingBatch<'a>,
-    codec: &'a TextCodec,
+    tokenizer: &'a Tokenizer,
     texts: Vec<Detokenizer>,
     /// Sampled, but not yet yielded.
     pending: VecDeque<(usize, Option<u32>)>,
@@ -249,7 +249,7 @@ impl Generation<'_> {
             }
         }
         let Some((index, token)) = self.pending.pop_front() else { return Ok(None) };
-        self.texts[index].push(self.codec, token).map(Some)
+        self.texts[index].push(self.tokenizer, token).map(Some)
     }
 }
 

@@ -40,7 +40,7 @@ pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
 pub(crate) use generate::{MAX_TOKENS, free_bytes, generate_tokens};
 pub(crate) use locate::{checkpoints_of, did_you_mean, explain, run_of, similar_run};
 pub(crate) use member::MemberModel;
-use neuroshard_data::{ChatTemplate, Dataset, SyntheticLanguage, TextCodec, Tokenizer};
+use neuroshard_data::{ChatTemplate, Tokenizer};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::checkpoint::SavedCheckpoint;
@@ -75,7 +75,7 @@ pub struct Model {
     base: Option<BaseModel>,
     /// The weights of a Hugging Face model.
     pub(super) pretrained: Option<PretrainedWeights>,
-    codec: OnceLock<TextCodec>,
+    tokenizer: OnceLock<Tokenizer>,
     /// The weights, laid out for whole sequences.
     dense: Option<NeuroLlm>,
     /// The weights, laid out for decoding.
@@ -148,7 +148,7 @@ impl Model {
         let usual = context_length(&checkpoint)?.min(DEFAULT_CONTEXT);
         let context = options.context.unwrap_or(usual);
         let kernels = DeviceNeeds { dims: &dims, precision, context }.open(&options.device)?;
-        let codec = OnceLock::new();
+        let tokenizer = OnceLock::new();
         Ok(Self {
             checkpoint,
             kernels,
@@ -156,7 +156,7 @@ impl Model {
             dims,
             base,
             pretrained,
-            codec,
+            tokenizer,
             dense: None,
             decoder: None,
             member,
@@ -238,7 +238,7 @@ impl Model {
     /// # Errors
     /// If the model has no tokenizer, or the tokenizer rejects the text.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, ModelError> {
-        Ok(self.codec()?.encode_prompt(text)?)
+        Ok(self.tokenizer()?.encode_prompt(text)?)
     }
 
     /// The logits `(T, V)` that follow each of the `T` tokens, row-major.
@@ -252,12 +252,12 @@ impl Model {
     }
 
     /// The tokenizer, cached.
-    pub(crate) fn codec(&self) -> Result<&TextCodec, ModelError> {
-        if let Some(codec) = self.codec.get() {
-            return Ok(codec);
+    pub(crate) fn tokenizer(&self) -> Result<&Tokenizer, ModelError> {
+        if let Some(tokenizer) = self.tokenizer.get() {
+            return Ok(tokenizer);
         }
-        let codec = self.read_codec()?;
-        Ok(self.codec.get_or_init(|| codec))
+        let tokenizer = self.read_tokenizer()?;
+        Ok(self.tokenizer.get_or_init(|| tokenizer))
     }
 
     /// The chat template, unless this is a base model.
@@ -266,21 +266,17 @@ impl Model {
         ChatTemplate::from_files(Path::new(""), |name| Ok(self.checkpoint.attachment(name)?))
     }
 
-    fn read_codec(&self) -> Result<TextCodec, ModelError> {
+    fn read_tokenizer(&self) -> Result<Tokenizer, ModelError> {
         self.check_has_tokenizer()?;
         let read = |name: &str| Ok::<_, ModelError>(self.checkpoint.attachment(name)?);
         let path = self.path().join(TOKENIZER_FILE);
         if let Some(parsed) = self.pretrained.as_ref().and_then(|it| it.model.take_tokenizer()) {
-            return Ok(TextCodec::Tokenizer(Box::new(parsed.with_side_files(&path, read)?)));
+            return parsed.with_side_files(&path, read);
         }
-        if let Some(json) = self.checkpoint.attachment(TOKENIZER_FILE)? {
-            return Ok(TextCodec::Tokenizer(Box::new(Tokenizer::from_files(&path, json, read)?)));
-        }
-        let synthetic_seed = self.config.data.synthetic_seed;
-        let synthetic = neuroshard_data::Config { synthetic_seed, ..Default::default() };
-        self.check_data(&Dataset::open(&synthetic, self.dims.vocab)?)?;
-        let language = SyntheticLanguage::new(self.dims.vocab, synthetic_seed)?;
-        Ok(TextCodec::Synthetic(Box::new(language)))
+        let missing =
+            || ModelError::NoTokenizer(self.path().into(), format!("no {TOKENIZER_FILE}"));
+        let json = self.checkpoint.attachment(TOKENIZER_FILE)?.ok_or_else(missing)?;
+        Tokenizer::from_files(&path, json, read)
     }
 
     /// Checks that a Hugging Face model came with a tokenizer that can be used.
@@ -288,21 +284,6 @@ impl Model {
         match self.pretrained.as_ref().and_then(|it| it.model.tokenizer_problem.clone()) {
             Some(problem) => Err(ModelError::NoTokenizer(self.path().to_owned(), problem)),
             None => Ok(()),
-        }
-    }
-
-    /// Checks that the run has a dataset, or was trained on this version of the synthetic language.
-    fn check_data(&self, dataset: &Dataset) -> Result<(), ModelError> {
-        if self.config.data.first_dir().is_some() {
-            Ok(())
-        } else if let Err(error) = self.check_has_tokenizer() {
-            Err(error)
-        } else if self.checkpoint.attachment(TOKENIZER_FILE)?.is_some() {
-            Err(ModelError::NoDataset(self.path().to_owned()))
-        } else if self.checkpoint.manifest().plan.get("data") != Some(&dataset.hash().to_string()) {
-            Err(ModelError::OtherSyntheticLanguage(self.path().to_owned()))
-        } else {
-            Ok(())
         }
     }
 
@@ -317,7 +298,7 @@ impl Model {
     /// The end-of-document token, and the stop tokens of a chat model.
     fn stop_tokens(&self) -> Result<Vec<u32>, ModelError> {
         let mut tokens = listed_stop_tokens(&self.checkpoint)?;
-        tokens.push(self.codec()?.eos_token());
+        tokens.push(self.tokenizer()?.end_of_text());
         Ok(tokens)
     }
 

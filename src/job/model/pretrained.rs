@@ -8,7 +8,7 @@ use std::sync::Mutex;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_data::{Dataset, Tokenizer};
+use neuroshard_data::Tokenizer;
 use neuroshard_train::checkpoint::{self, Attachment, SavedCheckpoint};
 use neuroshard_train::export::{
     self, BaseModelName, HfDir, HfWeightReader, KeptFile, KeptFiles, PeftAdapter, SavedModules,
@@ -35,8 +35,6 @@ pub struct Pretrained {
     adapter: Option<PeftAdapter>,
     /// The settings that a run from this model inherits.
     config: RunConfig,
-    /// The hash of the synthetic language, which those settings name.
-    data: Hash,
     attachments: Vec<Attachment>,
     /// The tokenizer, which was parsed to check it, until it is taken.
     tokenizer: Mutex<Option<Tokenizer>>,
@@ -66,9 +64,6 @@ impl Pretrained {
             run_config(&dims, positions, &["numerics.profile=f32".into()]).map_err(|_| error)
         })?;
         config.run.parent = Some(files.origin());
-        // The vocabulary may be too small for the synthetic language.
-        let synthetic = Dataset::open(&config.data, dims.vocab).ok();
-        let data = synthetic.as_ref().map_or(Hash([0; 32]), Dataset::hash);
 
         let mut kept = source.kept_files()?.files;
         kept.retain(|file| files.includes(file));
@@ -76,15 +71,14 @@ impl Pretrained {
         let mut attachments = Vec::new();
         let mut tokenizer = Mutex::new(None);
         let mut tokenizer_problem = None;
-        match read_tokenizer(&source, dims.vocab, synthetic.as_ref()) {
-            Ok(None) => {}
-            Ok(Some(parsed)) => {
+        match read_tokenizer(&source, dims.vocab) {
+            Ok(parsed) => {
                 let bytes = parsed.json().to_vec();
                 attachments.push(Attachment { name: TOKENIZER_FILE.into(), bytes });
                 tokenizer = Mutex::new(Some(parsed));
             }
             Err(problem) => {
-                // Without this marker, the model would pass for one of the synthetic language.
+                // An export writes it back as it came.
                 kept.push(source.kept_tokenizer()?);
                 tokenizer_problem = Some(problem.to_string());
             }
@@ -93,17 +87,7 @@ impl Pretrained {
         read_lineage(&files).attach(&mut attachments);
         keep_context(&mut attachments, positions, config.train.seq_len);
         let name = name.to_owned();
-        Ok(Self {
-            name,
-            files,
-            source,
-            adapter,
-            config,
-            data,
-            attachments,
-            tokenizer,
-            tokenizer_problem,
-        })
+        Ok(Self { name, files, source, adapter, config, attachments, tokenizer, tokenizer_problem })
     }
 
     /// The parsed tokenizer, for the first caller. Parsing it again would delay the first token.
@@ -113,7 +97,7 @@ impl Pretrained {
 
     /// Its checkpoint, in memory and without tensors.
     pub fn describe(&self) -> Result<SavedCheckpoint, Error> {
-        let plan = Plan::new(&self.config.parts(), self.data)?;
+        let plan = Plan::new(&self.config.parts(), NO_DATA)?;
         let contents = step_zero(&self.config.to_toml()?, &plan, self.attachments.clone());
         Ok(SavedCheckpoint::without_tensors(&self.name, contents))
     }
@@ -146,7 +130,7 @@ impl Pretrained {
                 tracing::warn!("{}: {OTHER_BASE}", self.name.display());
             }
         }
-        let plan = Plan::new(&config.parts(), self.data)?;
+        let plan = Plan::new(&config.parts(), NO_DATA)?;
         Ok(PretrainedWeights { model: self, base, config, plan })
     }
 }
@@ -288,20 +272,12 @@ fn run_config(dims: &Dims, positions: usize, overrides: &[String]) -> Result<Run
     Ok(given.derive(&context)?.config)
 }
 
-/// The tokenizer for the checkpoint. `None` if it is that of the `synthetic` language.
-fn read_tokenizer(
-    source: &HfDir,
-    vocab: usize,
-    synthetic: Option<&Dataset>,
-) -> Result<Option<Tokenizer>, TokenizerProblem> {
+/// The tokenizer for the checkpoint.
+fn read_tokenizer(source: &HfDir, vocab: usize) -> Result<Tokenizer, TokenizerProblem> {
     let Some((path, bytes)) = source.tokenizer()? else {
         let path = source.tokenizer_path();
         return Err(TokenizerProblem::Missing(no_tokenizer(path.parent().unwrap_or(&path))));
     };
-    let language = synthetic.and_then(Dataset::synthetic);
-    if language.is_some_and(|it| export::is_synthetic_tokenizer(&bytes, it, vocab)) {
-        return Ok(None);
-    }
     let tokenizer = Tokenizer::from_pretrained_json(&path, bytes)?;
     // Special tokens need no embedding unless a text has them.
     let needed = tokenizer.text_vocab_size();
@@ -310,7 +286,7 @@ fn read_tokenizer(
         let text = tokenizer.token_text(token as u32).unwrap_or_default();
         return Err(TokenizerProblem::VocabTooSmall { path, token, text, vocab });
     }
-    Ok(Some(tokenizer))
+    Ok(tokenizer)
 }
 
 /// Why the tokenizer of a model cannot be used.
@@ -329,5 +305,7 @@ enum TokenizerProblem {
     VocabTooSmall { path: PathBuf, token: usize, text: String, vocab: usize },
 }
 
+/// The hash of the dataset in the plan of an import, which has none.
+const NO_DATA: Hash = Hash([0; 32]);
 const OTHER_BASE: &str = "the adapter was trained on other weights; unless these are a rounded \
     copy of them, use its own base model, or its run's merged export";

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use neuroshard_data::{ChatMessage, ChatTemplate, OutputParser, TextCodec};
+use neuroshard_data::{ChatMessage, ChatTemplate, OutputParser, Tokenizer};
 
 use super::{Model, ModelError};
 
@@ -28,7 +28,7 @@ pub(crate) struct Exchange {
 /// A [`PromptFormat`] with the tokenizer and the template of a model.
 pub(crate) struct PromptEncoder<'a> {
     model: &'a Model,
-    pub codec: &'a TextCodec,
+    pub tokenizer: &'a Tokenizer,
     template: Option<ChatTemplate>,
     format: PromptFormat,
     has_warned: Cell<bool>,
@@ -39,13 +39,13 @@ impl Model {
         &self,
         format: &PromptFormat,
     ) -> Result<PromptEncoder<'_>, ModelError> {
-        let codec = self.codec()?;
+        let tokenizer = self.tokenizer()?;
         let template = if format.raw { None } else { self.chat_template()? };
         if template.is_none() && format.system.is_some() {
             return Err(ModelError::NoChatTemplate);
         }
         let format = format.clone();
-        Ok(PromptEncoder { model: self, codec, template, format, has_warned: Cell::new(false) })
+        Ok(PromptEncoder { model: self, tokenizer, template, format, has_warned: Cell::new(false) })
     }
 }
 
@@ -59,11 +59,11 @@ impl PromptEncoder<'_> {
     pub fn encode(&self, earlier: &[Exchange], text: &str) -> Result<Vec<u32>, ModelError> {
         let mut tokens = match &self.template {
             Some(template) => self.encode_chat(template, earlier, text)?,
-            None if self.format.split_special_tokens => self.codec.encode_plain_prompt(text)?,
-            None => self.codec.encode_prompt(text)?,
+            None if self.format.split_special_tokens => self.tokenizer.encode_plain_prompt(text)?,
+            None => self.tokenizer.encode_prompt(text)?,
         };
         if tokens.is_empty() {
-            tokens.push(self.codec.eos_token());
+            tokens.push(self.tokenizer.end_of_text());
         }
         self.model.check_tokens(&tokens)?;
         Ok(tokens)
@@ -72,7 +72,7 @@ impl PromptEncoder<'_> {
     /// The parser of the answer to `prompt`. A text that is continued needs none.
     pub fn parser(&self, prompt: &[u32]) -> Result<Option<OutputParser>, ModelError> {
         let format = self.template.as_ref().map(ChatTemplate::output_format);
-        Ok(format.map(|format| OutputParser::new(format, self.codec, prompt)).transpose()?)
+        Ok(format.map(|format| OutputParser::new(format, self.tokenizer, prompt)).transpose()?)
     }
 
     fn encode_chat(
@@ -88,7 +88,7 @@ impl PromptEncoder<'_> {
             messages.push(ChatMessage::new("assistant", answer));
         }
         messages.push(ChatMessage::new("user", text));
-        let prompt = template.prompt(self.codec, &messages.into())?;
+        let prompt = template.prompt(self.tokenizer, &messages.into())?;
         let is_dropped = system.is_some() && prompt.omitted.contains("messages[0]");
         if is_dropped && !self.has_warned.replace(true) {
             tracing::warn!("the chat template drops --system; put its text into the prompt");

@@ -8,7 +8,6 @@ use neuroshard_train::export::TOKENIZER_FILE;
 use neuroshard_train::model::MicroBatch;
 
 use super::{Model, ModelError};
-use crate::config::RunConfig;
 
 /// How likely a text is under a model.
 #[derive(Clone, Debug, PartialEq)]
@@ -70,20 +69,14 @@ pub fn check_tokenizer_of(
     dir: &Path,
 ) -> Result<(), ModelError> {
     let checkpoint = saved.path();
-    let Some(json) = saved.attachment(TOKENIZER_FILE)? else {
-        let manifest = saved.manifest();
-        let config = RunConfig::from_text("its run config", &manifest.config, &[])?;
-        // A model that came without a tokenizer may know these tokens, until it has been trained.
-        if config.data.first_dir().is_some() || manifest.progress.step == 0 {
-            return Ok(());
-        }
-        return Err(ModelError::SyntheticVocabulary(dir.to_owned(), checkpoint.to_owned()));
-    };
+    // A model that came without a tokenizer may know these tokens.
+    let Some(json) = saved.attachment(TOKENIZER_FILE)? else { return Ok(()) };
     let read = |name: &str| Ok::<_, ModelError>(saved.attachment(name)?);
     let ours = Tokenizer::from_files(&checkpoint.join(TOKENIZER_FILE), json, read)?;
-    let corpus = dataset.corpus().filter(|corpus| corpus.tokenizer().extends(&ours));
-    let other = || ModelError::OtherTokenizer(dir.to_owned(), checkpoint.to_owned());
-    let corpus = corpus.ok_or_else(other)?;
+    let corpus = dataset.corpus();
+    if !corpus.tokenizer().extends(&ours) {
+        return Err(ModelError::OtherTokenizer(dir.to_owned(), checkpoint.to_owned()));
+    }
     let end = corpus.tokenizer().end_of_text();
     let stops = end == ours.end_of_text() || super::listed_stop_tokens(saved)?.contains(&end);
     // Training on chats adds their stop tokens to the model's.

@@ -19,7 +19,7 @@ impl Model {
         context: usize,
     ) -> Result<ServedModel, ModelError> {
         let stop_tokens = self.stop_tokens()?;
-        let codec = self.read_codec()?;
+        let tokenizer = self.read_tokenizer()?;
         let weights = match &self.pretrained {
             Some(weights) => weights.hash()?,
             None => self.checkpoint.state_roots().weights,
@@ -28,7 +28,7 @@ impl Model {
             precision: self.config.numerics.precision(),
             dims: &self.dims,
             weights,
-            text: codec.hash(),
+            text: tokenizer.hash(),
             stop_tokens: &stop_tokens,
         };
         Ok(ServedModel {
@@ -38,7 +38,7 @@ impl Model {
             kernels: self.kernels.clone(),
             chat: self.chat_template()?,
             sampling: self.recommended_sampling()?.unwrap_or_default(),
-            codec,
+            tokenizer,
             stop_tokens,
             context,
             token_trie: TokenTrie::default(),

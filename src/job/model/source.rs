@@ -56,7 +56,7 @@ impl ModelSource {
 
 /// The `tokenizer.json` of `model`, with the files that belong to it in the same directory. It
 /// neither downloads weights nor needs a supported architecture. The file does not exist if the
-/// model was trained on the synthetic language.
+/// model is a run that has none.
 pub fn tokenizer_file(model: &Path) -> Result<PathBuf, ModelError> {
     let own = model.join(TOKENIZER_FILE);
     match ModelSource::resolve(model)? {

@@ -129,7 +129,7 @@ impl FaultyJob {
     ) -> JobOutcome {
         let Member { genesis, spool, .. } = member;
         let plan = genesis.member_plan(0).unwrap();
-        let dataset = Dataset::open(&genesis.data, plan.dims.vocab).unwrap();
+        let dataset = Dataset::open(&genesis.data).unwrap();
         let loader = plan.loader(Arc::new(dataset)).unwrap();
         let mesh = Mesh::new(world.clone(), 1, plan.parallel.shards).unwrap();
         let rank = FaultyRank { job: Cell::new(self), plan, mesh, loader };

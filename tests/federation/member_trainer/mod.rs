@@ -24,7 +24,6 @@ use std::time::{Duration, Instant};
 
 use neuroshard::config::{GenesisFile, load_genesis};
 use neuroshard_base::crypto::PeerId;
-use neuroshard_data::Dataset;
 use neuroshard_diloco::diloco::{OuterState, RankPlace};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{OuterModel, OuterSetup, SnapshotWriter};
@@ -47,7 +46,7 @@ const SMALL: &[&str] = &[
     "model.heads=3",
     "model.kv_heads=1",
     "model.ffn=32",
-    "model.vocab=256",
+    "model.vocab=264",
     "train.steps=600000",
     "train.seq_len=16",
     "train.batch_sequences=8",
@@ -125,8 +124,7 @@ impl Member {
         let spool = Spool::open(&temp.path().join("member/spool")).unwrap();
         let key = genesis.members[0].key;
         spool.write_member(key).unwrap();
-        let dataset = Dataset::open(&genesis.data, genesis.model.dims().unwrap().vocab).unwrap();
-        let setup = OuterSetup::new(&genesis, &genesis.plan(dataset.hash()).unwrap()).unwrap();
+        let setup = OuterSetup::new(&genesis, &genesis.member_plan(0).unwrap()).unwrap();
         let model = spool.history().load(&setup, 0..0).unwrap();
         let grant = genesis.members[0].grant();
         Self {

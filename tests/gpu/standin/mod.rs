@@ -129,7 +129,7 @@ fn is_full_run() -> bool {
 const TRAIN: &str = "neuroshard train --config run.toml";
 /// The smallest model for the warpgroup kernels and for eight ranks. From step 2 on, graphs run.
 const CONFIG: &str = "
-model = { width = 24, layers = 1, heads = 1, kv_heads = 1, head_dim = 64, ffn = 24, vocab = 136 }
+model = { width = 24, layers = 1, heads = 1, kv_heads = 1, head_dim = 64, ffn = 24, vocab = 264 }
 train = { steps = 3, seq_len = 8, batch_sequences = 8, eval_sequences = 0, sample_every = 0 }
 device = { threads = 1, self_test = false }
 parallel.oversubscribe = true

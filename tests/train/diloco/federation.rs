@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::{Hash, PeerId};
-use neuroshard_data::{Dataset, Loader};
+use neuroshard_data::Loader;
 use neuroshard_diloco::aggregate::{Aggregator, RoundLimits};
 use neuroshard_diloco::codec::{Codec, CodecKind};
 use neuroshard_diloco::diloco::{
@@ -57,7 +57,7 @@ impl Job {
     pub fn new(sets: &[&str]) -> Self {
         let sets: Vec<_> = sets.iter().map(|s| (*s).to_string()).collect();
         let config = RunConfig::from_text("micro", MICRO, &sets).unwrap_or_else(|e| panic!("{e}"));
-        let dataset = Arc::new(Dataset::open(&config.data, 64).unwrap());
+        let dataset = crate::datasets::open(&config);
         let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
         let seq_len = plan.train.seq_len;
         let batch = plan.train.batch_sequences;

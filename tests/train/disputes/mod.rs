@@ -182,10 +182,16 @@ fn author_key() -> SigningKey {
     SigningKey::from_secret(&[5; 32])
 }
 
-/// A federation whose only member has [`author_key`].
+/// A federation whose only member has [`author_key`]. It gets a dataset unless `sets` name one.
 fn genesis_with(sets: &[String]) -> Result<Genesis, config::Error> {
     let text = format!("[[members]]\nname = 'anna'\nkey = '{}'\n", author_key().public_key());
-    load_genesis(&GenesisFile::from_text("test", &text), sets)
+    let mut genesis = load_genesis(&GenesisFile::from_text("test", &text), sets)?;
+    if genesis.data.dir.is_none() {
+        let dataset = crate::datasets::with_tokens_below(genesis.model.dims().unwrap().vocab);
+        genesis.data.dir = Some(dataset.corpus().dir().to_owned());
+        genesis.federation.dataset = Some(dataset.hash());
+    }
+    Ok(genesis)
 }
 
 /// A tokenizer of 512 tokens.
@@ -242,7 +248,7 @@ impl Span {
         }
         let key = author_key();
         let plan = genesis.member_plan(0).unwrap();
-        let dataset = Arc::new(Dataset::open(&genesis.data, plan.dims.vocab).unwrap());
+        let dataset = Arc::new(Dataset::open(&genesis.data).unwrap());
         let span = SpanId { first: 0, author: key.public_key() };
         Self {
             setup: OuterSetup::new(&genesis, &plan).unwrap(),

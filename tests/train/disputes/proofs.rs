@@ -77,16 +77,6 @@ fn a_proof_identifies_its_signer() {
     assert!(!fraud.to_string().contains("anna"), "{fraud}");
 }
 
-/// Otherwise a challenger could prove that the author has not trained on synthetic text.
-#[test]
-fn a_proof_cannot_drop_the_path_of_a_dataset_without_a_hash() {
-    let synthetic = Span::small(VARIANTS[0], 0).genesis;
-    let mut on_text = synthetic.clone();
-    on_text.data.dir = Some("/data/books".into());
-    assert_ne!(on_text.hash(), synthetic.hash());
-    assert_eq!(on_text.hash(), on_text.without_locations().hash());
-}
-
 #[test]
 fn a_small_file_cannot_make_a_judge_build_a_huge_model() {
     let mut span = Span::small(VARIANTS[0], 0);

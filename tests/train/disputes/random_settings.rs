@@ -106,7 +106,6 @@ const OPTIONAL_SETTINGS: &[&[&str]] = &[
     &["optim.decay_steps=3"],
     &["train.guard_deviations=0.01 train.guard_after=1", "train.guard_deviations=0"],
     &["train.guard_after=0"],
-    &["data.synthetic_seed=9"],
     &["federation.seed=77"],
 ];
 
@@ -204,7 +203,7 @@ impl Case {
             data.mixture.push(WeightedDir { dir: span.history.bundle_dir(bundle), weight });
             sources.push(DataSource { bundle, weight, contributor: Seat(0) });
         }
-        let dataset = Dataset::open(&data, plan.dims.vocab).unwrap();
+        let dataset = Dataset::open(&data).unwrap();
         span.loader = plan.loader(Arc::new(dataset)).unwrap();
         Some((span, sources))
     }

@@ -5,12 +5,10 @@ mod receipts;
 
 use std::fs;
 use std::path::Path;
-use std::sync::Arc;
 
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_data::Dataset;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cpu::SimdLevel;
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
@@ -63,6 +61,11 @@ fn config(dir: &Path, sets: &[&str]) -> RunConfig {
     RunConfig::from_text("micro", MICRO, &all).unwrap_or_else(|e| panic!("{e}"))
 }
 
+/// The setting for another dataset than the default.
+fn other_data() -> String {
+    format!("data.dir={}", crate::datasets::with_tokens_below(60).corpus().dir().display())
+}
+
 /// Trains in `dir`, with `sets` over the micro configuration.
 fn run_with(
     dir: &Path,
@@ -71,7 +74,7 @@ fn run_with(
     observer: &mut dyn Observer,
 ) -> Result<RunOutcome, Error> {
     let config = config(dir, sets);
-    let dataset = Arc::new(Dataset::open(&config.data, 64).unwrap());
+    let dataset = crate::datasets::open(&config);
     let mut plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
     if let StartMode::From(path) = start {
         let parent = Parent::new(SavedCheckpoint::open(path).unwrap().manifest(), &plan);
@@ -188,7 +191,7 @@ fn the_micro_batch_is_part_of_a_bf16_job() {
 #[test]
 fn numeric_settings_change_the_result() {
     let base = fresh(&[]);
-    for set in ["run.seed=2", "optim.lr=2e-3", "train.seq_len=16", "data.synthetic_seed=2"] {
+    for set in ["run.seed=2", "optim.lr=2e-3", "train.seq_len=16", &other_data()] {
         assert_ne!(fresh(&[set]), base, "{set}");
     }
 }
@@ -354,7 +357,7 @@ fn resume_with_changed_settings_names_the_difference() {
         ("run.seed=7", "run.seed was 1, is 7"),
         ("numerics.profile=f32", "numerics.profile was grid, is f32"),
         ("train.steps=13", "train.steps was 12, is 13"),
-        ("data.synthetic_seed=3", "data was"),
+        (&other_data(), "data was"),
     ] {
         let refused = run(temp.path(), &[set], StartMode::Resume).unwrap_err().to_string();
         assert!(refused.contains(named), "{set}: {refused}");

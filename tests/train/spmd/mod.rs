@@ -16,7 +16,7 @@ use std::thread;
 
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
-use neuroshard_data::{Batch, Dataset, Loader};
+use neuroshard_data::{Batch, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::norm;
 use neuroshard_train::model::{ActivationMode, Activations, Gradients, NeuroLlm, Params};
@@ -74,8 +74,7 @@ fn plan_of(case: &Case) -> (RunConfig, Plan, Loader) {
     let stages = format!("parallel.stages={}", case.stages.len());
     let sets: Vec<String> = case.sets.iter().cloned().chain([stages]).collect();
     let config = RunConfig::from_text("micro", MICRO, &sets).unwrap_or_else(|e| panic!("{e}"));
-    let vocab = config.model.dims().unwrap().vocab;
-    let dataset = Arc::new(Dataset::open(&config.data, vocab).unwrap());
+    let dataset = crate::datasets::open(&config);
     let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
     let plan = Plan { pipeline_slack: case.slack, ..plan };
     let seq_len = plan.train.seq_len;

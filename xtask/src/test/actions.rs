@@ -128,12 +128,7 @@ pub fn examples() -> Result {
             // netsim is the labs' network switch. The tests of the network run flood's code.
             "train" | "netsim" | "flood" => continue,
             "audit" => command.arg(&run),
-            "generate" => {
-                // The prompt must be in the synthetic language of the run.
-                let mut sample = cmd!(workspace::program()?, "chat", &run, "");
-                let prompt = sample.args(["--tokens", "4", "--temperature", "1"]).read()?;
-                command.arg(&run).arg(prompt)
-            }
+            "generate" => command.arg(&run).arg("Once upon a time"),
             other => command.arg(temp.path().join(other)),
         };
         println!("-- {}", example.name);

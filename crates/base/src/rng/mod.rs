@@ -20,10 +20,8 @@ pub enum Purpose {
     Permutation = 2,
     /// Choice of the held-out blocks of a corpus.
     HeldOut = 3,
-    /// Reserved: the tables of a removed synthetic language.
-    SyntheticTables = 4,
-    /// The text of the synthetic language. The step is the sequence.
-    SyntheticText = 5,
+    /// The choices in the built-in stories. The step is the story.
+    Stories = 5,
     /// Sampling of generated text.
     Sampling = 6,
     /// Inputs of tests and benches.

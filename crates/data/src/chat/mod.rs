@@ -42,7 +42,7 @@ pub use tool_calls::{CallSyntax, ParsedCall, ToolCallFormat};
 
 use super::tokenization::end_token::read_side_file;
 use super::tokenization::special_tokens::LocatedToken;
-use super::{DataError, TOKENIZER_CONFIG, TextCodec, Tokenizer};
+use super::{DataError, TOKENIZER_CONFIG, Tokenizer};
 
 /// A model's chat template. It is untrusted: errors in it surface when it is applied.
 #[derive(Clone, Debug)]
@@ -155,13 +155,7 @@ impl ChatTemplate {
     }
 
     /// The prompt for the assistant's next message. Special tokens in `chat` stay plain text.
-    pub fn prompt(&self, codec: &TextCodec, chat: &Chat) -> Result<ChatPrompt, DataError> {
-        let tokenizer = codec.tokenizer().ok_or_else(|| {
-            self.error(
-                None,
-                "the model has no tokenizer.json; add it to the model's directory".into(),
-            )
-        })?;
+    pub fn prompt(&self, tokenizer: &Tokenizer, chat: &Chat) -> Result<ChatPrompt, DataError> {
         let renderer = Renderer::new(self, tokenizer, chat);
         let prompt = renderer.prompt(&renderer.messages)?;
         let mut omitted = renderer.unused_fields(&prompt.text, |it| renderer.prompt(it));

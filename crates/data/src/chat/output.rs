@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::message::{END_THINK, THINK};
 use super::{ChatTemplate, ParsedCall, ToolCallFormat, marks};
-use crate::{DataError, TextCodec};
+use crate::{DataError, Tokenizer};
 
 /// The markup of a model's output.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,11 +63,11 @@ impl OutputFormat {
     /// The state in which `prompt` leaves the model.
     pub fn reasoning_mode(
         &self,
-        codec: &TextCodec,
+        tokenizer: &Tokenizer,
         prompt: &[u32],
     ) -> Result<ReasoningMode, DataError> {
         let Some([open, close]) = &self.reasoning else { return Ok(ReasoningMode::Off) };
-        let end = codec.decode(&prompt[prompt.len().saturating_sub(MAX_TAG_TOKENS)..])?;
+        let end = tokenizer.decode(&prompt[prompt.len().saturating_sub(MAX_TAG_TOKENS)..])?;
         Ok(match end.trim_end() {
             end if end.ends_with(open) => ReasoningMode::Open,
             end if end.ends_with(close) => ReasoningMode::Off,
@@ -76,12 +76,13 @@ impl OutputFormat {
     }
 
     /// Whether `token` is a special token that is neither text nor part of this markup.
-    pub fn is_control_token(&self, codec: &TextCodec, token: u32) -> bool {
-        let tokenizer = codec.tokenizer().filter(|it| it.special_tokens().contains(token));
-        tokenizer.and_then(|it| it.token_text(token)).is_some_and(|text| {
-            !self.reasoning_tags().contains(&&text[..])
-                && !self.tool_calls.as_ref().is_some_and(|format| format.uses(&text))
-        })
+    pub fn is_control_token(&self, tokenizer: &Tokenizer, token: u32) -> bool {
+        let is_special = tokenizer.special_tokens().contains(token);
+        is_special
+            && tokenizer.token_text(token).is_some_and(|text| {
+                !self.reasoning_tags().contains(&&text[..])
+                    && !self.tool_calls.as_ref().is_some_and(|format| format.uses(&text))
+            })
     }
 }
 
@@ -134,8 +135,12 @@ enum State {
 
 impl OutputParser {
     /// Starts in the state in which `prompt` ends.
-    pub fn new(format: OutputFormat, codec: &TextCodec, prompt: &[u32]) -> Result<Self, DataError> {
-        let is_open = format.reasoning_mode(codec, prompt)? == ReasoningMode::Open;
+    pub fn new(
+        format: OutputFormat,
+        tokenizer: &Tokenizer,
+        prompt: &[u32],
+    ) -> Result<Self, DataError> {
+        let is_open = format.reasoning_mode(tokenizer, prompt)? == ReasoningMode::Open;
         Ok(Self {
             format,
             tools: Vec::new(),

@@ -50,18 +50,15 @@ impl<'a> EvalData<'a> {
     /// The held-out sequences of a dataset that is not a mixture, exactly as a run evaluates them.
     pub fn from_heldout_sequences(dataset: &'a Dataset) -> Self {
         let corpus = dataset.corpus();
-        let description = match corpus {
-            Some(corpus) => describe(corpus.dir(), Some(NamedSplit::Validation)),
-            None => "the held-out stories of the synthetic language".into(),
-        };
-        let has_chats = corpus.is_some_and(|corpus| corpus.manifest().is_masked());
+        let description = describe(corpus.dir(), Some(NamedSplit::Validation));
+        let has_chats = corpus.manifest().is_masked();
         let left_out = Vec::from_iter(has_chats.then(|| ONLY_ANSWERS.into()));
         Self { description, left_out, has_chats, source: Source::HeldOut(dataset) }
     }
 
     /// One split of a dataset that is not a mixture, or all of it.
     pub fn from_dataset(dataset: &'a Dataset, split: Option<NamedSplit>) -> Self {
-        let Some(corpus) = dataset.corpus() else { return Self::from_heldout_sequences(dataset) };
+        let corpus = dataset.corpus();
         let manifest = corpus.manifest();
         let mut left_out = Vec::new();
         let whole = 0..manifest.tokens;
@@ -182,7 +179,7 @@ impl<'a> EvalData<'a> {
     pub fn text_bytes(&self, tokens: &[u32]) -> u64 {
         match &self.source {
             Source::Prepared(corpus, _) => corpus.tokenizer().text_bytes(tokens),
-            Source::HeldOut(dataset) => dataset.text_bytes(tokens),
+            Source::HeldOut(dataset) => dataset.tokenizer().text_bytes(tokens),
             Source::Files(files) => files.tokenizer.text_bytes(tokens),
         }
     }

@@ -14,15 +14,14 @@ use serde::{Deserialize, Serialize};
 use super::corpus::Corpus;
 use super::mixture::{MixtureSource, WeightedDir, interleave, mixture_hash, open_sources};
 use super::permutation::Permutation;
-use crate::synthetic::SyntheticLanguage;
-use crate::{Batch, DataError, Manifest};
+use crate::{Batch, DataError, Manifest, Tokenizer};
 
 /// `[data]`: the training dataset.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// A dataset directory created by `neuroshard prepare`. Default: none, which trains on the
-    /// synthetic language: short stories generated on the fly.
+    /// A dataset directory created by `neuroshard prepare`. Default: the built-in stories,
+    /// which are prepared on first use.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("format" = "path"))]
     pub dir: Option<PathBuf>,
@@ -37,27 +36,18 @@ pub struct Config {
     /// training. Default: none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub validation: Vec<PathBuf>,
-    /// Seed of the synthetic stories, if there is no dataset.
-    pub synthetic_seed: u64,
     /// Where the directories are.
     #[serde(skip)]
     pub storage: Storage,
 }
 
-impl Default for Config {
-    fn default() -> Self {
-        let (dir, mixture, validation, storage) = Default::default();
-        Self { dir, mixture, validation, synthetic_seed: 1, storage }
-    }
-}
-
 impl Config {
-    /// The prepared datasets; none for the synthetic language.
+    /// The prepared datasets.
     pub fn dirs(&self) -> impl Iterator<Item = &Path> {
         self.dir.as_deref().into_iter().chain(self.mixture.iter().map(|source| &*source.dir))
     }
 
-    /// The dataset that supplies the tokenizer; `None` for the synthetic language.
+    /// The dataset that supplies the tokenizer, if any is named.
     pub fn first_dir(&self) -> Option<&Path> {
         self.dirs().next()
     }
@@ -79,7 +69,6 @@ enum Source {
     Prepared(Box<Corpus>),
     /// At least two. Their sequences are numbered one source after the other.
     Mixture(Vec<MixtureSource>),
-    Synthetic(SyntheticLanguage),
 }
 
 impl From<Corpus> for Dataset {
@@ -89,9 +78,8 @@ impl From<Corpus> for Dataset {
 }
 
 impl Dataset {
-    /// Opens the directory, or creates the synthetic language for a vocabulary of
-    /// `synthetic_vocab_size`. A prepared directory ignores this size.
-    pub fn open(config: &Config, synthetic_vocab_size: usize) -> Result<Self, DataError> {
+    /// Opens the directory, or those of the mixture.
+    pub fn open(config: &Config) -> Result<Self, DataError> {
         let source = match (&config.dir, &config.mixture[..]) {
             (Some(dir), [_, ..]) => {
                 let reason = "data.dir and data.mixture are both set; set only one".into();
@@ -101,10 +89,7 @@ impl Dataset {
                 return Ok(Corpus::open_in(&config.storage, dir)?.into());
             }
             (None, mixture @ [_, ..]) => Source::Mixture(open_sources(&config.storage, mixture)?),
-            (None, []) => Source::Synthetic(SyntheticLanguage::new(
-                synthetic_vocab_size,
-                config.synthetic_seed,
-            )?),
+            (None, []) => return Err(DataError::NoDataset),
         };
         Ok(Self { source })
     }
@@ -114,33 +99,27 @@ impl Dataset {
         if let Source::Mixture(sources) = &self.source { sources } else { &[] }
     }
 
-    /// The prepared directories: one, those of a mixture, or none.
+    /// The prepared directories: one, or those of a mixture.
     pub fn corpora(&self) -> impl Iterator<Item = &Corpus> {
         let all = self.sources().iter().map(|source| &*source.dataset).chain([self]);
         all.filter_map(|it| if let Source::Prepared(it) = &it.source { Some(&**it) } else { None })
     }
 
-    /// The prepared directory, if there is one. For a mixture, the first one; all share its
-    /// tokenizer.
-    pub fn corpus(&self) -> Option<&Corpus> {
-        self.corpora().next()
+    /// The prepared directory. For a mixture, the first one; all share its tokenizer.
+    pub fn corpus(&self) -> &Corpus {
+        match &self.source {
+            Source::Prepared(corpus) => corpus,
+            Source::Mixture(sources) => sources[0].dataset.corpus(),
+        }
     }
 
-    /// The synthetic language, if that is the data.
-    pub fn synthetic(&self) -> Option<&SyntheticLanguage> {
-        match &self.source {
-            Source::Prepared(_) | Source::Mixture(_) => None,
-            Source::Synthetic(language) => Some(language),
-        }
+    pub fn tokenizer(&self) -> &Tokenizer {
+        self.corpus().tokenizer()
     }
 
     /// All tokens are below this.
     pub fn vocab_size(&self) -> usize {
-        match &self.source {
-            Source::Prepared(corpus) => corpus.manifest().vocab_size,
-            Source::Mixture(sources) => sources[0].dataset.vocab_size(),
-            Source::Synthetic(language) => language.vocab_size(),
-        }
+        self.corpus().manifest().vocab_size
     }
 
     /// Identity of the data: equal hashes mean equal sequences.
@@ -150,42 +129,18 @@ impl Dataset {
             Source::Mixture(sources) => {
                 mixture_hash(sources.iter().map(|it| (it.dataset.hash(), it.weight)))
             }
-            Source::Synthetic(language) => language.hash(),
         }
-    }
-
-    /// The loss in nats per token that no model can get below on average, if it is known.
-    pub fn entropy_floor(&self) -> Option<f64> {
-        self.synthetic().map(SyntheticLanguage::entropy)
-    }
-
-    /// The loss in nats per token that the best possible model has on the first `count` held-out
-    /// sequences, if it is known.
-    pub fn heldout_floor(&self, count: u64, seq_len: usize) -> Result<Option<f64>, DataError> {
-        let Some(language) = self.synthetic() else { return Ok(None) };
-        let mut sum = 0.0;
-        for index in 0..count {
-            sum += language.sequence_entropy(&self.heldout_sequence(index, seq_len)?);
-        }
-        Ok((count > 0).then(|| sum / count as f64))
     }
 
     /// Bytes of text that a model predicts in the first `count` held-out sequences. 0 for a
     /// mixture, whose sources are evaluated separately.
     pub fn heldout_bytes(&self, count: u64, seq_len: usize) -> Result<u64, DataError> {
         let count = if self.sources().is_empty() { count } else { 0 };
-        (0..count)
-            .map(|index| Ok(self.text_bytes(&self.heldout_sequence(index, seq_len)?[1..])))
-            .sum()
-    }
-
-    /// The bytes of text that `tokens` stand for. Special and masked tokens have none.
-    pub(crate) fn text_bytes(&self, tokens: &[u32]) -> u64 {
-        let Some(language) = self.synthetic() else {
-            return self.corpus().map_or(0, |corpus| corpus.tokenizer().text_bytes(tokens));
-        };
-        let stories = tokens.split(|&token| token == SyntheticLanguage::END);
-        stories.map(|story| language.decode(story).len() as u64).sum()
+        let mut bytes = 0;
+        for index in 0..count {
+            bytes += self.tokenizer().text_bytes(&self.heldout_sequence(index, seq_len)?[1..]);
+        }
+        Ok(bytes)
     }
 
     /// Number of training sequences with `seq_len` predictions.
@@ -196,7 +151,6 @@ impl Dataset {
             Source::Mixture(all) => {
                 return all.iter().map(|it| it.dataset.num_train_sequences(seq_len)).sum();
             }
-            Source::Synthetic(_) => SyntheticLanguage::NUM_TRAIN,
         })
     }
 
@@ -208,7 +162,6 @@ impl Dataset {
             Source::Mixture(all) => {
                 return all.iter().map(|it| it.dataset.num_heldout(seq_len)).sum();
             }
-            Source::Synthetic(_) => SyntheticLanguage::NUM_HELDOUT,
         })
     }
 
@@ -228,7 +181,6 @@ impl Dataset {
                 let (dataset, index) = find(sources, index, |it| it.num_train_sequences(seq_len))?;
                 return dataset.train_sequence(index, seq_len);
             }
-            Source::Synthetic(language) => language.sequence(index, &mut tokens),
         }
         Ok(tokens)
     }
@@ -249,42 +201,16 @@ impl Dataset {
                 let (dataset, index) = find(sources, index, |it| it.num_heldout(seq_len))?;
                 return dataset.heldout_sequence(index, seq_len);
             }
-            Source::Synthetic(language) => {
-                language.sequence(SyntheticLanguage::NUM_TRAIN + index, &mut tokens);
-            }
         }
         Ok(tokens)
     }
 
-    /// The text of `tokens`.
-    pub fn decode(&self, tokens: &[u32]) -> Result<String, DataError> {
-        match &self.source {
-            Source::Prepared(corpus) => corpus.tokenizer().decode(tokens),
-            Source::Mixture(sources) => sources[0].dataset.decode(tokens),
-            Source::Synthetic(language) => Ok(language.decode(tokens)),
-        }
-    }
-
-    /// The tokens of `text`.
-    pub fn encode(&self, text: &str) -> Result<Vec<u32>, DataError> {
-        match &self.source {
-            Source::Prepared(corpus) => corpus.tokenizer().encode(text),
-            Source::Mixture(sources) => sources[0].dataset.encode(text),
-            Source::Synthetic(language) => language.encode(text),
-        }
-    }
-
-    /// The token that ends a document. A new text begins after it.
-    pub fn end_of_text(&self) -> u32 {
-        self.corpus().map_or(SyntheticLanguage::END, |corpus| corpus.tokenizer().end_of_text())
-    }
-
-    /// The tokens that end a completion: that of a chat's turn, if any, then [`Self::end_of_text`].
+    /// The tokens that end a completion: that of a chat's turn, if any, then that of a document.
     pub fn stop_tokens(&self) -> Vec<u32> {
         let end_of_turn = self.corpora().find_map(|corpus| {
             corpus.tokenizer().token_id(corpus.chat_settings()?["eot_token"].as_str()?)
         });
-        let end = self.end_of_text();
+        let end = self.tokenizer().end_of_text();
         end_of_turn.filter(|&token| token != end).into_iter().chain([end]).collect()
     }
 
@@ -420,7 +346,7 @@ impl Loader {
         let read = |i| self.dataset.train_sequence(self.sequence_at(step, i)?, self.seq_len);
         let mut batch = Batch::default();
         let end = first.saturating_add(count);
-        if !self.dataset.corpus().is_some_and(Corpus::is_remote) {
+        if !self.dataset.corpus().is_remote() {
             for i in first..end {
                 batch.push(&read(i)?);
             }

@@ -47,8 +47,8 @@ pub(crate) fn open_sources(
             return invalid("its weight is 0; raise it, or remove it from data.mixture".into());
         }
         let mut corpus = Corpus::open_in(storage, dir)?;
-        if let Some(first) = sources.first().and_then(|first| first.dataset.corpus()) {
-            corpus.share_tokenizer_of(first)?;
+        if let Some(first) = sources.first() {
+            corpus.share_tokenizer_of(first.dataset.corpus())?;
         }
         let name = format!("{index}-{:.24}", dir.file_name().unwrap_or_default().to_string_lossy());
         sources.push(MixtureSource { name, weight: *weight, dataset: Arc::new(corpus.into()) });

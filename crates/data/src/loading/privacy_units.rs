@@ -32,12 +32,13 @@ impl Dataset {
         let block = ends.partition_point(|&end| end <= index);
         let first = ends[..block].last().copied().unwrap_or(0);
         let mut chat = corpus.chats_in(block as u64)?.swap_remove((index - first) as usize);
-        chat.resize(seq_len + 1, self.end_of_text() | MASKED);
+        chat.resize(seq_len + 1, self.tokenizer().end_of_text() | MASKED);
         Ok(chat)
     }
 
     fn chats(&self) -> Option<&Corpus> {
-        self.corpus().filter(|corpus| self.sources().is_empty() && corpus.manifest().is_masked())
+        Some(self.corpus())
+            .filter(|corpus| self.sources().is_empty() && corpus.manifest().is_masked())
     }
 }
 

@@ -28,7 +28,10 @@ impl Dataset {
         let chosen = |sequence| {
             let mut tokens = self.privacy_unit(sequence, seq_len)?;
             // The padding after chats is not text.
-            let padding = tokens.iter().rev().take_while(|&&it| it == self.end_of_text() | MASKED);
+            let padding = tokens
+                .iter()
+                .rev()
+                .take_while(|&&it| it == self.tokenizer().end_of_text() | MASKED);
             tokens.truncate((tokens.len() - padding.count()).max(passage));
             let hashes = window_hashes(&tokens, passage).filter(|hash| hash.is_multiple_of(one_of));
             Ok(hashes.map(|hash| (hash, sequence)).collect::<Vec<_>>())

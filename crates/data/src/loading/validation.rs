@@ -22,11 +22,8 @@ pub fn open_validation_sets(
     let mut sets = Vec::new();
     for (index, dir) in config.validation.iter().enumerate() {
         let invalid = |reason: String| Err(DataError::Input { path: dir.clone(), reason });
-        let Some(trained) = training.corpus() else {
-            return invalid("data.validation needs a run on a dataset; set data.dir".into());
-        };
         let mut corpus = Corpus::open_in(&config.storage, dir)?;
-        if let Err(DataError::Input { reason, .. }) = corpus.share_tokenizer_of(trained) {
+        if let Err(DataError::Input { reason, .. }) = corpus.share_tokenizer_of(training.corpus()) {
             return invalid(format!("{reason}, or remove it from data.validation"));
         }
         if let Some(problem) = corpus.manifest().cut_chats(seq_len) {

@@ -11,12 +11,9 @@ use crate::loading::mixture::mixture_hash;
 use crate::{Corpus, DataError, Loader, Manifest, Subset};
 
 impl Loader {
-    /// Its prepared datasets, in the order of the mixture. None for the synthetic language.
+    /// Its prepared datasets, in the order of the mixture.
     pub fn corpora(&self) -> Vec<&Corpus> {
-        match self.dataset().sources() {
-            [] => Vec::from_iter(self.dataset().corpus()),
-            sources => sources.iter().filter_map(|source| source.dataset.corpus()).collect(),
-        }
+        self.dataset().corpora().collect()
     }
 
     /// Opens the tokens at position `i` of a step's batch: one slice for each shard that they

@@ -63,6 +63,17 @@ pub(super) fn build(mut whole: Value) -> Result<tokenizers::Tokenizer, Unusable>
     tokenizer.map(Into::into).map_err(|error| Unusable::Parse(error.into()))
 }
 
+/// Whether GPT-2's rule alone decides where the tokenizer splits plain text.
+pub(super) fn splits_like_gpt2(whole: &Value) -> bool {
+    let splitter = &whole["pre_tokenizer"];
+    let added = whole["added_tokens"].as_array().map_or(&[][..], Vec::as_slice);
+    whole["normalizer"].is_null()
+        && splitter["type"] == "ByteLevel"
+        && splitter["add_prefix_space"] == false
+        && splitter["use_regex"] != false
+        && added.iter().all(|token| token["special"] == true)
+}
+
 fn check_model(model: &Value) -> Result<(), Unusable> {
     // The crate copies it for every unknown byte.
     if model["unk_token"].as_str().is_some_and(|text| text.len() > MAX_ADDED_TOKEN_BYTES) {

@@ -11,6 +11,7 @@ use tokenizers::{
     Trainer,
 };
 
+use super::word_cache::WordCache;
 use crate::tokenization::end_token;
 use crate::{DataError, END_OF_TEXT, Tokenizer};
 
@@ -39,8 +40,9 @@ impl Tokenizer {
             .initial_alphabet(ByteLevel::alphabet().into_iter().collect())
             .special_tokens(vec![AddedToken::from(END_OF_TEXT, true)])
             .build();
-        let split = |piece: &str| split_words(byte_level, piece, long_parts_one_in);
-        trainer.feed(pieces, split).map_err(fail)?;
+        let words = WordCache::default();
+        let split = |text: &str| split_words(byte_level, text, long_parts_one_in);
+        trainer.feed(pieces, |piece| words.convert(piece, split)).map_err(fail)?;
         on_merging();
         let mut model = BPE::default();
         let special_tokens = trainer.train(&mut model).map_err(fail)?;

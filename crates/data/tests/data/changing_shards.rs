@@ -16,7 +16,7 @@ const SEQ_LEN: u32 = 100;
 
 fn loader(dir: &Path) -> Loader {
     let config = Config { dir: Some(dir.to_owned()), ..Config::default() };
-    Loader::new(Dataset::open(&config, 0).unwrap().into(), SEED, SEQ_LEN as usize, 1).unwrap()
+    Loader::new(Dataset::open(&config).unwrap().into(), SEED, SEQ_LEN as usize, 1).unwrap()
 }
 
 /// The path and the contents of each shard.

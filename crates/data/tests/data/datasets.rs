@@ -39,7 +39,7 @@ fn options() -> Options {
 fn quiet(_: PrepareProgress) {}
 
 /// Prepares three documents.
-fn prepared() -> (TempDir, PathBuf, Manifest) {
+pub fn prepared() -> (TempDir, PathBuf, Manifest) {
     let dir = TempDir::new().unwrap();
     let input = dir.path().join("texts");
     fs::create_dir_all(input.join("more")).unwrap();
@@ -54,7 +54,7 @@ fn prepared() -> (TempDir, PathBuf, Manifest) {
 
 fn open(dir: &Path) -> Result<Arc<Dataset>, DataError> {
     let config = Config { dir: Some(dir.to_path_buf()), ..Config::default() };
-    Dataset::open(&config, 0).map(Arc::new)
+    Dataset::open(&config).map(Arc::new)
 }
 
 /// Opens a dataset and reads every token.
@@ -212,27 +212,6 @@ fn passages_in_several_sequences_are_found() {
         assert_eq!(found.most, 3);
         assert!(sequences.contains(&found.sequences), "{found:?}");
     }
-}
-
-#[test]
-fn synthetic_training_and_held_out_sequences_are_disjoint() {
-    let dataset = Arc::new(Dataset::open(&Config::default(), 4096).unwrap());
-    assert_eq!(dataset.vocab_size(), 4096);
-    assert!((0.3..0.6).contains(&dataset.entropy_floor().unwrap()));
-    let floor = dataset.heldout_floor(64, 256).unwrap().unwrap();
-    assert!((floor - dataset.entropy_floor().unwrap()).abs() < 0.05, "{floor}");
-    let loader = Loader::new(dataset.clone(), 1, 256, 4).unwrap();
-    let mut seen: HashSet<Vec<u32>> = HashSet::new();
-    for step in 0..50 {
-        for row in loader.batch(step).unwrap().inputs.chunks(256) {
-            assert!(seen.insert(row.to_vec()));
-        }
-    }
-    for index in 0..loader.num_heldout() {
-        assert!(seen.insert(loader.heldout(index).unwrap().inputs));
-    }
-    let other = Config { synthetic_seed: 2, ..Config::default() };
-    assert_ne!(dataset.hash(), Dataset::open(&other, 4096).unwrap().hash());
 }
 
 #[test]
@@ -449,17 +428,6 @@ proptest! {
     fn below_stays_under_its_bound(n in 1u64.., seed: u64, index: u64) {
         let address = Address { seed, purpose: Purpose::Test, step: 0, index };
         prop_assert!(address.below(n) < n);
-    }
-
-    #[test]
-    /// Includes tokens that occur in no story.
-    fn synthetic_words_round_trip(
-        seed: u64, tokens in prop::collection::vec(0u32..5000, 0..50),
-    ) {
-        let config = Config { synthetic_seed: seed, ..Config::default() };
-        let dataset = Dataset::open(&config, 5000).unwrap();
-        let text = dataset.decode(&tokens).unwrap();
-        prop_assert_eq!(dataset.encode(&text).unwrap(), tokens);
     }
 
     /// Any bytes as a shard or a manifest give an error, never a panic.

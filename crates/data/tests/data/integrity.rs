@@ -140,7 +140,7 @@ fn loader_detects_corruption_on_first_access() {
         bytes[64 + at] ^= 1;
         fs::write(&shard, &bytes).unwrap();
         let config = Config { dir: Some(out.to_path_buf()), ..Config::default() };
-        (Dataset::open(&config, 0).unwrap(), bytes.len())
+        (Dataset::open(&config).unwrap(), bytes.len())
     };
     let (_small, out) = prepared();
     let (dataset, _) = change(&out, 20_000);
@@ -182,7 +182,7 @@ fn sequence_proofs_verify_against_the_root() {
     let (_dir, out) = prepared();
     let corpus = Corpus::open(&out).unwrap();
     let config = Config { dir: Some(out), ..Config::default() };
-    let dataset = Dataset::open(&config, 0).unwrap();
+    let dataset = Dataset::open(&config).unwrap();
     let root = corpus.manifest().root;
     for seq_len in [1, 100, 512] {
         let count = dataset.num_train_sequences(seq_len).unwrap();
@@ -223,7 +223,7 @@ fn proofs_of_sequences_spanning_shards_verify() {
     prepare(&[input], &out, &options, &|_| {}).unwrap();
     let corpus = Corpus::open(&out).unwrap();
     let config = Config { dir: Some(out), ..Config::default() };
-    let dataset = Dataset::open(&config, 0).unwrap();
+    let dataset = Dataset::open(&config).unwrap();
     let proof = corpus.prove(Subset::Training, 1, 4000).unwrap();
     let proven = check_proof(&proof).unwrap();
     assert_eq!(proven.root, corpus.manifest().root);
@@ -389,7 +389,8 @@ fn samples_match_the_specification() {
 
 #[test]
 fn the_loader_reads_each_epoch_in_its_permutation() {
-    let dataset = std::sync::Arc::new(Dataset::open(&Config::default(), 512).unwrap());
+    let (_temp, dir, _) = crate::datasets::prepared();
+    let dataset = std::sync::Arc::new(Dataset::from(Corpus::open(&dir).unwrap()));
     let loader = Loader::new(dataset, 9, 64, 8).unwrap();
     let sequences = loader.num_train();
     for (step, row) in [(0, 0), (34, 5), (sequences + 86, 7)] {

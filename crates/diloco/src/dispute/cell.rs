@@ -81,8 +81,6 @@ pub(super) struct LoaderPlace {
     /// The index of the first one in that step.
     pub first: usize,
     pub seq_len: usize,
-    /// The synthetic language has no boundaries, and is slow to open.
-    pub is_synthetic: bool,
 }
 
 impl LoaderPlace {
@@ -93,9 +91,6 @@ impl LoaderPlace {
         io: &mut dyn Operands,
         sequences: Range<usize>,
     ) -> Result<Vec<Range<usize>>, Error> {
-        if self.is_synthetic {
-            return Ok(document_rows(&vec![self.seq_len; sequences.len()]).collect());
-        }
         let mut lengths = Vec::new();
         for index in sequences {
             let inputs = io.sequence(self.step, self.first + index)?.inputs;

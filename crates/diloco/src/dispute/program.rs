@@ -45,8 +45,6 @@ pub(super) struct Span {
     pub federation: Hash,
     pub id: SpanId,
     pub rounds: Vec<ClaimedRound>,
-    /// Whether it trains on the synthetic language.
-    pub is_synthetic: bool,
     /// The first stage of each round, and then the number of stages.
     first_stages: Vec<usize>,
 }
@@ -130,7 +128,6 @@ impl TraceProgram {
             settings: genesis.outer_settings()?,
             federation: genesis.hash(),
             id: span,
-            is_synthetic: first.plan.sources.is_empty() && genesis.has_synthetic_data(),
             rounds,
             first_stages,
         };

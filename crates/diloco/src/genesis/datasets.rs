@@ -2,12 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_base::shell::quote;
-use neuroshard_data::{
-    Corpus, DataError, Dataset, Manifest, SETTINGS_FILES, SyntheticLanguage, TOKENIZER_CONFIG,
-};
+use neuroshard_data::{Corpus, DataError, Dataset, Manifest, SETTINGS_FILES, TOKENIZER_CONFIG};
 use neuroshard_protocol::{DataSource, Seat};
 
 use super::Genesis;
@@ -57,27 +54,6 @@ impl Genesis {
         corpus.check_tokens(self.model.dims().map_or(0, |dims| dims.vocab))?;
         // Any dataset has a block to train on, so it is enough that a sequence fits into one.
         Dataset::from(corpus).num_train_sequences(self.train.seq_len).map(drop)
-    }
-
-    /// The hash of the dataset against which fraud proofs are judged. A genesis file that names no
-    /// text implies the synthetic language. `None` if it names text without its hash.
-    pub fn dataset_hash(&self) -> Option<Hash> {
-        let has_text = self.federation.data_bundle.is_some() || self.data.dir.is_some();
-        match self.federation.dataset {
-            None if !has_text => self.synthetic_hash(),
-            named => named,
-        }
-    }
-
-    /// Whether the genesis dataset is the synthetic language.
-    pub(crate) fn has_synthetic_data(&self) -> bool {
-        self.synthetic_hash().is_some_and(|hash| self.dataset_hash() == Some(hash))
-    }
-
-    /// `None` if the model is invalid.
-    fn synthetic_hash(&self) -> Option<Hash> {
-        let vocab = self.model.dims().ok()?.vocab;
-        Some(SyntheticLanguage::hash_of(vocab, self.data.synthetic_seed))
     }
 
     /// Whether this is the manifest of the genesis dataset, as far as the genesis file tells.

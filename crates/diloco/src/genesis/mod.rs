@@ -73,7 +73,7 @@ pub struct FederationConfig {
     /// Seed of the first weights and of the order of the data; below 2^63.
     pub seed: u64,
     /// Hash of the data, as `neuroshard status` prints it. Every member checks its own copy.
-    /// Default: the synthetic language, which has no files.
+    /// `federation create` sets it, and nodes need it. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub dataset: Option<Hash>,
@@ -205,9 +205,7 @@ impl Genesis {
     /// The same federation without its members' addresses and its dataset's path.
     pub fn without_locations(&self) -> Self {
         let mut genesis = self.clone();
-        // Without a dataset hash, only the presence of a path tells text from synthetic data.
-        let is_significant = self.data.dir.is_some() && self.federation.dataset.is_none();
-        genesis.data.dir = is_significant.then(|| "data".into());
+        genesis.data.dir = None;
         for member in &mut genesis.members {
             member.addresses.clear();
         }

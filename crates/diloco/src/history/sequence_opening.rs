@@ -6,7 +6,7 @@ use std::path::Path;
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::ByteSlice;
 use neuroshard_base::files;
-use neuroshard_data::{self as data, Batch, Corpus, DataError, Dataset, Loader, Manifest};
+use neuroshard_data::{self as data, Batch, Corpus, DataError, Loader, Manifest};
 use neuroshard_protocol::{BlobRef, DataSource};
 
 use super::Bundle;
@@ -18,7 +18,7 @@ use crate::genesis::Genesis;
 /// It has whole manifests, because the order of the sequences depends on a flat hash of all shards.
 #[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SequenceOpening {
-    /// In the order of the mixture; none for the synthetic language.
+    /// In the order of the mixture.
     datasets: Vec<DatasetFiles>,
     tokens: Vec<ByteSlice>,
 }
@@ -61,7 +61,6 @@ impl SequenceOpening {
         let federation = &genesis.federation;
         let train = &genesis.train;
         let manifests = match (sources, &self.datasets[..], federation.dataset) {
-            ([], [], _) => return synthetic_loader(genesis)?.sequences(step, index, 1).ok(),
             ([], [files], Some(hash)) => {
                 vec![(files.parse().filter(|manifest| manifest.dataset_hash() == hash)?, 1)]
             }
@@ -110,14 +109,4 @@ fn read_index(dir: &Path) -> Result<Vec<u8>, DataError> {
     }
     let index = files::read_start(&path, Bundle::MAX_INDEX_BYTES);
     Ok(index.map_err(|error| DataError::Read { path, source: error.source })?.unwrap_or_default())
-}
-
-/// `None` unless the genesis dataset is the synthetic language.
-fn synthetic_loader(genesis: &Genesis) -> Option<Loader> {
-    let federation = &genesis.federation;
-    let train = &genesis.train;
-    let config = data::Config { synthetic_seed: genesis.data.synthetic_seed, ..Default::default() };
-    let dataset = Dataset::open(&config, genesis.model.dims().ok()?.vocab).ok()?;
-    genesis.has_synthetic_data().then_some(())?;
-    Loader::new(dataset.into(), federation.seed, train.seq_len, train.batch_sequences).ok()
 }

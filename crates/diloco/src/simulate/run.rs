@@ -107,7 +107,7 @@ impl InnerSetup {
     fn new(scenario: &Scenario, kernels: Arc<dyn Kernels>) -> Result<Self, Error> {
         let mut genesis = scenario.genesis.clone();
         let vocab = genesis.model.dims()?.vocab;
-        let dataset = Arc::new(Dataset::open(&genesis.data, vocab)?);
+        let dataset = Arc::new(Dataset::open(&genesis.data)?);
         if dataset.vocab_size() > vocab {
             let why = format!("{vocab}, but the data has {} tokens", dataset.vocab_size());
             return Err(ValidationErrors::single("model.vocab", why).into());

@@ -2,7 +2,7 @@
 
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_data::{Dataset, Manifest};
+use neuroshard_data::Manifest;
 use neuroshard_protocol::{MAX_MEMBERS, Rules};
 use neuroshard_train::parallel;
 
@@ -212,13 +212,12 @@ fn check_supported(genesis: &Genesis) -> Result<(), ValidationErrors> {
 }
 
 fn check_dataset(genesis: &Genesis) -> Result<(), Error> {
-    let Some(expected) = genesis.federation.dataset else { return Ok(()) };
+    if genesis.federation.dataset.is_none() {
+        return Ok(());
+    }
     let reason = match &genesis.data.dir {
         Some(dir) if genesis.is_dataset(&Manifest::load(dir)?) => return Ok(()),
         Some(dir) => format!("{} is not the dataset that federation.dataset names", dir.display()),
-        None if Dataset::open(&genesis.data, genesis.model.dims()?.vocab)?.hash() == expected => {
-            return Ok(());
-        }
         None => "the genesis file does not say where its dataset is; add --set data.dir=DIR".into(),
     };
     Err(ValidationErrors::single("data.dir", reason).into())

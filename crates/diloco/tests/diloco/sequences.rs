@@ -25,7 +25,7 @@ fn genesis() -> Genesis {
 
 fn loader(genesis: &Genesis, data: &neuroshard_data::Config) -> Loader {
     let plan = genesis.member_plan(0).unwrap();
-    plan.loader(Dataset::open(data, plan.dims.vocab).unwrap().into()).unwrap()
+    plan.loader(Dataset::open(data).unwrap().into()).unwrap()
 }
 
 /// Prepares `text` as `name`, in shards that sequences straddle.
@@ -65,8 +65,6 @@ fn check(genesis: &Genesis, sources: &[DataSource], loader: &Loader, steps: u64)
 fn sequences_of_the_genesis_dataset_are_opened() {
     let temp = tempfile::tempdir().unwrap();
     let mut genesis = genesis();
-    let synthetic = loader(&genesis, &genesis.data);
-    check(&genesis, &[], &synthetic, 0);
     let dir = text(temp.path());
     let mut manifest = Manifest::load(&dir).unwrap();
     genesis.data.dir = Some(dir);
@@ -75,7 +73,8 @@ fn sequences_of_the_genesis_dataset_are_opened() {
     genesis.data.dir = None;
     // More than an epoch, so every shard boundary is crossed.
     check(&genesis, &[], &loader, loader.num_train() / 6 + 2);
-    assert_eq!(SequenceOpening::new(&synthetic, 0, 0).unwrap().verify(&genesis, &[], 0, 0), None);
+    let opening = SequenceOpening::new(&loader, 0, 0).unwrap();
+    assert_eq!(opening.verify(&self::genesis(), &[], 0, 0), None);
     // The dataset's hash does not cover the width of a token.
     manifest.token_bytes = 4;
     for step in 0..loader.num_train() {

@@ -413,7 +413,7 @@ impl Ledger {
         Some(dispute.transcript(self.rounds.claimed_rounds(&id.span, dispute.round)?))
     }
 
-    /// The data mixture. Empty for the synthetic language.
+    /// The data mixture. Empty if nodes do not share the genesis dataset.
     pub fn sources(&self) -> &[DataSource] {
         self.mixture(&self.charter.sources)
     }

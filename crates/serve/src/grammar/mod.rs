@@ -96,7 +96,7 @@ impl GrammarState {
             parts.push((tool, lark::json_rule("start", schema)?));
         }
         let format = receipt.output_format.clone().unwrap_or_default();
-        let mode = format.reasoning_mode(&model.codec, &choice.prompt_tokens);
+        let mode = format.reasoning_mode(&model.tokenizer, &choice.prompt_tokens);
         let lark = lark::write_grammar(options, &format, mode.map_err(GrammarError::new)?)?;
         let grammar = TrialGrammar { lark, parts };
         grammar.check()?;
@@ -169,8 +169,9 @@ fn compute_mask(
 fn read_vocabulary(model: &ServedModel) -> Result<TokEnv, GrammarError> {
     let vocab = model.packed.vocab() as u32;
     let stop_tokens = Vec::from_iter(model.stop_tokens.iter().copied().filter(|&it| it < vocab));
-    let Some((tokenizer, &eos)) = model.codec.tokenizer().zip(stop_tokens.first()) else {
-        return Err(GrammarError::new("the model has no tokenizer.json"));
+    let tokenizer = &model.tokenizer;
+    let Some(&eos) = stop_tokens.first() else {
+        return Err(GrammarError::new("the model has no token that ends a text"));
     };
     let mut format = model.chat.as_ref().map(ChatTemplate::output_format).unwrap_or_default();
     format.tool_calls = model.tool_call_format().cloned();
@@ -179,7 +180,7 @@ fn read_vocabulary(model: &ServedModel) -> Result<TokEnv, GrammarError> {
         let is_text = bytes.len() <= MAX_TOKEN_BYTES
             && !bytes.contains(&TokTrie::SPECIAL_TOKEN_MARKER)
             && !stop_tokens.contains(&token)
-            && !format.is_control_token(&model.codec, token);
+            && !format.is_control_token(&model.tokenizer, token);
         if is_text { bytes } else { Vec::new() }
     };
     let trie = TokTrie::from(&TokRxInfo::new(vocab, eos), &Vec::from_iter((0..vocab).map(bytes)));

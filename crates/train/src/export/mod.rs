@@ -40,10 +40,7 @@ pub use peft::{AdapterWeights, BaseModelName, PeftAdapter, write_adapter};
 pub use peft_modules::SavedModules;
 pub use reader::HfWeightReader;
 pub use tensors::{Weight, weights};
-pub use tokenizer::{
-    BosToken, GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, is_synthetic_tokenizer,
-    synthetic_tokenizer,
-};
+pub use tokenizer::{BosToken, GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens};
 pub use write::{Contents, DEFAULT_FILE_BYTES, ExportSummary, WeightSource, stage, write};
 
 /// The manifest of an export. It describes only that export, so an import does not keep it.

@@ -1,9 +1,8 @@
 //! Writes a tokenizer as files for Hugging Face.
 
-use std::collections::BTreeMap;
 use std::slice;
 
-use neuroshard_data::{SyntheticLanguage, TOKENIZER_CONFIG, Tokenizer};
+use neuroshard_data::{TOKENIZER_CONFIG, Tokenizer};
 use serde_json::{Value, json};
 
 use super::config::sorted_json;
@@ -38,70 +37,6 @@ impl TextFiles {
         let bos = first.and_then(|&id| Some(BosToken { id, text: tokenizer.token_text(id)? }));
         Self { tokenizer: tokenizer.json().to_vec(), eos_token, eos_text, bos }
     }
-
-    /// The files for the synthetic language, for a model with `vocab` tokens.
-    pub fn from_language(language: &SyntheticLanguage, vocab: usize) -> Self {
-        let tokenizer = synthetic_tokenizer(language, vocab).into_bytes();
-        Self { tokenizer, eos_token: SyntheticLanguage::END, eos_text: None, bos: None }
-    }
-}
-
-/// The `tokenizer.json` of the synthetic language, with `vocab` tokens. A token is a word or a
-/// punctuation mark; the end of a story is a newline.
-pub fn synthetic_tokenizer(language: &SyntheticLanguage, vocab: usize) -> String {
-    let words: Vec<String> = (0..vocab as u32).map(|token| language.word(token)).collect();
-    let tokens: BTreeMap<String, usize> =
-        words.iter().enumerate().map(|(token, word)| (word.to_lowercase(), token)).collect();
-    let value = json!({
-        "version": "1.0",
-        "truncation": null,
-        "padding": null,
-        "added_tokens": [],
-        "normalizer": { "type": "Lowercase" },
-        "pre_tokenizer": { "type": "Sequence", "pretokenizers": [
-            split(r"[^\S\n]+", "Removed"),
-            split(r"'s|[.,?!“”\n]", "Isolated"),
-        ] },
-        "post_processor": null,
-        "decoder": decoder(&words),
-        // The language has no unknown token: out-of-vocabulary text is an error.
-        "model": { "type": "WordLevel", "vocab": tokens, "unk_token": UNKNOWN },
-    });
-    sorted_json(value)
-}
-
-/// Whether `json` is [`synthetic_tokenizer`]. Writing that takes long for a large vocabulary, so
-/// other files are first told apart by their word for unknown tokens.
-pub fn is_synthetic_tokenizer(json: &[u8], language: &SyntheticLanguage, vocab: usize) -> bool {
-    let marker = format!("\"unk_token\": {}", json!(UNKNOWN));
-    str::from_utf8(json)
-        .is_ok_and(|text| text.contains(&marker) && text == synthetic_tokenizer(language, vocab))
-}
-
-fn split(pattern: &str, behavior: &str) -> Value {
-    let pattern = json!({ "Regex": pattern });
-    json!({ "type": "Split", "pattern": pattern, "behavior": behavior, "invert": false })
-}
-
-/// Joins words with spaces, except around some punctuation, and capitalizes names and the first
-/// word of each sentence.
-fn decoder(words: &[String]) -> Value {
-    let spaces = json!({ "type": "WordPiece", "prefix": NO_PREFIX, "cleanup": false });
-    let mut steps = vec![spaces, json!({ "type": "Fuse" })];
-    let mut replace = |pattern: &str, content: &str| {
-        let pattern = json!({ "Regex": pattern });
-        steps.push(json!({ "type": "Replace", "pattern": pattern, "content": content }));
-    };
-    replace(r"(?<=“|\n) | (?=[.,?!”'\n])", "");
-    for capital in 'A'..='Z' {
-        let small = capital.to_ascii_lowercase();
-        let mut pattern = format!(r"(?<=^|\n|“|[.?!] |[.?!]” ){small}");
-        for name in words.iter().filter_map(|word| word.strip_prefix(capital)) {
-            pattern += &format!(r"|\b{small}(?={name}\b)");
-        }
-        replace(&pattern, &capital.to_string());
-    }
-    json!({ "type": "Sequence", "decoders": steps })
 }
 
 /// The text of `tokenizer_config.json`. `end` is the text of the token between documents.
@@ -179,10 +114,6 @@ const GENERATION_KEYS: [&str; 16] = [
 ];
 /// Name of the tokenizer's file.
 pub const TOKENIZER_FILE: &str = "tokenizer.json";
-/// Not in the vocabulary, so the tokenizer returns an error for unknown words.
-const UNKNOWN: &str = "<unk>";
-/// No word starts with this, so no word is the continuation of another one.
-const NO_PREFIX: &str = "##";
 
 #[cfg(test)]
 mod tests {
@@ -198,26 +129,5 @@ mod tests {
         ] {
             assert_eq!(end_tokens(text.as_bytes()), want, "{text}");
         }
-    }
-
-    /// The `tokenizers` library, which transformers uses, must give the same results with this file
-    /// as the language itself.
-    #[test]
-    fn tokenizers_crate_round_trips_the_synthetic_language() {
-        let vocab = 700;
-        let language = SyntheticLanguage::new(vocab, 1).unwrap();
-        let json = synthetic_tokenizer(&language, vocab);
-        let tokenizer = tokenizers::Tokenizer::from_bytes(json.as_bytes()).unwrap();
-        let mut stories = vec![0; 2000];
-        language.sequence(3, &mut stories);
-        // No story has these.
-        let noise = (0..2000).map(|i| i * i % 701 % 700).collect();
-        let marks = language.encode("“”.“ 's. ”” he ?!\n\n, he ” he .” he").unwrap();
-        for tokens in [stories, noise, marks, vec![0], vec![9, 8], vec![]] {
-            let text = language.decode(&tokens);
-            assert_eq!(tokenizer.decode(&tokens, false).unwrap(), text);
-            assert_eq!(tokenizer.encode(text.as_str(), false).unwrap().get_ids(), tokens, "{text}");
-        }
-        assert!(tokenizer.encode("photosynthesis", false).is_err());
     }
 }

@@ -21,6 +21,7 @@ use crate::cli::settings::key_of;
 use crate::cli::values::positive;
 use crate::config::{GenesisFile, load_genesis, load_new_genesis, load_new_genesis_with_rounds};
 use crate::job::federation::{FederatedJob, NodeDir, read_genesis, set_dataset, with_members};
+use crate::job::prepare_stories;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -229,11 +230,14 @@ impl Args {
         }
         self.check(&genesis)?;
         check_memory(&genesis)?;
-        FederatedJob::open(&genesis)?;
-        if genesis.data.dir.is_some() || self.volunteers.is_some() {
-            // Fraud proofs and the volunteers' downloads name the dataset by its hash.
-            set_dataset(&mut genesis, None, None)?;
+        if genesis.data.first_dir().is_none() {
+            let vocab = genesis.model.dims()?.vocab;
+            genesis.model.vocab = Some(vocab);
+            genesis.data.dir = Some(prepare_stories(&path, vocab, genesis.train.seq_len)?);
         }
+        FederatedJob::open(&genesis)?;
+        // Fraud proofs and the volunteers' downloads name the dataset by its hash.
+        set_dataset(&mut genesis, None, None)?;
         for member in &mut genesis.members {
             member.key = NodeDir::new(dir.join(&member.name)).create_key()?;
         }

@@ -113,7 +113,11 @@ pub fn show_opening(
         join_names(present.iter().map(name)),
         if present.len() == 1 { "trains" } else { "train" },
         format_si(genesis.model.dims()?.parameters() as f64, ""),
-        if genesis.data.dir.is_none() { "made-up stories" } else { "your text" },
+        if genesis.data.dir.as_deref().is_some_and(crate::job::is_stories) {
+            "made-up stories"
+        } else {
+            "your text"
+        },
         if genesis.audit_percent() == 0 || present.len() == 1 {
             "nobody checks the work"
         } else {

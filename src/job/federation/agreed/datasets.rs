@@ -80,7 +80,7 @@ pub fn set_dataset(
         genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
     }
     let vocab = genesis.model.dims()?.vocab;
-    let dataset = Dataset::open(&genesis.data, vocab)?;
+    let dataset = Dataset::open(&genesis.data)?;
     model.map_or(Ok(()), |model| model.check_dataset(&dataset))?;
     check_vocab(vocab, &dataset)?;
     if let Some(model) = model
@@ -91,18 +91,16 @@ pub fn set_dataset(
         crate::job::lora_tokens::announce(tokens, &dataset);
         genesis.model.lora_tokens = Some(tokens.into());
     }
-    if let Some(corpus) = dataset.corpus() {
-        // With room for the index of its bundle, which takes long to compute.
-        check_manifest_bytes(genesis, manifest_bytes(corpus.dir()) + Bundle::MAX_INDEX_BYTES)?;
-    }
+    let corpus = dataset.corpus();
+    // With room for the index of its bundle, which takes long to compute.
+    check_manifest_bytes(genesis, manifest_bytes(corpus.dir()) + Bundle::MAX_INDEX_BYTES)?;
     genesis.federation.dataset = Some(dataset.hash());
-    genesis.federation.data_bundle = match (dataset.corpus(), node) {
-        (None, _) => None,
-        (Some(corpus), Some(node)) => {
+    genesis.federation.data_bundle = match node {
+        Some(node) => {
             genesis.data.dir = None;
             Some(add_dataset(genesis, &node_history(node), corpus.dir(), None)?)
         }
-        (Some(corpus), None) => {
+        None => {
             dataset.num_train_sequences(genesis.train.seq_len)?;
             Some(Bundle::from_dataset(corpus.dir(), corpus.manifest())?.id())
         }
@@ -110,10 +108,10 @@ pub fn set_dataset(
     Ok(())
 }
 
-/// Checks that a federation which trains on text has committed to it. Otherwise no fraud proof can
+/// Checks that a federation has committed to its dataset. Otherwise no fraud proof can
 /// open a token, so a cheater could steer any dispute there and have its challenger slashed (I1).
 pub(crate) fn check_dataset_is_named(genesis: &Genesis) -> Result<(), Error> {
-    if genesis.dataset_hash().is_none() {
+    if genesis.federation.dataset.is_none() {
         let reason = "is not set, so no fraud proof about the text could be checked; \
             write the genesis file with `neuroshard federation create DATA`";
         return Err(Error::invalid("federation.dataset", reason));

@@ -103,11 +103,7 @@ impl<'a> StreamedModel<'a> {
         let card = card.map(|file| license_metadata(&file.bytes));
         merge_attachments(&mut own, inherited);
         let kept: Vec<_> = own.into_iter().filter_map(public_file).collect();
-        let text = match (job.dataset.corpus(), job.dataset.synthetic()) {
-            (Some(corpus), _) => TextFiles::from_tokenizer(corpus.tokenizer()),
-            (None, Some(language)) => TextFiles::from_language(language, dims.vocab),
-            (None, None) => TextFiles::default(),
-        };
+        let text = TextFiles::from_tokenizer(job.dataset.tokenizer());
         let positions = self.genesis.train.seq_len.max(inherited_context(&kept).unwrap_or(0));
         let contents = Contents {
             model: &HfConfig { dims, positions, eos_token: Some(text.eos_token) },

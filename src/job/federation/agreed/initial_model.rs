@@ -20,12 +20,11 @@ use super::datasets::with_local_data;
 use crate::job::federation::error::FederationError;
 use crate::job::inherit::warn_of_short_context;
 use crate::job::lora_tokens::TokenSearch;
-use crate::job::model::check_tokenizer_of;
 use crate::job::{Error, Model, TOKENIZER_FILE, attachments};
 
 /// Anything that [`Model::open`] takes, or a snapshot of another federation.
 pub struct InitialModel {
-    /// Its `tokenizer.json`. `None` for a model of the synthetic language.
+    /// Its `tokenizer.json`, if it has one.
     pub tokenizer: Option<PathBuf>,
     /// Without an adapter: that is merged into the weights.
     pub dims: Dims,
@@ -84,7 +83,6 @@ impl InitialModel {
         // Other values suit only a model that has had them since its initialization.
         let mut embedding_scale = 1.0;
         let mut query_key = 1.0;
-        let mut synthetic_seed = 1;
         let seq_len = match &self.source {
             // The predecessor's genesis file has all settings.
             Source::Snapshot(..) => return String::new(),
@@ -96,7 +94,6 @@ impl InitialModel {
                 let config = &model_of_run.config;
                 let own = &config.optim;
                 let kind = config.optim.kind.name();
-                synthetic_seed = config.data.synthetic_seed;
                 embedding_scale = own.embedding_scale();
                 let fine_tunes = is_lora || has_chats;
                 let continues = !fine_tunes && model_of_run.dims().lora.is_none();
@@ -115,30 +112,16 @@ impl InitialModel {
         };
         let seq_len = if has_chats { String::new() } else { format!("train.seq_len = {seq_len}") };
         format!(
-            "data.synthetic_seed = {synthetic_seed}\n{seq_len}\n[model]\n{model}[optim]\n\
+            "{seq_len}\n[model]\n{model}[optim]\n\
              embedding_scale = {embedding_scale:?}\nquery_key_lr_factor = {query_key:?}\n{optim}"
         )
     }
 
     /// Checks that the tokens of `dataset` are the model's.
     pub fn check_dataset(&self, dataset: &Dataset) -> Result<(), Error> {
-        let (corpus, path) = match (dataset.corpus(), self.tokenizer.clone()) {
-            (None, None) => return Ok(()),
-            (Some(corpus), None) => {
-                let Source::Model(model) = &self.source else {
-                    let reason = "the model knows only the tokens of the synthetic language; \
-                                  leave this out";
-                    return Err(Error::invalid("DATA", reason));
-                };
-                return Ok(check_tokenizer_of(&model.checkpoint, dataset, corpus.dir())?);
-            }
-            (None, Some(_)) => {
-                let reason = "the model has its own tokenizer, and synthetic text would destroy \
-                              what it knows; name the text to train on";
-                return Err(Error::invalid("DATA", reason));
-            }
-            (Some(corpus), Some(path)) => (corpus, path),
-        };
+        // A model that came without a tokenizer may know these tokens.
+        let Some(path) = self.tokenizer.clone() else { return Ok(()) };
+        let corpus = dataset.corpus();
         if corpus.tokenizer().extends(&neuroshard_data::Tokenizer::load_pretrained(&path, None)?) {
             return Ok(());
         }
@@ -171,7 +154,7 @@ impl InitialModel {
             tracing::warn!("left out of the model: {name:?} (code, weights, or of unknown kind)");
         }
         // Only the founder has the model's tokenizer, and can tell what the dataset replaces.
-        let dataset = Dataset::open(&with_local_data(genesis, history)?.data, self.dims.vocab)?;
+        let dataset = Dataset::open(&with_local_data(genesis, history)?.data)?;
         let original = kept.clone();
         train::adapt_attachments(&mut kept, &attachments(&dataset));
         let omitted = [TOKENIZER_FILE, BaseModelName::FILE, SOURCE_ADAPTER];

@@ -37,15 +37,15 @@ impl FederatedJob {
     /// Like [`Self::open`], with a member's own settings, which must not affect results.
     pub fn with_settings(genesis: &Genesis, config: &RunConfig) -> Result<Self, Error> {
         let dims = genesis.model.dims()?;
-        let dataset = Arc::new(Dataset::open(&config.data, dims.vocab)?);
-        if let Some(expected) = genesis.dataset_hash().filter(|hash| *hash != dataset.hash()) {
+        let dataset = Arc::new(Dataset::open(&config.data)?);
+        if let Some(expected) = genesis.federation.dataset.filter(|hash| *hash != dataset.hash()) {
             return Err(FederationError::OtherDataset { found: dataset.hash(), expected }.into());
         }
         check_vocab(dims.vocab, &dataset)?;
         let plan = Self::check_settings(genesis, config, dataset.hash())?;
         let loader = plan.loader(dataset.clone())?;
         // Nodes refuse a genesis file without a hash, and in a pool only the leader has the shards.
-        if genesis.dataset_hash().is_some() && !config.data.storage.is_remote() {
+        if genesis.federation.dataset.is_some() && !config.data.storage.is_remote() {
             check_tokens_are_provable(genesis, &loader)?;
         }
         Ok(Self { config: config.clone(), plan, dataset, loader, private: None })
@@ -69,20 +69,18 @@ impl FederatedJob {
             config.train = config.train.without_losses();
             config.privacy = genesis.privacy;
         }
-        let dataset = Arc::new(Dataset::open(&config.data, self.plan.dims.vocab)?);
+        let dataset = Arc::new(Dataset::open(&config.data)?);
         if genesis.privacy.is_on()
-            && let Some(problem) = dataset.corpus().and_then(|it| it.manifest().split_chats())
+            && let Some(problem) = dataset.corpus().manifest().split_chats()
         {
             return Err(Error::invalid("--private-text", problem));
         }
-        let tokenizer = |data: &Dataset| data.corpus().map(|corpus| corpus.manifest().tokenizer);
-        if tokenizer(&dataset) != tokenizer(&self.dataset) {
-            let public = self.dataset.corpus().ok_or(FederationError::SyntheticData)?;
-            let file = public.dir().join(Manifest::TOKENIZER_FILE);
+        if dataset.tokenizer().hash() != self.dataset.tokenizer().hash() {
+            let file = self.dataset.corpus().dir().join(Manifest::TOKENIZER_FILE);
             return Err(FederationError::OtherTokenizer(dir.to_owned(), file).into());
         }
         let seq_len = self.plan.train.seq_len;
-        if let Some(problem) = dataset.corpus().and_then(|it| it.manifest().cut_chats(seq_len)) {
+        if let Some(problem) = dataset.corpus().manifest().cut_chats(seq_len) {
             return Err(Error::invalid("--private-text", problem));
         }
         let loader = self.plan.loader(dataset.clone())?;
@@ -105,7 +103,7 @@ impl FederatedJob {
         };
         config.data.mixture = sources.iter().map(open).collect::<Result<_, Error>>()?;
         config.data.dir = None;
-        let dataset = Arc::new(Dataset::open(&config.data, self.plan.dims.vocab)?);
+        let dataset = Arc::new(Dataset::open(&config.data)?);
         let plan = plan_for(&config, &dataset)?;
         let loader = plan.loader(dataset.clone())?;
         Ok(Self { config, plan, dataset, loader, private: None })
@@ -195,13 +193,12 @@ mod tests {
         let mut genesis = Genesis::default();
         genesis.model.vocab = Some(270);
         genesis.train.seq_len = 2;
-        let hash = |config: &RunConfig| Some(Dataset::open(&config.data, 270).unwrap().hash());
+        let hash = |config: &RunConfig| Some(Dataset::open(&config.data).unwrap().hash());
 
-        // Without a hash, the judge assumes the synthetic language of the genesis file.
         let mut config = federation_settings(&genesis, Path::new("member"));
-        config.data.synthetic_seed += 1;
-        assert!(refusal(&genesis, &config).contains("but the federation trains on"));
-        config.data = neuroshard_data::Config { dir: Some(text.clone()), ..genesis.data.clone() };
+        config.data.dir = Some(other.clone());
+        genesis.federation.dataset = hash(&config);
+        config.data.dir = Some(text.clone());
         assert!(refusal(&genesis, &config).contains("but the federation trains on"));
 
         // A tile covers eight of these sequences, and each opening has the manifest.
@@ -223,7 +220,9 @@ mod tests {
     /// Otherwise a fraud proof could convict an honest member.
     #[test]
     fn local_settings_do_not_change_the_genesis_plan() {
+        let temp = tempfile::tempdir().unwrap();
         let mut genesis = Genesis::default();
+        genesis.data.dir = Some(prepare(temp.path(), 0, None));
         genesis.federation.max_growths = Some(1);
         genesis.train.batch_sequences = 192;
         let mut config = federation_settings(&genesis, Path::new("member"));

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use neuroshard_base::crypto::{Hash, PeerId};
-use neuroshard_base::files;
+use neuroshard_base::files::{self, ScratchDir};
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, fit_rounds};
@@ -18,7 +18,7 @@ use super::fit::{budget_settings, size_settings};
 use super::predecessor::Predecessor;
 use crate::config::{GenesisFile, RunConfig, SIZE_KEYS, load_genesis, load_new_genesis};
 use crate::job::Error;
-use crate::job::data::options_for_text;
+use crate::job::data::{options_for_text, prepare_stories, prepare_stories_for_model};
 use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::{DatasetEvent, DatasetObserver, PreparedText, check_name};
@@ -44,7 +44,8 @@ pub struct GenesisConfig {
     /// Settings as `section.key=value`.
     pub overrides: Vec<String>,
     /// The text to train on: a prepared dataset or, with a `founder`, anything that
-    /// `neuroshard prepare` reads. Default: synthetic stories.
+    /// `neuroshard prepare` reads. Default: the built-in stories, which the founder gets, or else
+    /// `.datasets` beside the genesis file.
     pub data: Vec<PathBuf>,
     /// The training speed of every member by name, in any unit. Unless this is empty, the grants of
     /// shares are proportional to it, and the slowest member gets one.
@@ -134,7 +135,7 @@ impl GenesisConfig {
             file = file.with_defaults(&self.inherited_settings(predecessor)?);
         }
         let file = with_members(file, self.all_members()?)?;
-        let genesis = self.build(&file, model.as_ref(), observer)?;
+        let genesis = self.build(path, &file, model.as_ref(), observer)?;
         // A founder's directory gets its own copy, which marks it as ready.
         if self.founder.as_ref().is_some_and(|it| it.dir.path().join(GENESIS_FILE) == path) {
             self.install(&genesis)?;
@@ -235,6 +236,7 @@ impl GenesisConfig {
     /// The genesis file with the dataset and the initial model, whose files the founder gets.
     fn build(
         &self,
+        path: &Path,
         file: &GenesisFile,
         model: Option<&InitialModel>,
         observer: DatasetObserver<'_>,
@@ -271,6 +273,14 @@ impl GenesisConfig {
             warn_of_epochs(&genesis, manifest.tokens);
         }
         genesis.data.dir = dataset;
+        // The founder's node gets a copy, so no other is kept.
+        let needs_stories = genesis.data.first_dir().is_none();
+        let scratch = (needs_stories && node.is_some()).then(ScratchDir::create).transpose()?;
+        if needs_stories {
+            let beside =
+                scratch.as_ref().map_or(path.to_owned(), |it| it.path().join(GENESIS_FILE));
+            use_stories(&mut genesis, model, &beside)?;
+        }
         set_dataset(&mut genesis, model, node)?;
         genesis.validate()?;
         if let Some((model, node)) = model.zip(node) {
@@ -404,6 +414,30 @@ pub fn with_members(file: GenesisFile, members: Vec<GenesisMember>) -> Result<Ge
     }
     let text = toml::to_string(&Members { members });
     Ok(file.with_appended(&text.map_err(|error| Error::invalid("members", error))?))
+}
+
+/// Makes the built-in stories the dataset of a federation that is given none.
+fn use_stories(
+    genesis: &mut Genesis,
+    model: Option<&InitialModel>,
+    beside: &Path,
+) -> Result<(), Error> {
+    let vocab = genesis.model.dims()?.vocab;
+    let seq_len = genesis.train.seq_len;
+    let stories = match model {
+        Some(model) => {
+            prepare_stories_for_model(model.tokenizer.as_deref(), beside, vocab, seq_len)?
+        }
+        None => Some(prepare_stories(beside, vocab, seq_len)?),
+    };
+    let reason = "the model has its own tokenizer, and the built-in stories would destroy what it \
+                  knows; name the text to train on";
+    genesis.data.dir = Some(stories.ok_or_else(|| Error::invalid("DATA", reason))?);
+    genesis.model.vocab = Some(vocab);
+    crate::progress::note(
+        "no text was named, so this trains on the built-in stories, for trials only",
+    );
+    Ok(())
 }
 
 /// Grants shares in proportion to `speeds`; the slowest member gets one.

@@ -145,7 +145,6 @@ impl Predecessor {
     }
 
     /// The genesis dataset or, if an amendment has dropped that, the one with the most weight.
-    /// `None` for the synthetic language.
     fn dataset_dir(&self) -> Result<Option<PathBuf>, Error> {
         let history = node_history(self.dir.path());
         let original = self.genesis.federation.data_bundle;

@@ -115,7 +115,7 @@ impl NodeDir {
 
     fn issue_code(&self, name: &str, key: Option<PeerId>) -> Result<String, Error> {
         let genesis = self.genesis()?;
-        if genesis.data.dir.is_some() && genesis.federation.data_bundle.is_none() {
+        if genesis.federation.data_bundle.is_none() {
             let reason = "is not set, so volunteers could not download the dataset; found the \
                 federation with `federation create`";
             return Err(Error::invalid("federation.data_bundle", reason));

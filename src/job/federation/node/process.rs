@@ -21,6 +21,7 @@ use neuroshard_train::train::StopSignal;
 use super::joining::Joiner;
 use super::network::{NodeNetwork, bind_dashboard, with_free_port};
 use crate::job::Error;
+use crate::job::data::restore_stories;
 use crate::job::federation::agreed::{check_dataset_is_named, check_local_copy};
 use crate::job::federation::error::FederationError;
 use crate::job::federation::founding::Predecessor;
@@ -384,6 +385,10 @@ impl NodeConfig {
             Some(dir) => Some(std::path::absolute(&dir).map_err(files::Error::new("read", &dir))?),
             None => self.dir.genesis().ok().and_then(|earlier| earlier.data.dir).or(named),
         };
+        // The built-in stories may be on the machine that wrote the genesis file.
+        if matches!(self.entry, Some(NodeEntry::Genesis(_))) {
+            restore_stories(&mut genesis.data, &genesis.model, &genesis.train, self.dir.path())?;
+        }
         Ok(genesis)
     }
 

@@ -34,12 +34,9 @@ pub(super) fn dataset_table(
     }
     if sources.is_empty() {
         let bundle = genesis.federation.data_bundle.map(|id| history.bundle_dir(id));
-        let copies = Vec::from_iter(bundle.iter().chain(&genesis.data.dir));
-        let manifest = copies.iter().find_map(|dir| Manifest::load(dir).ok());
-        rows.push(match copies.is_empty() {
-            true => SYNTHETIC.map(str::to_owned).into(),
-            false => row(FIRST.to_owned(), 1.0, manifest.as_ref()),
-        });
+        let manifest =
+            bundle.iter().chain(&genesis.data.dir).find_map(|it| Manifest::load(it).ok());
+        rows.push(row(FIRST.to_owned(), 1.0, manifest.as_ref()));
     }
     Table {
         head: ["Dataset", "Share", "Tokens", "Source", "License"].map(String::from).into(),
@@ -76,7 +73,6 @@ fn list<'a>(statements: impl Iterator<Item = &'a str>) -> String {
 }
 
 const FIRST: &str = "The founders' dataset";
-const SYNTHETIC: [&str; 5] = ["Made-up stories", "100%", "unlimited", "generated", NOT_STATED];
 /// For a dataset that this node has not downloaded yet.
 pub(super) const UNKNOWN: &str = "unknown";
 const MAX_LISTED: usize = 4;

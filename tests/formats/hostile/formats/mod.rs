@@ -17,8 +17,8 @@ use std::sync::{Arc, LazyLock};
 use neuroshard::config::{GenesisFile, load_genesis};
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_data::{
-    ChatMessage, ChatTemplate, Corpus, DataError, EvalData, MaxBadRecords, Subset, TextCodec,
-    TextStream, Tokenizer, check_proof,
+    ChatMessage, ChatTemplate, Corpus, DataError, EvalData, MaxBadRecords, Subset, TextStream,
+    Tokenizer, check_proof,
 };
 use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
@@ -256,12 +256,11 @@ fn tokenizer(path: &Path) -> Outcome {
     let tokenizer = Tokenizer::load(path)?;
     let tokens = tokenizer.encode_special("It was 3 °C.<|endoftext|>\n")?;
     tokenizer.decode(&tokens)?;
-    let codec = TextCodec::Tokenizer(Box::new(tokenizer));
-    let mut stream = TextStream::new(&codec, &tokens)?;
+    let mut stream = TextStream::new(&tokenizer, &tokens)?;
     // A model can sample any token.
     for token in tokens.into_iter().chain((0..257).step_by(16)) {
-        _ = codec.tokenizer().map(|tokenizer| tokenizer.token_bytes(token));
-        stream.push(&codec, token)?;
+        tokenizer.token_bytes(token);
+        stream.push(&tokenizer, token)?;
     }
     Ok(())
 }

@@ -173,7 +173,7 @@ pub fn tool_calls(path: &Path) -> Outcome {
         json!({"open": ["<call>"], "call": object, "separator": [","], "close": ["</call>"]}),
     ] {
         let format = OutputFormat { reasoning: None, tool_calls: serde_json::from_value(format)? };
-        let parser = OutputParser::new(format, &MODEL.codec, &[])?;
+        let parser = OutputParser::new(format, &MODEL.tokenizer, &[])?;
         let parser = parser.with_tools(vec!["f".into(), "g".into()], false);
         let [whole, streamed] = [false, true].map(|splits| {
             let mut parser = parser.clone();

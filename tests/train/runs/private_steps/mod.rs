@@ -4,7 +4,7 @@ mod canary;
 
 use std::sync::Arc;
 
-use neuroshard_data::{Batch, Dataset, Loader};
+use neuroshard_data::{Batch, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
@@ -28,7 +28,7 @@ struct Job {
 impl Job {
     fn new(sets: &[&str]) -> Self {
         let config = config("unused".as_ref(), sets);
-        let dataset = Arc::new(Dataset::open(&config.data, 64).unwrap());
+        let dataset = crate::datasets::open(&config);
         let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
         let kernels = backend::select(&config.device).unwrap();
         let mesh = Mesh::single(plan.parallel.shards);

@@ -3,9 +3,8 @@
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::Arc;
 
-use neuroshard_data::{Batch, Dataset, Loader};
+use neuroshard_data::{Batch, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::run_audit;
@@ -27,7 +26,7 @@ impl Auditor {
     /// On a machine with `sets` over the run's settings, from `start` on.
     fn new(dir: &Path, sets: &[&str], start: &ReplayStart) -> Self {
         let config = config(dir, sets);
-        let dataset = Arc::new(Dataset::open(&config.data, 64).unwrap());
+        let dataset = crate::datasets::open(&config);
         let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
         let loader = plan.loader(dataset).unwrap();
         let kernels = backend::select(&config.device).unwrap();

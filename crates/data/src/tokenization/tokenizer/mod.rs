@@ -7,7 +7,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::Once;
+use std::sync::{Arc, Once};
 
 use neuroshard_base::crypto::{Domain, Hash};
 use rayon::prelude::*;
@@ -17,6 +17,7 @@ use tokenizers::{Encoding, Model, NormalizedString, Normalizer};
 use super::special_tokens::{LocatedToken, SpecialTokens, leading_tokens, replace_rarest};
 use super::token_lengths::TokenLengths;
 use super::unusable::Unusable;
+use super::word_cache::WordCache;
 use crate::preparation::text::Pieces;
 use crate::storage::shard::read_bounded;
 use crate::tokenization::{end_token, supported};
@@ -36,6 +37,8 @@ pub struct Tokenizer {
     bos: Vec<u32>,
     special: SpecialTokens,
     split_special_tokens: bool,
+    /// `None` unless it splits text like GPT-2.
+    words: Option<Arc<WordCache<u32>>>,
     /// The template to save with it, and the `tokenizer_config.json` that does so.
     chat: Option<(ChatTemplate, Value)>,
 }
@@ -98,6 +101,7 @@ impl Tokenizer {
     ) -> Result<Self, DataError> {
         let fail = |why: Unusable| why.in_file(path);
         let bos = leading_tokens(&whole["post_processor"]);
+        let words = supported::splits_like_gpt2(&whole).then(Arc::default);
         let mut inner = supported::build(whole).map_err(fail)?;
         inner.set_encode_special_tokens(true);
         let end_of_text = find_end(&inner).map_err(fail)?;
@@ -118,6 +122,7 @@ impl Tokenizer {
             bos,
             special,
             split_special_tokens: false,
+            words,
             chat: None,
         };
         let expected = tokenizer.normalized(PROBE).map_err(|e| fail(Unusable::Parse(e)))?;
@@ -282,6 +287,17 @@ impl Tokenizer {
         Ok(encoded?.concat())
     }
 
+    /// The tokens of a prompt, like `tokenizer(text)` in transformers: BOS comes first if the
+    /// tokenizer adds it, and special tokens in the text become those tokens.
+    pub fn encode_prompt(&self, text: &str) -> Result<Vec<u32>, DataError> {
+        Ok([self.bos(), &self.encode_special(text)?].concat())
+    }
+
+    /// Like [`Self::encode_prompt`] for untrusted text, whose special tokens are spelled out.
+    pub fn encode_plain_prompt(&self, text: &str) -> Result<Vec<u32>, DataError> {
+        Ok([self.bos(), &self.encode(text)?].concat())
+    }
+
     /// The tokens of a piece of a document, on this thread.
     pub(crate) fn encode_piece(&self, piece: &str) -> Result<Vec<u32>, DataError> {
         if self.split_special_tokens {
@@ -292,7 +308,13 @@ impl Tokenizer {
     }
 
     fn encode_plain(&self, piece: &str) -> Result<Vec<u32>, DataError> {
-        Ok(self.checked(piece, || self.inner.encode_fast(piece, false))?.get_ids().to_vec())
+        let encode = |text: &str| {
+            Ok(self.checked(text, || self.inner.encode_fast(text, false))?.get_ids().to_vec())
+        };
+        match &self.words {
+            Some(words) => words.convert(piece, encode),
+            None => encode(piece),
+        }
     }
 
     /// Runs the crate's encoder on `text`. Some regular expressions make it panic, and it silently
@@ -407,8 +429,8 @@ fn failed(error: tokenizers::Error) -> DataError {
 /// White space of all kinds, several scripts, combining and four-byte characters.
 const PROBE: &str =
     "A  b\tc\n\nd \u{e9}e\u{301} \u{65e5}\u{672c} \u{1f600}\u{200d} it's 12,345.\r\n ";
-/// One token per byte, and the end of text.
-pub(crate) const MIN_VOCAB: usize = 257;
+/// The smallest vocabulary that can be trained: one token per byte, and the end of text.
+pub const MIN_VOCAB: usize = 257;
 /// The maximum number of tokens a vocabulary may have.
 pub(crate) const MAX_VOCAB: usize = 1 << 24;
 const MAX_NEW_TOKENS: usize = 64;

@@ -100,3 +100,15 @@ fn offsets_continue_across_pieces_and_stop_after_the_limit() {
     assert!((70_001..140_000).contains(&tokens.len()), "{}", tokens.len());
     assert!(tokens.iter().enumerate().all(|(at, (_, range))| *range == (at..at + 1)));
 }
+
+#[test]
+fn cached_words_give_the_tokens_of_the_whole_text() {
+    let parts = ["a", "it's", " ", "  ", "\n", "\t", "\r\n", ".", "'", "12", "é", "\u{a0}", "日"];
+    let text: String =
+        (0..20_000usize).map(|i| parts[i * i * i / 7 % 1009 % parts.len()]).collect();
+    let cached =
+        Tokenizer::train(Path::new("t"), 600, [text.clone()].into_iter(), 1, || {}).unwrap();
+    assert!(cached.words.is_some());
+    let whole = Tokenizer { words: None, ..cached.clone() };
+    assert_eq!(cached.encode(&text).unwrap(), whole.encode(&text).unwrap());
+}

@@ -111,9 +111,12 @@ impl<'a> Runs<'a> {
 /// A hash of the settings and the data.
 fn file_name(scenario: &Scenario) -> Result<String, Error> {
     let genesis = &scenario.genesis;
-    let dataset = Dataset::open(&genesis.data, genesis.model.dims()?.vocab)?.hash();
+    let dataset = Dataset::open(&genesis.data)?.hash();
     let mut hasher = Hasher::new(Domain::Scenario);
     hasher.update(dataset.as_bytes());
+    // The hash stands for the dataset, wherever that is.
+    let mut scenario = scenario.clone();
+    scenario.genesis.data.dir = None;
     hasher.update(format!("{scenario:?}").as_bytes());
     Ok(format!("{:.32}.json", hasher.finish().to_string()))
 }

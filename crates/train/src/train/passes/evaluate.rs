@@ -146,7 +146,7 @@ fn evaluate_dataset(
     let mut sum = 0.0;
     let mut tokens = 0;
     let mut endings = AnswerEndings::default();
-    let has_chats = loader.dataset().corpus().is_some_and(|it| it.manifest().is_masked());
+    let has_chats = loader.dataset().corpus().manifest().is_masked();
     let stop_tokens = if has_chats { loader.dataset().stop_tokens() } else { Vec::new() };
     for first in (0..sequences).step_by(dp_size as usize) {
         // In the last pass some ranks have no sequence of their own, but must still take part.

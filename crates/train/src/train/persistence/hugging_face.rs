@@ -8,7 +8,6 @@ use std::thread::{Builder, JoinHandle};
 
 use neuroshard_base::files::Storage;
 use neuroshard_base::{error_chain, files};
-use neuroshard_data::Dataset;
 use neuroshard_kernels::ops::Precision;
 
 use super::base_model::BaseModel;
@@ -135,12 +134,6 @@ fn kept_files(saved: &SavedCheckpoint, omitted: &str) -> Result<Vec<KeptFile>, E
     Ok(kept)
 }
 
-/// The tokenizer of `dataset`, for a model with dimensions `dims`.
-fn text_files(dataset: &Dataset, dims: &Dims) -> Option<TextFiles> {
-    let language = dataset.synthetic().map(|l| TextFiles::from_language(l, dims.vocab));
-    dataset.corpus().map(|corpus| TextFiles::from_tokenizer(corpus.tokenizer())).or(language)
-}
-
 /// Writes the exports of a run, one at a time. No method blocks.
 pub(crate) struct Exporter {
     dir: PathBuf,
@@ -165,8 +158,7 @@ impl Exporter {
         if export_every == 0 || !setup.mesh.is_rank_zero() {
             return Ok(None);
         }
-        let text = text_files(setup.loader.dataset(), &setup.plan.dims);
-        let Some(text) = text else { return Ok(None) };
+        let text = TextFiles::from_tokenizer(setup.loader.dataset().tokenizer());
         let dir = setup.dir.exports();
         files::StagedDir::remove_leftovers(&dir)?;
         let dtype = ExportDtype::F32;

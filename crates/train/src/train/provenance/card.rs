@@ -62,9 +62,7 @@ fn describe_run(run: &RunOrigin) -> Vec<String> {
             planned("train.seq_len")
         ),
     ];
-    if run.dataset_weights.is_empty() {
-        facts.push("Data: synthetic stories, which NeuroShard generates".to_owned());
-    } else if run.datasets.is_empty() {
+    if run.datasets.is_empty() {
         facts.push(format!("Dataset hash: `{}`", planned("data")));
     }
     facts.extend(run.datasets.iter().map(|dataset| format!("Dataset root: `{}`", dataset.root)));

@@ -20,7 +20,7 @@ use crate::train::{
 pub struct RunOrigin {
     /// The settings that affect results, each with its value in TOML.
     pub settings: BTreeMap<String, String>,
-    /// The weight of each dataset. The synthetic language has none.
+    /// The weight of each dataset.
     pub dataset_weights: Vec<u32>,
     /// One for each weight, or none if a dataset was gone at the time of the export.
     pub datasets: Vec<DatasetIdentity>,
@@ -150,7 +150,6 @@ impl RunOrigin {
         let Some((section, name)) = key.split_once('.') else { return false };
         match section {
             _ if !name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_') => false,
-            "data" => name == "synthetic_seed" && self.dataset_weights.is_empty(),
             "train" if name == "micro_batch_sequences" => self.log.head.plan.contains_key(key),
             "run" | "model" | "numerics" | "parallel" | "train" | "optim" => is_part_of_job(key),
             _ => false,

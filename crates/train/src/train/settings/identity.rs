@@ -55,7 +55,6 @@ const COVERED_BY_CONTENT: &[(&str, &str)] = &[
     ("model.preset", "the model's dimensions"),
     ("data.dir", "the hash of the data"),
     ("data.mixture", "the hash of the data"),
-    ("data.synthetic_seed", "the hash of the data"),
 ];
 
 /// Values that the hash leaves out, and that a missing key therefore has.
@@ -113,11 +112,7 @@ pub fn differing_settings(
             };
             let was = value(then);
             let is = value(now);
-            let why = if key == "data" {
-                " (another text, or another version of the synthetic language)"
-            } else {
-                ""
-            };
+            let why = if key == "data" { " (another text, or another tokenizer)" } else { "" };
             (was != is).then(|| format!("{key} was {was}, is {is}{why}"))
         })
         .collect()

@@ -59,10 +59,7 @@ impl Outcome {
         let training = self.losses.map(|(first, last)| format!("{first:.2} → {last:.2}"));
         let mut parts = Vec::from_iter(training);
         if let Some(found) = &self.evaluation {
-            let job = &self.model.job;
-            let floor = job.dataset.heldout_floor(found.sequences, job.plan().train.seq_len)?;
-            let floor = floor.map(|loss| format!(", where the lowest possible is {loss:.2}"));
-            parts.push(format!("{:.2} on held-out text{}", found.loss, floor.unwrap_or_default()));
+            parts.push(format!("{:.2} on held-out text", found.loss));
         }
         Ok((!parts.is_empty()).then(|| ScreenLine::field("loss", parts.join("; "))))
     }

@@ -220,15 +220,8 @@ impl Outcome {
 
     fn print_heldout_loss(&self, out: &mut Stdout) -> Result<(), Failure> {
         if let Some(found) = &self.evaluation {
-            let job = &self.model.job;
             let sequences = found.sequences;
-            let floor = job.dataset.heldout_floor(sequences, job.plan().train.seq_len)?;
-            let floor =
-                floor.map_or_else(String::new, |loss| format!(" (lowest possible: {loss:.4})"));
-            out.line(format_args!(
-                "held-out loss  {:.4}{floor}, over {sequences} sequences",
-                found.loss
-            ))?;
+            out.line(format_args!("held-out loss  {:.4}, over {sequences} sequences", found.loss))?;
         }
         Ok(())
     }

@@ -1,16 +1,13 @@
 //! The stories. To add one, write it here.
 //!
-//! * `{toy}` is a hole. words.rs has its words. The first `{toy}` of a story chooses a toy at
-//!   random, and every later one means the same toy. `{toy2}` is a different toy.
+//! * `{toy}` is a hole. words.rs has its words. Every `{toy}` of a story means the same random
+//!   toy, and `{Toy}` capitalizes it. `{toy2}` is a different toy.
 //! * `{name}` and `{name2}` are a boy and a girl, in any order. So `{he}` and `{he2}` are clear.
 //! * `{n}` is a number from 4 to 9 and `{k}` one from 1 to 3. `{n-k}` and `{n+k}` are computed.
 //!   After the number one, `{snacks}` becomes `{snack}`.
-//! * `[a|b]` is a choice between texts, all equally likely. A text may be empty.
+//! * `[a|b]` is a choice between texts, all equally likely. A text may be empty, and has no choices.
 //! * `<when>` is a passage from the list below.
-//! * `a` becomes `an` where it should. It stands directly before a word or a hole.
-//!
-//! Two choices must never lead to the same text, or the entropy is wrong. A test checks this. Small
-//! vocabularies have only the first stories, so these have few words.
+//! * `a` becomes `an` where it should.
 
 /// Parts that stories share.
 pub const PASSAGES: &[(&str, &str)] = &[

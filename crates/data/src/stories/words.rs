@@ -1,12 +1,11 @@
 //! The words that fill the holes of a story.
 //!
 //! A category has one row per thing. Its columns are the forms and facts of that thing. In a story,
-//! `{toy}` means the first column, and `{toy2}` means another row of the same category. The first
-//! rows are in small vocabularies too.
+//! `{toy}` means the first column, and `{toy2}` means another row of the same category.
 
 /// Words of one kind.
 pub struct Category {
-    /// The names of the holes. A plural comes directly after its singular.
+    /// The names of the holes. That of a plural is that of its singular with an `s`.
     pub columns: &'static [&'static str],
     /// Phrases, one per column, with commas between them.
     pub rows: &'static [&'static str],

@@ -1,0 +1,75 @@
+//! The dataset of a command that is given no text: the built-in stories, prepared like any file.
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::files;
+use neuroshard_data::{self as data, Manifest};
+use neuroshard_train::{model, train};
+
+use super::cache::{self, CacheEntry};
+use super::options_for_text;
+use crate::job::Error;
+
+/// Writes the built-in stories to `.datasets/stories.jsonl`, beside the path `beside`, and returns
+/// the absolute path of their dataset, which is prepared unless it exists. It suits a model with
+/// `vocab` tokens and sequences of `seq_len`. The stories fill only about 1,250 tokens.
+///
+/// # Errors
+/// If `vocab` has no room for all bytes, the stories are shorter than two sequences, or the files
+/// cannot be written.
+pub fn prepare_stories(beside: &Path, vocab: usize, seq_len: usize) -> Result<PathBuf, Error> {
+    if vocab < data::MIN_VOCAB {
+        let reason = format!(
+            "{vocab}, but text needs at least {} tokens: one for each byte, and one for its end",
+            data::MIN_VOCAB
+        );
+        return Err(Error::invalid("model.vocab", reason));
+    }
+    let text = [cache::store(beside, STORIES_FILE, data::generate_stories().as_bytes())?];
+    // Runs that differ only beyond these bounds get the same tokens, so they share one dataset.
+    let options = options_for_text(None, Some(vocab.min(MAX_VOCAB)), Some(seq_len.max(MIN_BLOCK)));
+    let dir = CacheEntry::new(&text, &options, beside)?.fill_silently(DIR_PREFIX)?;
+    Ok(std::path::absolute(&dir).map_err(files::Error::new("read", &dir))?)
+}
+
+/// Whether `dataset` is a result of [`prepare_stories`]. It need not exist any more.
+pub(crate) fn is_stories(dataset: &Path) -> bool {
+    let name = dataset.file_name().unwrap_or_default().to_string_lossy();
+    cache::contains(dataset) && name.starts_with(DIR_PREFIX)
+}
+
+/// Prepares the stories again, beside the path `beside`, if `data` names them and they are gone.
+pub(crate) fn restore_stories(
+    data: &mut data::Config,
+    model: &model::Config,
+    train: &train::Config,
+    beside: &Path,
+) -> Result<(), Error> {
+    if data.dir.as_deref().is_some_and(|dir| is_stories(dir) && !data::is_prepared(dir)) {
+        data.dir = Some(prepare_stories(beside, model.dims()?.vocab, train.seq_len)?);
+    }
+    Ok(())
+}
+
+/// Like [`prepare_stories`], for a trained model with this `tokenizer` file. `None` unless that is
+/// the one of the stories: any other model has learned other text, and they would destroy that.
+pub(crate) fn prepare_stories_for_model(
+    tokenizer: Option<&Path>,
+    beside: &Path,
+    vocab: usize,
+    seq_len: usize,
+) -> Result<Option<PathBuf>, Error> {
+    let own = tokenizer.map(files::read).transpose()?.flatten();
+    if own.is_none() || vocab < data::MIN_VOCAB {
+        return Ok(None);
+    }
+    let dir = prepare_stories(beside, vocab, seq_len)?;
+    Ok((files::read(&dir.join(Manifest::TOKENIZER_FILE))? == own).then_some(dir))
+}
+
+const STORIES_FILE: &str = "stories.jsonl";
+const DIR_PREFIX: &str = "stories-";
+/// More tokens than the stories can fill.
+const MAX_VOCAB: usize = 4096;
+/// Their blocks hold longer sequences than this in any case.
+const MIN_BLOCK: usize = 1024;
