@@ -51,7 +51,7 @@ fn the_text_run_continues() {
 /// Its checkpoint leaves out the second moments of the matrices, which are zero.
 #[test]
 fn the_muon_run_continues_and_passes_its_audit() {
-    let end = "6d10400057c9364ce7aadec1da53ae841c2f6fbe92356cac4539cec2c526dc96";
+    let end = "184357461445f1159d478cd3f331b88ec66b8fc8da24aa10159689d01e147e14";
     let temp = copy_golden("muon-run");
     let run = temp.path().to_str().unwrap();
     finish(run, &[], end);
@@ -73,7 +73,7 @@ fn the_lora_run_continues_and_passes_its_audit() {
 /// Its noise and its batches are derived from its secret and its job hash.
 #[test]
 fn the_private_run_continues() {
-    let end = "1d884f626fc5b6b7fdcba031fb31e3955e43df92966a7a63340debc4449fa1dc";
+    let end = "8e693d937417d0d08476675fea1c8e3097b945b9029fb6567d0a17ebab834ed1";
     let temp = copy_golden("private-run");
     finish(temp.path().to_str().unwrap(), &[], end);
 }

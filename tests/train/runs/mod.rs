@@ -49,11 +49,11 @@ warmup_steps = 4
 
 /// The state of a run with Muon at its end, in the profile `f32`. It changes only with the
 /// arithmetic.
-const MUON: &str = "38dedc6b1f4b1fec47a1928bd79b52958a33804a35112e7c6eb453986410f9e2";
+const MUON: &str = "f234e4e143da341b0639ce13d376f7292085e34547b48b12c04019a9690c9c59";
 /// The same with scales and a linear schedule.
-const SCALED_MUON: &str = "dafe9807b2af1574baa41bf8cc9be296913b4a99067659c1766172c9ac036a52";
+const SCALED_MUON: &str = "0a260416f58a2525421679bcb7f30e5ca84fcda6ea8241612729eb008a53d000";
 /// [`MUON`] with two Newton-Schulz steps.
-const TWO_STEP_MUON: &str = "776922cb79cb591c86acdebf7a523d9311cbb73ad0c89da22976f76782e11005";
+const TWO_STEP_MUON: &str = "0e3285f337cc4019ba0508da017d1e1341d77e12b96ab9a8b5562b413ffe0c4e";
 
 fn config(dir: &Path, sets: &[&str]) -> RunConfig {
     let mut all: Vec<String> = vec![format!("run.dir={}", dir.display())];
