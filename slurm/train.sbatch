@@ -231,7 +231,7 @@ while :; do
     unset NEUROSHARD_SPARE_NODES
   fi
   [[ "$code" != 0 && $code != 85 && $cause && $(job_field JobState) = RUNNING ]] || break
-  this_start | grep -E '  saved |^round ' > /dev/null && retries=0
+  this_start | grep -E ' step [0-9]+: saved | trainer: round ' > /dev/null && retries=0
   [ $((retries += 1)) -le "$RETRIES" ] || break
   say "$cause"
   # After a signal, the allocation is about to end.
@@ -268,7 +268,7 @@ fi
 if [ "$code" != 85 ]; then
   say "FAILED with code $code"
   dead_rank
-  this_start | grep -E '  step +[0-9]+|^round ' | tail -n 1 | sed 's/^/last progress: /'
+  this_start | grep -E 'Z step [0-9]+| trainer: round ' | tail -n 1 | sed 's/^/last progress: /'
   # NeuroShard's own errors with their indented details first: MPI may have printed more after them.
   echo "errors in $log, and its last lines:"
   this_start | awk '!/^  / { is_error = /^error/ } is_error' | head -n 20
@@ -279,7 +279,7 @@ fi
 delay=0
 if this_start | grep '^idle: ' > /dev/null; then
   say "stopped because the federation has no work for it"
-  delay=$(awk -v first="$IDLE_DELAY" -v most="$IDLE_DELAY_MAX" '/^round / { delay = 0 }
+  delay=$(awk -v first="$IDLE_DELAY" -v most="$IDLE_DELAY_MAX" '/ trainer: round / { delay = 0 }
     /^idle: / { delay = delay ? 2 * delay : first; if (delay > most) delay = most } END { print delay }' "$log")
 elif [ -n "$is_member" ]; then
   say "stopped"

@@ -96,7 +96,7 @@ memory() {
 
 # The fraction of time that each trainer spent computing, excluding its first round.
 computed() {
-  awk '$1 == "round" && /computed/ {
+  awk '/ trainer: round .* computed/ {
       if (!seen[FILENAME]++) { first[FILENAME] = $NF; next }
       for (i = 1; i < NF; i++) if ($i == "computed") computed[FILENAME] += $(i + 1)
       last[FILENAME] = $NF

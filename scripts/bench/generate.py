@@ -51,7 +51,7 @@ def torch_side(folder, dtype, sequences, tokens, threads):
 
 
 def our_side(folder, dtype, sequences, tokens, threads):
-    done = subprocess.run([BINARY, "chat", folder, f"--set=numerics.profile={PROFILES[dtype]}", PROMPT, "--raw", "--temperature=0", "--tokens", str(tokens),
+    done = subprocess.run([BINARY, "chat", folder, f"--set=numerics.profile={PROFILES[dtype]}", PROMPT, "--raw", "--verbose", "--temperature=0", "--tokens", str(tokens),
                            "--samples", str(sequences), f"--set=device.threads={threads}"], stdin=subprocess.DEVNULL,
                           check=True, capture_output=True, text=True)
     return float(re.search(r"([\d.]+) tokens/s", done.stderr)[1])

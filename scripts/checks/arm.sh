@@ -171,12 +171,12 @@ mixed_federation() {
     logged model "${command[@]}" export "$work/$member" "$work/$member-model" --dtype master || return
     sha256sum <"$work/$member-model/model.safetensors" | cut -c 1-64
   done >"$work/hashes"
-  grep '^round' "$work/ARM-trainer.log" && uniq -d "$work/hashes" | grep -E '^[0-9a-f]{64}$'
+  grep ' trainer: round' "$work/ARM-trainer.log" && uniq -d "$work/hashes" | grep -E '^[0-9a-f]{64}$'
 }
 
 # audits_agree AUDITOR AUTHOR: whether a trainer has replayed spans of the other, and found all of them correct.
 audits_agree() {
-  grep "^audit of $2" "$work/$1-trainer.log" | tee "$work/audits" && ! grep -qv ': correct' "$work/audits"
+  grep " trainer: audit of $2" "$work/$1-trainer.log" | tee "$work/audits" && ! grep -qv ': correct' "$work/audits"
 }
 
 # Only the Rust code: `true` stands in for the C compiler and archiver of ring and BLAKE3, and nothing is linked.

@@ -124,7 +124,7 @@ interrupted() {
   wait "$started" || true
   seconds=$((SECONDS - begun))
   [ "$seconds" -le $((10 + 2 * kill_timeout)) ] || fail "$launcher: Ctrl-C took $seconds s"
-  grep -q "^stopped by" "$output" || fail "$launcher: the ranks were killed before they had stopped"
+  grep -q "^Stopped by" "$output" || fail "$launcher: the ranks were killed before they had stopped"
   saved=$(ls "$dir/run/checkpoints" 2>/dev/null | tail -n 1)
   [ -n "$saved" ] || fail "$launcher: Ctrl-C left no checkpoint"
   timeout -k 5 "$TIMEOUT_S" "$launcher" -n 2 "$program" train "${sets[@]}" --resume \

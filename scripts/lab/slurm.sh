@@ -215,7 +215,7 @@ federated() {
     within 40 grep -qs "not before 600 s" "trainer-$job.out" && within 20 is "$job" PENDING &&
     starts_in_minutes "$job" && timeout 5 scancel "$job" && start_node other 4929 &&
     job=$(member_job trainer member) &&
-    within 40 grep -qs "^round  *1  step" "trainer-$job.ranks.log" &&
+    within 40 grep -qs " trainer: round 1: step" "trainer-$job.ranks.log" &&
     timeout 5 scancel --batch --signal=USR1 "$job" &&
     within 20 grep -q " stopped$" "trainer-$job.out" && within 20 is "$job" PENDING && resumes_and_completes "$job" &&
     grep -q "training for .* from step [1-9]" "trainer-$job.ranks.log" &&
@@ -223,7 +223,7 @@ federated() {
     job=$("$NEUROSHARD" launch --nodes 2 --tasks-per-node 2 --time 10 federation start other --only auditor \
       --set parallel.oversubscribe=true | sed -n 's/^submitted job //p') &&
     within 60 ended "$job" && is "$job" COMPLETED &&
-    grep -q "^audit of me, .*: correct" "auditor-$job.ranks.log"
+    grep -q " trainer: audit of me, .*: correct" "auditor-$job.ranks.log"
   outcome=$?
   kill "${nodes[@]}"
   return $outcome

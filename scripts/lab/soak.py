@@ -175,7 +175,7 @@ class Federation(Soak):
         return self.victims()[1::2]
 
     def progress(self, name="*"):
-        return max(map(int, re.findall(r"(?m)^round +(\d+).* loss ", text_of(f"trainer-{name}.log"))), default=0)
+        return max(map(int, re.findall(r" trainer: round (\d+).* loss ", text_of(f"trainer-{name}.log"))), default=0)
 
     def finish(self):
         last = self.progress() + 3

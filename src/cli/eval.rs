@@ -102,15 +102,16 @@ fn print_report(
     for scored in &report.scored {
         out.line(format_args!("scored       {}", printable(scored)))?;
     }
-    let nothing = report.left_out.is_empty().then(|| "nothing".to_owned());
-    for what in report.left_out.iter().chain(&nothing) {
+    for what in &report.left_out {
         out.line(format_args!("left out     {}", printable(what)))?;
     }
     out.line(format_args!("tokens       {tokens} in {sequences} sequences of at most {seq_len}"))?;
     let bits = bits_per_byte.map_or_else(String::new, |bits| format!(", {bits:.4} bits per byte"));
     let estimate = if report.is_estimate { " (estimated from a sample)" } else { "" };
     out.line(format_args!("loss         {loss:.4} nats per token{bits}{estimate}"))?;
-    super::summary::print_source_losses(&sources, out)?;
+    for source in &sources {
+        out.line(format_args!("{:13}{}", "", super::summary::source_loss(source)))?;
+    }
     out.line(format_args!("perplexity   {:.2}", evaluation.perplexity()))?;
     if endings.answers > 0 {
         out.line(format_args!("answers      {endings}"))?;

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use neuroshard_base::shell::quote;
-use neuroshard_kernels::ops::Precision;
 use neuroshard_train::export::DEFAULT_FILE_BYTES;
 use neuroshard_train::train::provenance::{ExportLocation, ExportManifest, ModelOrigin};
 use serde_json::json;
@@ -142,17 +141,17 @@ fn print_summary(
     let ExportSummary { files, tensors, tensor_bytes } = summary;
     let size = format!("{tensors} tensors, {:.2} MB", tensor_bytes as f64 / 1e6);
     let path = &args.out;
-    let (weights, command) = match manifest.export {
+    let command = match manifest.export {
         ExportFormat::Adapter => {
             out.line(format_args!("adapter     {size}"))?;
             out.line(format_args!("directory   {}", path.display()))?;
             let code = format!("peft.AutoPeftModelForCausalLM.from_pretrained({path:?})");
             return out.line(format_args!("load it     {code}"));
         }
-        ExportFormat::Gguf(weights) => (weights, Some(format!("llama-server -m {}", quote(path)))),
-        ExportFormat::HuggingFace { weights, .. } => {
+        ExportFormat::Gguf(_) => Some(format!("llama-server -m {}", quote(path))),
+        ExportFormat::HuggingFace { .. } => {
             let has_tokenizer = path.join(TOKENIZER_FILE).exists();
-            (weights, has_tokenizer.then(|| transformers_command(&path.to_string_lossy())))
+            has_tokenizer.then(|| transformers_command(&path.to_string_lossy()))
         }
     };
     let parameters = model.dims().parameters();
@@ -160,15 +159,6 @@ fn print_summary(
     out.line(format_args!(
         "weights     {parameters} parameters in {size} in {files} file{plural}"
     ))?;
-    if model.precision() != Precision::F32 {
-        out.line(match weights {
-            ExportedWeights::Master => "values      unrounded; chat, serve and eval use bf16",
-            _ if model.rounding(weights).1 == Precision::F32 => "values      those of the source",
-            ExportedWeights::Rounded(_) => {
-                "values      matrices rounded to bf16, as in chat; --dtype master does not round"
-            }
-        })?;
-    }
     out.line(format_args!("wrote       {}", path.display()))?;
     match command {
         Some(command) => next_commands(out, &[("try it", command)]),

@@ -49,6 +49,9 @@ pub fn print_usage_error(error: &clap::Error, arguments: &[OsString]) {
 
 fn advice_on_flag(command: &clap::Command, flag: &str) -> Option<String> {
     let name = command.get_name();
+    if name == "bench" && !flag.starts_with('-') {
+        return Some(format!("error: `bench` takes its operations after a flag: --op {flag}\n"));
+    }
     let problem = format!("error: `{name}` has no flag {flag}");
     if !super::HAS_FEDERATION && NEED_FEDERATION.contains(&flag) {
         return Some(needs_federation(flag));
@@ -105,14 +108,18 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["privacy"], "plan DATA --set privacy.epsilon=8"),
     (&["genesis plan", "federation plan"], "plan --members 4 --mbit 100"),
     (&["data", "tokenize", "dataset", "preprocess"], "prepare INPUT --out DATASET"),
-    (&["launch slurm", "submit", "sbatch"], "launch --nodes 2 train DATA"),
+    (&["launch slurm", "slurm", "submit", "sbatch", "srun"], "launch --nodes 2 train DATA"),
+    (
+        &["cluster", "distributed", "mpi", "mpirun"],
+        "train DATA    (under mpirun; for Slurm: launch)",
+    ),
     (&["generate", "sample", "complete", "infer", "ask", "prompt"], "chat MODEL PROMPT"),
     (&["run", "talk"], "chat MODEL"),
     (&["pull", "download"], "chat OWNER/MODEL    (a model is downloaded when it is first used)"),
     (&["server", "api"], "serve MODEL"),
     (&["evaluate", "test", "perplexity"], "eval MODEL DATA"),
     (&["logits", "checkpoint logits"], "eval MODEL --logits 1,2,3"),
-    (&["convert", "quantize", "merge", "node model"], "export MODEL OUT"),
+    (&["convert", "quantize", "merge", "gguf", "save", "node model"], "export MODEL OUT"),
     (&["create", "init", "new", "genesis", "federate"], "federation create DATA"),
     (&["federation init", "federation new"], "federation create DATA"),
     (&["node", "start", "federation run"], "federation start DIR"),
@@ -138,6 +145,8 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["stop", "kill"], "status    (it shows what is running; Ctrl-C or SIGTERM stops it)"),
     (&["genesis show", "data show"], "status PATH"),
     (&["report", "plot"], "status RUN --out report.html"),
+    (&["compare", "diff"], "status RUN RUN --out report.html"),
+    (&["tensorboard"], "train DATA --set metrics.tensorboard=true"),
     (&["check", "validate", "checkpoint hash", "checkpoint verify"], "verify PATH"),
     (&["receipt", "audit verify", "audit receipts", "ledger verify"], "verify PATH"),
     (&["data verify", "data check"], "verify PATH"),
@@ -145,7 +154,7 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["answer", "audit completion"], "audit FILE --model MODEL"),
     (&["node key", "data key", "keygen"], "key PATH"),
     (&["data prove"], "prove DATASET SEQUENCE FILE"),
-    (&["benchmark", "bench kernels"], "bench"),
+    (&["benchmark", "profile", "kernels", "bench kernels"], "bench"),
     (&["bench equal"], "bench --check"),
     (&["config"], "settings"),
     (&["version"], "--version"),
@@ -214,6 +223,14 @@ mod tests {
         assert!(advice("node --dir x").unwrap().ends_with("neuroshard federation start DIR\n"));
         assert!(advice("help generate").unwrap().contains("neuroshard chat"));
         assert_eq!(advice("audit runs/a"), None);
+    }
+
+    #[test]
+    fn a_guess_at_what_the_program_can_do_points_to_it() {
+        assert!(advice("compare a b").unwrap().contains("neuroshard status RUN RUN"));
+        assert!(advice("slurm").unwrap().contains("neuroshard launch"));
+        let advice = advice_on_flag(find(&Cli::command(), "bench").unwrap(), "rmsnorm");
+        assert!(advice.unwrap().contains("--op rmsnorm"));
     }
 
     #[test]

@@ -61,12 +61,12 @@ const COMMON: [Group; 5] = [
     ("Start", &["demo", "doctor"]),
     ("Train", &["train", "plan", "prepare", "launch"]),
     ("Use a model", &["chat", "serve", "eval", "export"]),
-    ("Train together", &["federation create", "federation invite", "join", "federation", "ledger"]),
+    ("Train together", &["federation create", "federation invite", "join", "federation"]),
     ("Check", &["status", "verify", "audit"]),
 ];
 
 const ADVANCED: [Group; 3] = [
-    ("Share machines and models", &["pool", "proxy", "key"]),
+    ("Share machines and models", &["pool", "proxy", "ledger", "key"]),
     ("Research", &["simulate", "bench", "prove"]),
     ("Reference", &["settings", "completions"]),
 ];

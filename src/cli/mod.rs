@@ -25,7 +25,6 @@ mod interrupt;
 mod key;
 mod launch;
 mod limits;
-mod live_run;
 mod model_args;
 mod next;
 mod output;
@@ -67,7 +66,7 @@ use warnings::WarningStyle;
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// Print the full log on a terminal too, as it goes to files and pipes.
+    /// Print all details, and on a terminal the full log.
     #[arg(long, global = true, display_order = 1000)]
     verbose: bool,
     /// Stop when the parent process exits, for whatever reason.

@@ -5,12 +5,14 @@ use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use neuroshard_base::event::Level;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
-use super::output::{print_to_stderr, printable};
-use super::terminal::{self, ScreenLine, StatusLine, StatusPart};
+use super::events::print_message;
+use super::output::printable;
+use super::terminal::{self, StatusLine, StatusPart};
 
 /// The layer that prints them.
 #[derive(Default)]
@@ -35,8 +37,7 @@ impl<S: Subscriber> Layer<S> for Preparations {
                 task.show(&report.message, report.done_bytes, total);
             }
             None if report.is_finished => *task = None,
-            None if terminal::is_live() => terminal::show(&[ScreenLine::note(report.message)]),
-            None => print_to_stderr(format_args!("{}\n", report.message)),
+            None => print_message(Level::Info, &report.message),
         }
     }
 }
@@ -44,7 +45,7 @@ impl<S: Subscriber> Layer<S> for Preparations {
 impl RunningTask {
     fn start(what: &str, total_bytes: u64) -> Self {
         if !terminal::has_status_line() {
-            print_to_stderr(format_args!("{what} ({})\n", binary_size(total_bytes)));
+            print_message(Level::Info, &format!("{what} ({})", binary_size(total_bytes)));
         }
         Self { line: StatusLine::new(), first: None }
     }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::event::Level;
 use neuroshard_data as data;
 use neuroshard_data::{
     Corpus, Manifest, MaxBadRecords, NamedSplit, Options, PrepareProgress, PrepareStage,
@@ -14,9 +15,10 @@ use neuroshard_data::{
 };
 use serde_json::json;
 
+use super::events::print_message;
 use super::next::{command_line, next_commands};
 use super::output::{Stdout, print_to_stderr, printable};
-use super::terminal::{self, ScreenLine, StatusLine, StatusPart};
+use super::terminal::{self, StatusLine, StatusPart};
 use super::{CommandStatus, Failure};
 use crate::job;
 
@@ -206,19 +208,25 @@ impl Printer {
         let done = progress.done_bytes;
         let total = progress.total_bytes;
         let current = match progress.stage {
-            PrepareStage::LeftOut(left_out) => return self.line(&left_out.to_string()),
+            PrepareStage::LeftOut(left_out) => {
+                return print_message(Level::Info, &left_out.to_string());
+            }
             PrepareStage::Records(report) => {
                 _ = self.records.set(report);
                 return;
             }
             PrepareStage::Resumed => {
-                return self.line(&format!(
-                    "resuming an interrupted preparation: keeping {:.1} MB of tokens",
-                    megabytes(done)
-                ));
+                return print_message(
+                    Level::Info,
+                    &format!(
+                        "resuming an interrupted preparation: keeping {:.1} MB of tokens",
+                        megabytes(done)
+                    ),
+                );
             }
             PrepareStage::Restarted => {
-                return self.line(
+                return print_message(
+                    Level::Info,
                     "restarting: the interrupted preparation had different inputs or options",
                 );
             }
@@ -252,14 +260,6 @@ impl Printer {
                 }
                 None => print_to_stderr(format_args!("{name}, {seconds} s since the start\n")),
             }
-        }
-    }
-
-    fn line(&self, text: &str) {
-        if terminal::is_live() {
-            terminal::show(&[ScreenLine::note(text)]);
-        } else {
-            print_to_stderr(format_args!("{text}\n"));
         }
     }
 }

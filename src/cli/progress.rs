@@ -1,213 +1,163 @@
-//! Prints a run's progress to stderr, as the timestamped lines of a log.
+//! The view of a run's events: it passes them on, and folds the frequent ones.
 
+use std::path::PathBuf;
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use neuroshard_base::plot::format_duration;
-use neuroshard_data::Dataset;
+use neuroshard_base::event::{Event, Notice};
+use neuroshard_base::metrics::StepRecord;
+use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_page::SampleLog;
 use neuroshard_train::collective;
-use neuroshard_train::train::{Observer, TrainEvent};
+use neuroshard_train::train::TrainEvent;
 
-use super::events::utc_time;
-use super::output::print_to_stderr;
-use super::summary;
-use super::terminal::{self, StatusLine};
-use crate::job::Job;
+use super::events;
+use super::terminal::{self, ScreenLine, StatusLine, StatusPart, Tone};
+use crate::job::{Job, StopSignal};
 
+/// Shows the progress of a job, until it is dropped.
 #[derive(Debug)]
-pub struct ProgressPrinter {
-    clock: StepClock,
+pub struct JobProgress {
+    line: StatusLine,
+    /// The step at which the run began, and the one after which it ends.
+    start: u64,
+    end: u64,
+    /// When the run must end, with or without all steps.
+    deadline: Option<Instant>,
     checkpoint_bytes: u64,
-    /// Whether evaluations read only some of the held-out sequences.
-    is_loss_estimated: bool,
-    started: Instant,
-    last_line: Option<Instant>,
+    /// The first step of this job, and when it ended.
+    first: Option<(StepRecord, Instant)>,
+    /// When a step was last logged.
+    logged_at: Option<Instant>,
     /// The seconds of the first steps, until they have given a forecast.
     first_steps_s: Option<Vec<f64>>,
+    /// The run's directory, until the sample of its start has been looked for.
+    sample_dir: Option<PathBuf>,
+    /// The step of the last evaluation that a terminal has shown.
+    evaluated: Option<u64>,
+    /// The skipped steps and spikes so far. A terminal shows ever fewer of them.
+    irregular_steps: u64,
     /// The startup notice, which the first event cancels.
     starting: Option<SlowNotice>,
 }
 
-/// Estimates how long the remaining steps of a run will take.
-#[derive(Debug)]
-pub struct StepClock {
-    /// The step at which the run began, and the one after which it ends.
-    start: u64,
-    pub steps: u64,
-    /// When the run must end, with or without all steps.
-    deadline: Option<Instant>,
-    /// The first step of this process, and when it ended.
-    first: Option<(u64, Instant)>,
-    /// The last completed step.
-    done: u64,
-}
-
-impl StepClock {
-    pub fn new(job: &Job) -> Self {
-        let start = job.plan().parent.map_or(0, |parent| parent.step);
-        let steps = job.plan().train.stop_after;
-        Self { start, steps, deadline: job.deadline, first: None, done: 0 }
-    }
-
-    pub fn note_step(&mut self, step: u64) {
-        self.done = step;
-        self.first.get_or_insert((step, Instant::now()));
-    }
-
-    /// The steps of the run, without those of the run that it started from.
-    pub fn own_steps(&self) -> u64 {
-        self.steps.saturating_sub(self.start)
-    }
-
-    /// The share of those that is done, from 0 to 1.
-    pub fn share_done(&self) -> f64 {
-        self.done.saturating_sub(self.start) as f64 / self.own_steps().max(1) as f64
-    }
-
-    /// Estimated from the steps of this process.
-    pub fn seconds_left(&self) -> Option<f64> {
-        let (first, since) = self.first?;
-        let steps = self.done.checked_sub(first).filter(|steps| *steps > 0)?;
-        let each = since.elapsed().as_secs_f64() / steps as f64;
-        let left = each * self.steps.saturating_sub(self.done) as f64;
-        let until_deadline = self.deadline.map_or(f64::INFINITY, |end| {
-            end.saturating_duration_since(Instant::now()).as_secs_f64()
-        });
-        Some(left.min(until_deadline))
-    }
-}
-
-impl ProgressPrinter {
-    /// A printer for `job`, which is about to train.
-    pub fn new(job: &Job) -> Self {
+impl JobProgress {
+    /// A view of `job`, which is about to train.
+    pub fn new(job: &Job, stop: &StopSignal) -> Self {
         let plan = job.plan();
-        let dataset = job.loader.dataset();
-        let has_more = |part: &Dataset| {
-            part.num_heldout(plan.train.seq_len).is_ok_and(|all| all > plan.train.eval_sequences)
-        };
-        let is_loss_estimated = match dataset.sources() {
-            [] => has_more(dataset),
-            sources => sources.iter().any(|source| has_more(&source.dataset)),
+        let task = match job.start.is_from_scratch() {
+            true => "initializing the weights and running the first step",
+            false => "loading the checkpoint",
         };
         Self {
-            clock: StepClock::new(job),
+            line: StatusLine::until(stop),
+            start: plan.parent.map_or(0, |parent| parent.step),
+            end: plan.train.stop_after,
+            deadline: job.deadline,
             checkpoint_bytes: BYTES_PER_PARAMETER * plan.dims.trainable_parameters(),
-            is_loss_estimated,
-            started: Instant::now(),
-            last_line: None,
+            first: None,
+            logged_at: None,
             first_steps_s: Some(Vec::new()),
-            starting: Some(SlowNotice::new(summary::first_task(job))),
+            // With `train.sample_every`, the job reports the first sample like the others.
+            sample_dir: (plan.train.sample_every == 0).then(|| job.config().run.dir.clone()),
+            evaluated: None,
+            irregular_steps: 0,
+            starting: Some(SlowNotice::new(task)),
         }
     }
 
-    fn line(&self, text: &str) {
-        print_to_stderr(format_args!("{}  {text}{}\n", utc_time(), self.times()));
+    pub fn observe(&mut self, event: &TrainEvent<'_>) {
+        if self.starting.take().is_some() {
+            self.line.set(vec![StatusPart::new(0, "running the first step")]);
+        }
+        let is_shown = match event {
+            TrainEvent::Step(record) => return self.step(record),
+            TrainEvent::Evaluated(eval) => self.is_evaluation_due(eval.step),
+            TrainEvent::Skipped { .. } | TrainEvent::SpikeReproduced { .. } => {
+                self.irregular_steps += 1;
+                self.irregular_steps.is_power_of_two()
+            }
+            _ => true,
+        };
+        if is_shown { events::report(event) } else { events::log(event) }
     }
 
-    /// Time since the start and to the end, for logs.
-    fn times(&self) -> String {
-        let elapsed = format_duration(self.started.elapsed().as_secs_f64().round());
-        match self.clock.seconds_left() {
-            Some(left) => format!("  ({elapsed} elapsed, {} left)", format_duration(left.round())),
-            None => format!("  ({elapsed} elapsed)"),
+    /// The ending has the last evaluation.
+    fn is_evaluation_due(&mut self, step: u64) -> bool {
+        let interval = self.end.saturating_sub(self.start) / SHOWN_EVALUATIONS;
+        let is_due = self.evaluated.is_none_or(|last| step.abs_diff(last) >= interval);
+        if is_due {
+            self.evaluated = Some(step);
         }
+        is_due && step < self.end
     }
 
-    fn step(&mut self, step: u64, step_ms: f64, numbers: String) {
-        let is_first = self.clock.first.is_none();
-        self.clock.note_step(step);
-        if step == self.clock.steps
-            || self.last_line.is_none_or(|t| t.elapsed().as_secs() >= SECONDS_PER_LINE)
-        {
-            self.last_line = Some(Instant::now());
-            self.line(&format!("step {step:>6}/{}  {numbers}", self.clock.steps));
+    /// Folds a step into the status line or, without one, logs one every few seconds.
+    fn step(&mut self, record: &StepRecord) {
+        if let Some(sample) = self.sample_dir.take().and_then(|dir| SampleLog::read(&dir).pop()) {
+            events::show(&[ScreenLine::sample(sample), ScreenLine::Blank]);
         }
-        if is_first {
-            self.check_kill_timeout(step_ms / 1e3);
+        if self.first.is_none() {
+            self.first = Some((*record, Instant::now()));
+            let advice =
+                |timeout| kill_timeout_advice(timeout, record.seconds(), self.checkpoint_bytes);
+            if let Some(advice) = collective::open_mpi_kill_timeout().and_then(advice) {
+                events::report(&advice);
+            }
         }
-        self.forecast_once(step_ms / 1e3);
+        let left = self.seconds_left(record.step);
+        if terminal::has_status_line() {
+            return self.line.set(self.status_parts(record, left));
+        }
+        if record.step == self.end || self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            self.logged_at = Some(Instant::now());
+            let left = left.map(|seconds| format!(", {} left", format_duration(seconds.round())));
+            let done = 100.0 * self.share_done(record.step);
+            let progress = format!("{:.0}% done{}", done.floor(), left.unwrap_or_default());
+            events::report(&TrainEvent::Step(record).notice().detail(progress));
+        }
+        self.forecast_once(record);
+    }
+
+    fn status_parts(&self, record: &StepRecord, seconds_left: Option<f64>) -> Vec<StatusPart> {
+        let mut parts = vec![StatusPart::new(4, format!("step {} of {}", record.step, self.end))];
+        if let Some((first, _)) = self.first.filter(|_| record.loss.is_finite()) {
+            parts.push(StatusPart::loss(0, first.loss, record.loss));
+        }
+        parts.push(StatusPart::progress(1, self.share_done(record.step)));
+        parts.extend(seconds_left.map(|seconds| StatusPart::time_left(2, seconds)));
+        let speed = StatusPart::new(5, format_si(record.tokens_per_s, "") + " tokens/s");
+        parts.push(speed.with_tone(Tone::Faint));
+        parts
+    }
+
+    /// The share of the run's own steps that is done after `step`, from 0 to 1.
+    fn share_done(&self, step: u64) -> f64 {
+        step.saturating_sub(self.start) as f64 / self.end.saturating_sub(self.start).max(1) as f64
+    }
+
+    /// Estimated from the steps of this job, up to `step`.
+    fn seconds_left(&self, step: u64) -> Option<f64> {
+        let (first, since) = self.first?;
+        let steps = step.checked_sub(first.step).filter(|steps| *steps > 0)?;
+        let each = since.elapsed().as_secs_f64() / steps as f64;
+        let left = each * self.end.saturating_sub(step) as f64;
+        Some(self.until_deadline().map_or(left, |limit| left.min(limit.as_secs_f64())))
+    }
+
+    fn until_deadline(&self) -> Option<Duration> {
+        self.deadline.map(|end| end.saturating_duration_since(Instant::now()))
     }
 
     /// Says how long the run will take, as soon as its first steps tell.
-    fn forecast_once(&mut self, step_s: f64) {
+    fn forecast_once(&mut self, record: &StepRecord) {
+        let time_limit = self.until_deadline();
         let Some(steps_s) = &mut self.first_steps_s else { return };
-        steps_s.push(step_s);
-        let until_deadline = |end: Instant| end.saturating_duration_since(Instant::now());
-        let left = self.clock.steps.saturating_sub(self.clock.done);
-        if let Some(text) = forecast(steps_s, left, self.clock.deadline.map(until_deadline)) {
+        steps_s.push(record.seconds());
+        if let Some(text) = forecast(steps_s, self.end.saturating_sub(record.step), time_limit) {
             self.first_steps_s = None;
-            self.line(&text);
-        }
-    }
-
-    /// Warns if `mpirun` would kill the ranks before they can write a checkpoint.
-    fn check_kill_timeout(&self, step_s: f64) {
-        let Some(timeout) = collective::open_mpi_kill_timeout() else { return };
-        if let Some(words) = kill_timeout_advice(timeout, step_s, self.checkpoint_bytes) {
-            self.line(&words);
-        }
-    }
-
-    /// Prints a text sample from the current model.
-    pub fn sample(&self, step: u64, text: &str) {
-        self.line(&format!("step {step:>6}  sample:"));
-        print_to_stderr(summary::indented_sample(text) + "\n");
-    }
-}
-
-impl Observer for ProgressPrinter {
-    fn observe(&mut self, event: &TrainEvent<'_>) {
-        self.starting = None;
-        match event {
-            TrainEvent::Resuming { step, path } => {
-                self.line(&format!("step {step:>6}  continuing from {}", path.display()));
-            }
-            TrainEvent::Step(step) => {
-                let numbers = format!(
-                    "loss {:.4}  lr {:.2e}  |g| {:.3}  {:.0} tokens/s",
-                    step.loss, step.lr, step.grad_norm, step.tokens_per_s
-                );
-                self.step(step.step, step.step_ms, numbers);
-            }
-            TrainEvent::Skipped { step, what, deviations } => self.line(&format!(
-                "step {step:>6}  skipped: {what} is {deviations:.1} standard deviations \
-                 above its mean"
-            )),
-            TrainEvent::SpikeReproduced { step } => self.line(&format!(
-                "step {step:>6}  loss or gradient spike: repeating it gave the same bits, so the \
-                 likely cause is the data or the optimizer"
-            )),
-            TrainEvent::RolledBack { fault, step } => {
-                self.line(&format!("warning: {fault}; rolling back to step {step}"));
-            }
-            TrainEvent::Straggler(_) => {}
-            TrainEvent::Evaluated(eval) => {
-                let epsilon = eval.epsilon.map(|epsilon| format!(", epsilon {epsilon:.3} so far"));
-                let estimate = if self.is_loss_estimated { " (estimate)" } else { "" };
-                self.line(&format!(
-                    "step {:>6}  held-out loss {:.4}{estimate}, perplexity {:.2}{}",
-                    eval.step,
-                    eval.loss,
-                    eval.perplexity,
-                    epsilon.unwrap_or_default()
-                ));
-            }
-            TrainEvent::SourceEvaluated(eval) => {
-                self.line(&format!(
-                    "step {:>6}  loss {:.4} on {}",
-                    eval.step, eval.loss, eval.source
-                ));
-            }
-            TrainEvent::SampleDue(_) => {}
-            TrainEvent::Saved { step, path, hash } => {
-                let short = &hash.to_string()[..16];
-                self.line(&format!("step {step:>6}  saved {} (state {short})", path.display()));
-            }
-            TrainEvent::Exported { step, path } => {
-                self.line(&format!("step {step:>6}  exported {}", path.display()));
-            }
-            TrainEvent::Warning(text) => self.line(&format!("warning: {text}")),
+            events::report(&Notice::routine(text));
         }
     }
 }
@@ -231,7 +181,7 @@ impl SlowNotice {
         let _ = thread::Builder::new().name("notice".into()).spawn(move || {
             let is_slow = end.recv_timeout(NOTICE_DELAY) == Err(mpsc::RecvTimeoutError::Timeout);
             if is_slow && !terminal::has_status_line() {
-                print_to_stderr(format_args!("{}  {text}\n", utc_time()));
+                events::report(&Notice::routine(text));
             }
         });
         Self { _under_way: under_way, _line: line }
@@ -256,26 +206,30 @@ fn forecast(steps_s: &[f64], left: u64, time_limit: Option<Duration>) -> Option<
 }
 
 /// Advice for the next start, if `mpirun` kills the ranks before a step and its checkpoint finish.
-fn kill_timeout_advice(timeout: Duration, step_s: f64, checkpoint_bytes: u64) -> Option<String> {
+fn kill_timeout_advice(timeout: Duration, step_s: f64, checkpoint_bytes: u64) -> Option<Notice> {
     // It waits twice: before SIGTERM, and before SIGKILL.
     let given = 2.0 * timeout.as_secs_f64();
     let needed = step_s + checkpoint_bytes as f64 / SLOW_DISK_BYTES_PER_S;
     // No more than necessary, because mpirun also waits this long after every failure.
     let seconds = (needed.ceil() as u64).max(10);
     (needed > given).then(|| {
-        format!(
-            "warning: mpirun kills the ranks {} after Ctrl-C, but a step and a checkpoint can \
-             take {}. To keep the run, set this before the next mpirun:\n    \
-             export OMPI_MCA_odls_base_sigkill_timeout={seconds} \
-             PRTE_MCA_odls_base_sigkill_timeout={seconds}\n   ",
+        let text = format!(
+            "mpirun kills the ranks {} after Ctrl-C, but a step and a checkpoint can take {}",
             format_duration(given),
             format_duration(needed)
-        )
+        );
+        let command = format!(
+            "export OMPI_MCA_odls_base_sigkill_timeout={seconds} \
+             PRTE_MCA_odls_base_sigkill_timeout={seconds}"
+        );
+        Notice::warning(text).suggest("to keep the run, set this before the next mpirun", command)
     })
 }
 
-/// The shortest time between two plain lines.
-const SECONDS_PER_LINE: u64 = 2;
+/// The shortest time between two steps in a log.
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
+/// A terminal shows about this many of a run's evaluations. Its page has all.
+const SHOWN_EVALUATIONS: u64 = 10;
 /// The forecast comes after this many steps, or sooner once they have taken this many seconds.
 const FORECAST_STEPS: usize = 4;
 const FORECAST_S: f64 = 5.0;
@@ -295,9 +249,9 @@ mod tests {
         let second = Duration::from_secs(1);
         assert_eq!(kill_timeout_advice(second, 0.5, 1 << 20), None);
         assert_eq!(kill_timeout_advice(60 * second, 10.0, 5 << 30), None);
-        let words = kill_timeout_advice(second, 0.5, 10_000_000_000).unwrap();
+        let words = kill_timeout_advice(second, 0.5, 10_000_000_000).unwrap().to_string();
         assert!(words.contains("export OMPI_MCA_odls_base_sigkill_timeout=101"), "{words}");
-        assert!(kill_timeout_advice(second, 5.0, 0).unwrap().contains("timeout=10 "));
+        assert!(kill_timeout_advice(second, 5.0, 0).unwrap().to_string().contains("timeout=10 "));
     }
 
     #[test]

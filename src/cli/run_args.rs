@@ -9,7 +9,7 @@ use neuroshard_base::shell::quote;
 use super::settings::key_of;
 use super::{Failure, values};
 use crate::config::{parse_count, parse_size};
-use crate::job::{self, ConfigError, JobConfig, ResumeMode};
+use crate::job::{self, ConfigError, JobConfig, PathKind, ResumeMode, command_line};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct RunArgs {
@@ -46,7 +46,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "RANK", value_parser = positive_integer())]
     pub lora: Option<usize>,
     /// Continue a run from its latest checkpoint, exactly as if it had never stopped. Name the run,
-    /// or add --resume to the command that started it.
+    /// unless it is the only one here, or add --resume to the command that started it.
     #[arg(long, value_name = "RUN", conflicts_with = "resume_or_start")]
     pub resume: Option<Option<PathBuf>>,
     /// Resume the run if it exists, and start it otherwise. For jobs that a scheduler requeues.
@@ -90,7 +90,7 @@ impl RunArgs {
             (None, true) => ResumeMode::IfPresent,
             (None, false) => ResumeMode::Never,
         };
-        Ok(JobConfig {
+        let mut config = JobConfig {
             dir: resumed.or_else(|| self.out.clone()),
             data: self.data.clone(),
             file: self.config.clone(),
@@ -99,7 +99,16 @@ impl RunArgs {
             tokens: self.tokens,
             resume,
             from: self.from.clone(),
-        })
+        };
+        let default = JobConfig::default().run_dir()?;
+        if resume == ResumeMode::Always
+            && config.dir.is_none()
+            && config.file.is_none()
+            && config.run_dir().is_ok_and(|dir| dir == default && !RunDir::new(&dir).has_run())
+        {
+            config.dir = only_run()?;
+        }
+        Ok(config)
     }
 
     /// The number of ranks that run as threads, if it is given.
@@ -165,6 +174,19 @@ impl RunArgs {
         }
         Ok(())
     }
+}
+
+/// The run that `--resume` means if nothing names one: the only one that `status` lists.
+fn only_run() -> Result<Option<PathBuf>, Failure> {
+    let listed = job::list_directory(Path::new("."));
+    let runs = listed.iter().filter(|(_, kind)| *kind == PathKind::Run);
+    let runs = Vec::from_iter(runs.map(|(path, _)| path.strip_prefix(".").unwrap_or(path)));
+    if runs.len() <= 1 {
+        return Ok(runs.first().map(PathBuf::from));
+    }
+    let command = |run: &&Path| command_line(["train", "--resume", &run.to_string_lossy()]);
+    let commands = Vec::from_iter(runs.iter().map(command)).join("\n  ");
+    Err(format!("--resume: there are {} runs here; name one:\n  {commands}", runs.len()).into())
 }
 
 /// Explains a DATA argument that was probably meant as something else.

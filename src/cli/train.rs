@@ -3,15 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use neuroshard_base::metrics::StepRecord;
 use neuroshard_train::collective;
-use neuroshard_train::train::Observer;
+use neuroshard_train::train::TrainEvent;
 
 use super::interrupt::ExitOnSignal;
-use super::live_run::{self, LiveRun};
 use super::output::Stdout;
-use super::progress::{ProgressPrinter, SlowNotice};
+use super::progress::{JobProgress, SlowNotice};
 use super::run_args::RunArgs;
-use super::{CommandStatus, Failure, ranks, summary, terminal};
+use super::terminal::ScreenLine;
+use super::{CommandStatus, Failure, events, ranks, summary};
 use crate::job::{Job, JobEvent, JobOptions, JobOutcome, ResumeMode, StopSignal};
 use crate::report::LivePage;
 
@@ -60,7 +61,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let job = Job::open(&config, options).map_err(|error| args.run.name_flags(error))?;
         drop((opening, interruptible));
         if rank.is_rank_zero() {
-            print_start(&job, out)?;
+            out.show(&summary::opening(&job)?)?;
         }
         let mut printer = Printer::new(&stop, begun);
         let mut page = LivePage::default();
@@ -70,7 +71,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
                 printer.print(event);
             }
         });
-        printer.close();
+        printer.progress = None;
         page.finish(outcome.as_ref().map(Some));
         let outcome = outcome?;
         if rank.is_rank_zero() {
@@ -109,11 +110,11 @@ pub fn lead_pool(
         if let JobEvent::Started(job) = event
             && std::mem::take(&mut is_first)
         {
-            let _ = print_start(job, out);
+            _ = summary::opening(job).and_then(|lines| out.show(&lines));
         }
         printer.print(event);
     });
-    printer.close();
+    printer.progress = None;
     page.finish(outcome.as_ref().map(Option::as_ref));
     match outcome? {
         Some(outcome) if outcome.is_finished() => {
@@ -129,54 +130,40 @@ pub fn lead_pool(
     Ok(CommandStatus::Stopped)
 }
 
-fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
-    if terminal::is_live() { live_run::show_opening(job) } else { summary::print_start(job, out) }
-}
-
-/// Prints the progress of a job to stderr: live if that is a terminal, and otherwise as a log.
+/// Prints the events of a run to stderr, and then its ending.
 struct Printer<'a> {
     stop: &'a StopSignal,
     begun: Instant,
-    live: Option<LiveRun>,
-    log: Option<ProgressPrinter>,
-    /// It outlasts the formations of a pool.
-    first_loss: Option<f64>,
+    /// That of the current job. A pool starts another whenever its machines change.
+    progress: Option<JobProgress>,
+    /// The first step of this process.
+    first_step: Option<StepRecord>,
 }
 
 impl<'a> Printer<'a> {
     fn new(stop: &'a StopSignal, begun: Instant) -> Self {
-        Self { stop, begun, live: None, log: None, first_loss: None }
+        Self { stop, begun, progress: None, first_step: None }
     }
 
     fn print(&mut self, event: JobEvent<'_>) {
-        match (event, &mut self.live, &mut self.log) {
-            (JobEvent::Started(job), ..) if terminal::has_status_line() => {
-                self.close();
-                self.live = Some(LiveRun::new(job, self.stop, self.first_loss));
+        match event {
+            JobEvent::Started(job) => self.progress = Some(JobProgress::new(job, self.stop)),
+            JobEvent::Train(event) => {
+                if let TrainEvent::Step(record) = event {
+                    self.first_step.get_or_insert(*record);
+                }
+                if let Some(progress) = &mut self.progress {
+                    progress.observe(&event);
+                }
             }
-            (JobEvent::Started(job), _, log) => *log = Some(ProgressPrinter::new(job)),
-            (JobEvent::Train(event), Some(live), _) => live.observe(&event),
-            (JobEvent::Train(event), _, Some(log)) => log.observe(&event),
-            (JobEvent::Sample { step, text }, Some(live), _) => live.sample(step, text),
-            (JobEvent::Sample { step, text }, _, Some(log)) => log.sample(step, text),
-            (_, None, None) => {}
-        }
-    }
-
-    /// Ends the status line, and the notice of a slow start.
-    fn close(&mut self) {
-        self.log = None;
-        if let Some(live) = self.live.take() {
-            self.first_loss = live.first_loss;
+            JobEvent::Sample { step, text } => {
+                events::show(&[summary::sample_after(step, text), ScreenLine::Blank]);
+            }
         }
     }
 
     fn print_end(&self, outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
-        if terminal::is_live() {
-            live_run::show_ending(outcome, dir, self.first_loss, self.begun.elapsed(), out)
-        } else {
-            summary::print_end(outcome, dir, out)
-        }
+        summary::print_ending(outcome, dir, self.first_step, self.begun.elapsed(), out)
     }
 }
 

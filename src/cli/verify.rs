@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::output::{Stdout, print_to_stderr, printable};
 use super::progress::SlowNotice;
 use super::{CommandStatus, Failure, error_lines};
-use crate::job::{self, Check, TrustAnchor, Verification, VerifyOutcome};
+use crate::job::{self, Check, PathKind, TrustAnchor, Verification, VerifyOutcome};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
@@ -24,6 +24,8 @@ pub struct Args {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    #[arg(from_global)]
+    verbose: bool,
 }
 
 const AFTER_HELP: &str = "\
@@ -40,7 +42,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let notice = SlowNotice::new("verifying");
     let found = job::verify(&args.path, args.trust.as_ref())?;
     drop(notice);
-    let printed = if args.json { out.json(&to_json(&found)) } else { print(&found, out) };
+    let printed =
+        if args.json { out.json(&to_json(&found)) } else { print(&found, args.verbose, out) };
     let status = match found.outcome() {
         VerifyOutcome::Verified => CommandStatus::Done,
         VerifyOutcome::Invalid => CommandStatus::Failed,
@@ -58,15 +61,17 @@ pub fn parse_trust(text: &str) -> Result<TrustAnchor, &'static str> {
     }
 }
 
-fn print(found: &Verification, out: &mut Stdout) -> Result<(), Failure> {
+fn print(found: &Verification, is_verbose: bool, out: &mut Stdout) -> Result<(), Failure> {
     // Names come from the files, and must not be able to forge a line.
     let one_row = |text: &str| printable(text).replace('\n', " ");
-    for (name, value) in &found.facts {
+    let facts = found.facts.iter().filter(|(name, _)| is_verbose || !MINOR_FACTS.contains(name));
+    for (name, value) in facts {
         let value = value.as_str().map_or_else(|| value.to_string(), one_row);
         out.line(format_args!("{:11} {value}", label(name)))?;
     }
     let mut checks = Vec::from_iter(&found.checks);
-    checks.sort_by_key(|check| check.outcome);
+    // The limits come first, so that the checks that decide are next to the verdict.
+    checks.sort_by_key(|check| (check.outcome != VerifyOutcome::NotCovered, check.outcome));
     for check in checks {
         let label = match check.outcome {
             VerifyOutcome::Verified => "verified",
@@ -79,7 +84,13 @@ fn print(found: &Verification, out: &mut Stdout) -> Result<(), Failure> {
             print_to_stderr(error_lines(cause.as_ref()));
         }
     }
-    Ok(())
+    let verdict = match found.outcome() {
+        VerifyOutcome::Verified if found.kind == PathKind::FraudProof => "the fraud is proven",
+        VerifyOutcome::Verified => "it passes",
+        VerifyOutcome::Invalid => "it FAILS",
+        VerifyOutcome::NotCovered | VerifyOutcome::Inconclusive => "no verdict",
+    };
+    out.line(format_args!("{:11} {verdict}", "result"))
 }
 
 /// The label of a fact, which fits the first column.
@@ -108,3 +119,6 @@ fn to_json(found: &Verification) -> Value {
     }
     value
 }
+
+/// The facts that only `--verbose` and `--json` print.
+const MINOR_FACTS: [&str; 5] = ["member", "key", "founder", "span_start", "federation_name"];

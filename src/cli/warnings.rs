@@ -7,6 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{env, fmt};
 
+use neuroshard_base::event;
 use neuroshard_kernels::backend;
 use neuroshard_train::collective;
 use tracing::{Event, Level, Subscriber};
@@ -17,10 +18,9 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{EnvFilter, Layer};
 
-use super::events::utc_time;
+use super::events::{render_message, utc_time};
 use super::output::Stderr;
 use super::preparations::Preparations;
-use super::terminal::{self, Appearance, ScreenLine, Tone};
 use crate::progress::TARGET;
 
 /// How a log shows warnings.
@@ -83,9 +83,9 @@ where
         let mut message = String::new();
         context.format_fields(Writer::new(&mut message), event)?;
         let start = if self.is_log { format!("{} ", utc_time()) } else { String::new() };
-        let line = match *event.metadata().level() {
-            Level::ERROR => format!("error: {message}"),
-            Level::WARN => format!("warning: {message}"),
+        let level = match *event.metadata().level() {
+            Level::ERROR => event::Level::Error,
+            Level::WARN => event::Level::Warning,
             // These were requested through RUST_LOG, which filters by module.
             level => {
                 let level = level.as_str().to_lowercase();
@@ -97,19 +97,12 @@ where
         if printed.len() >= MAX_REMEMBERED {
             printed.clear();
         }
-        if printed.get(&line).is_some_and(|at| !self.is_log || at.elapsed() < REPEAT_INTERVAL) {
+        if printed.get(&message).is_some_and(|at| !self.is_log || at.elapsed() < REPEAT_INTERVAL) {
             return Ok(());
         }
-        printed.insert(line.clone(), Instant::now());
-        if !terminal::is_live() {
-            return writeln!(writer, "{start}{line}");
-        }
-        let lines = match *event.metadata().level() {
-            Level::ERROR => ScreenLine::event_with_details(Tone::Bad, &line),
-            _ => ScreenLine::event_with_details(Tone::Warning, &message),
-        };
-        let appearance = Appearance::detect();
-        lines.iter().try_for_each(|line| writer.write_str(&line.render(&appearance)))
+        writer.write_str(&render_message(level, &message, &start))?;
+        printed.insert(message, Instant::now());
+        Ok(())
     }
 }
 

@@ -185,7 +185,8 @@ fn data_uses(
         let stories = DataUse { name, unit: "sequence", count: None, epochs: None };
         return Ok(Vec::from_iter(has_stories.then_some(stories)));
     };
-    let read = plan.own_steps() as f64 * plan.train.batch_sequences as f64;
+    // It includes what the runs that this one continues have read.
+    let read = plan.next_sequence(plan.train.stop_after) as f64;
     let unit =
         dataset.filter(|_| plan.privacy.is_on()).map_or("sequence", Dataset::privacy_unit_name);
     let data_use = |name: String, count: u64, share: f64| {

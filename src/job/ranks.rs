@@ -13,6 +13,7 @@ use neuroshard_kernels::backend::cuda::device::CudaError;
 use neuroshard_kernels::backend::cuda::driver::{GpuInfo, detect_gpus};
 use neuroshard_kernels::backend::{DeviceKind, Unavailable};
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_page::count;
 use neuroshard_train::collective::mpi::MpiBinding;
 use neuroshard_train::collective::{
     BindPreference, Binding, Communicator, ConnectedRanks, CpuAssignment, Oversubscription,
@@ -68,6 +69,31 @@ pub struct RankMesh {
     pub link: Option<String>,
     /// Every rank's share of its host's cores or GPUs, for logs.
     pub bindings: Vec<String>,
+}
+
+impl RankMesh {
+    /// How the ranks divide the work.
+    pub(crate) fn describe(&self) -> String {
+        let Self { mesh, link, bindings } = self;
+        format!(
+            "{} in {} x {}, {} shards; {}{}",
+            count(bindings.len() as u64, "rank"),
+            count(mesh.stages() as u64, "stage"),
+            mesh.dp_group().size(),
+            mesh.shards(),
+            mesh.world().describe(),
+            link.as_ref().map_or(String::new(), |link| format!("; gradients {link}"))
+        )
+    }
+
+    /// Where the first ranks run.
+    pub(crate) fn details(&self) -> Vec<String> {
+        let mut lines = Vec::from_iter(self.bindings.iter().take(MAX_LISTED_RANKS).cloned());
+        if self.bindings.len() > MAX_LISTED_RANKS {
+            lines.push(format!("… and {} more", self.bindings.len() - MAX_LISTED_RANKS));
+        }
+        lines
+    }
 }
 
 /// The memory of one process, in bytes.
@@ -397,3 +423,4 @@ const MAX_THREAD_RANKS: usize = 64;
 const BINDING_BYTES: usize = 96;
 /// The same for the PCI address of a GPU.
 const BUS_ID_BYTES: usize = 32;
+const MAX_LISTED_RANKS: usize = 64;

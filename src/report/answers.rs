@@ -4,7 +4,7 @@ use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_page::{Answer, Series, Severity, format_count, format_loss};
 
-use super::diagnosis::{Finding, OVERFITTING};
+use super::diagnosis::{Finding, OVERFITTING, WORSE_THAN_PARENT};
 use super::training::TrainingRun;
 use crate::job::{RunState, RunStatus, command_line};
 
@@ -40,10 +40,18 @@ pub(super) fn learning(run: &TrainingRun, findings: &[Finding]) -> (Answer, [Ser
     }
     let by_training = Answer::learning(&training);
     let mut answer = Answer::learning(&held_out);
-    if let Some(finding) = findings.iter().find(|finding| finding.headline == OVERFITTING) {
-        answer.verdict = "No longer: it is overfitting".into();
-        answer.detail = finding.text.clone();
-        answer.severity = Severity::Warning;
+    if let Some((eval, ..)) = run.steps.evals.last().filter(|(eval, ..)| eval.step < run.step()) {
+        answer.detail += &format!(" It was last measured after step {}.", format_count(eval.step));
+    }
+    for (headline, verdict) in [
+        (WORSE_THAN_PARENT, "No: it has become worse"),
+        (OVERFITTING, "No longer: it is overfitting"),
+    ] {
+        if let Some(finding) = findings.iter().find(|finding| finding.headline == headline) {
+            answer.verdict = verdict.into();
+            answer.detail = finding.text.clone();
+            answer.severity = Severity::Warning;
+        }
     }
     // Evaluations are rare, so the steps may show a trend or a divergence first.
     let is_undecided = answer.severity == Severity::Waiting && held_out.points.len() < FEW_LOSSES;
@@ -93,9 +101,12 @@ pub(super) fn action(run: &TrainingRun, condition: &RunCondition, findings: &[Fi
         let status = Some(command_line(["status", dir]));
         return act("Yes: training failed", failure, Severity::Critical, status);
     }
+    if let Some(finding) = findings.iter().find(|finding| finding.is_setback()) {
+        let command = chat.filter(|_| condition.state == Some(RunState::Finished));
+        return act(finding.headline, &finding.text, Severity::Warning, command);
+    }
     if is_getting_worse(run, findings) {
-        let detail = findings.first().map_or(WORSE, |finding| &finding.text);
-        return act("Yes: check its settings", detail, Severity::Warning, None);
+        return act("Yes: check its settings", WORSE, Severity::Warning, None);
     }
     match (&condition.state, findings.first()) {
         (Some(RunState::Stopped), _) if condition.lacks_checkpoint => {
@@ -124,6 +135,15 @@ pub(super) fn action(run: &TrainingRun, condition: &RunCondition, findings: &[Fi
             let detail = "Its files do not say whether it is still training.";
             act("Check its state", detail, Severity::Waiting, Some(command_line(["status", dir])))
         }
+    }
+}
+
+/// Why more of the same training would do harm, as [`action`] says it.
+pub(super) fn setback(run: &TrainingRun) -> Option<String> {
+    let findings = run.diagnosis();
+    match findings.iter().find(|finding| finding.is_setback()) {
+        Some(finding) => Some(finding.text.clone()),
+        None => is_getting_worse(run, &findings).then(|| WORSE.to_owned()),
     }
 }
 

@@ -21,16 +21,27 @@ pub(super) struct Finding {
     pub text: String,
 }
 
+impl Finding {
+    /// Whether the model is getting worse, so that more of the same training would do harm.
+    pub fn is_setback(&self) -> bool {
+        [DIVERGING, OVERFITTING, WORSE_THAN_PARENT].contains(&self.headline)
+    }
+}
+
+const DIVERGING: &str = "Lower the learning rate";
 /// The headline for a held-out loss that rises while the training loss falls.
 pub(super) const OVERFITTING: &str = "Use more data";
+/// The headline for a run that ends with a higher held-out loss than it has inherited.
+pub(super) const WORSE_THAN_PARENT: &str = "Keep the earlier model";
 
 /// Returns all findings for a run with these `settings`, most severe first.
 pub(super) fn diagnose(steps: &Steps, settings: &FlatSettings) -> Vec<Finding> {
     let run = Curve::new(steps, settings);
     [
         ("Keep this page private", run.private()),
-        ("Lower the learning rate", run.rising()),
+        (DIVERGING, run.rising()),
         (OVERFITTING, run.by_heart()),
+        (WORSE_THAN_PARENT, run.worse_than_parent()),
         ("Look into the skipped steps", run.left_out()),
         ("Look into the flat loss", run.flat()),
         ("Decay the learning rate", run.constant_rate()),
@@ -106,7 +117,9 @@ impl<'a> Curve<'a> {
 
     /// Overfitting: the held-out loss rises while the training loss falls.
     fn by_heart(&self) -> Option<String> {
-        let evals = &self.steps.evals;
+        // A continued run raises the learning rate again, and so at first falls behind its parent.
+        let inherited = usize::from(self.steps.parent_eval().is_some());
+        let evals = &self.steps.evals[inherited..];
         let (best, held_out) = least(evals.iter().map(|(eval, ..)| eval.loss))?;
         let (last, ..) = evals.last()?;
         let falls = self.losses.last()? <= &least(self.losses.iter().copied())?.1;
@@ -118,11 +131,32 @@ impl<'a> Curve<'a> {
         (falls && rises).then(|| {
             format!(
                 "The held-out loss was lowest after step {} ({}) and is now {}, while the \
-                 training loss keeps falling: the model is overfitting. Use more data or fewer \
-                 steps.",
+                 training loss keeps falling: the model is overfitting. Add more text, or train \
+                 for fewer steps.",
                 evals[best].0.step,
                 loss(held_out),
                 loss(last.loss)
+            )
+        })
+    }
+
+    /// A continued run that has ended with a higher held-out loss than its parent.
+    fn worse_than_parent(&self) -> Option<String> {
+        let before = self.steps.parent_eval()?.loss;
+        let (last, ..) = self.steps.evals.last()?;
+        let is_over = self.setting("train.steps").parse() == Ok(last.step);
+        let training =
+            self.losses.last().copied().or(self.steps.steps.last().map(|it| it.0.loss))?;
+        let remedy = match RISE * training < before {
+            true => "The training loss is much lower, so the model is overfitting: add more text.",
+            false => "Add more text, or try a lower --lr.",
+        };
+        (is_over && last.loss > before).then(|| {
+            format!(
+                "The held-out loss is {}, but it was {} for the model that this run started from. \
+                 {remedy}",
+                loss(last.loss),
+                loss(before)
             )
         })
     }

@@ -15,7 +15,7 @@ mod run_table;
 mod steps;
 mod training;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use answers::RunCondition;
 pub use error::Error;
@@ -47,6 +47,12 @@ pub fn diagnose(paths: &[PathBuf]) -> Result<Vec<String>, Error> {
         all.extend(run.diagnosis().iter().map(|finding| format!("{}: {}", run.name, finding.text)));
     }
     Ok(all)
+}
+
+/// Why more of the same training would harm the run in `dir`, in the words of its page: it overfits,
+/// diverges, or is worse than its parent. `None` also if its metrics cannot be read.
+pub fn setback(dir: &Path) -> Option<String> {
+    answers::setback(&TrainingRun::read(dir, String::new()).ok()?)
 }
 
 /// Reads the training runs in `paths`.

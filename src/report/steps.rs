@@ -91,7 +91,8 @@ impl Steps {
     pub fn push(&mut self, record: MetricsRecord) {
         match record {
             MetricsRecord::Step(step) => {
-                let tokens_before = self.steps.last().map_or(0, |(last, _)| last.tokens);
+                let last = self.steps.last().map(|(last, _)| last.tokens);
+                let tokens_before = last.unwrap_or_else(|| self.start_at(&step));
                 let totals = &mut self.totals;
                 totals.steps += 1;
                 totals.skipped += usize::from(step.skipped);
@@ -117,6 +118,28 @@ impl Steps {
             }
             MetricsRecord::Unknown => {}
         }
+    }
+
+    /// Returns the tokens before the `first` step, which the run's parent has trained on, and moves
+    /// the parent's held-out loss there.
+    fn start_at(&mut self, first: &StepRecord) -> u64 {
+        if first.step <= 1 {
+            return 0;
+        }
+        let own = (first.tokens_per_s * first.seconds()).round() as u64;
+        let inherited = first.tokens.saturating_sub(own);
+        self.curves = Curves::default();
+        if let Some((eval, ..)) = self.evals.last() {
+            self.curves.held_out_loss.add([inherited as f64, eval.loss]);
+        }
+        inherited
+    }
+
+    /// The evaluation before the first step, if the run continues another one.
+    pub fn parent_eval(&self) -> Option<EvalRecord> {
+        let (eval, ..) = self.evals.first()?;
+        let (first, _) = self.steps.first()?;
+        (eval.step < first.step).then_some(*eval)
     }
 
     /// Tokens trained on at `step`. A federation's node may log an evaluation after later steps.

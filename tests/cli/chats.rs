@@ -265,8 +265,8 @@ fn a_model_pretrained_here_learns_to_answer_and_to_stop() {
         --seq-len=32");
     let said = ok("train --out chat --from=base --set=data.dir=yes --set=train.batch_sequences=1 \
         --set=train.steps=40 --set=optim.lr=0.02");
-    let sample = said.split_once("sample\n    > Hello!\n").expect(&said).1;
-    assert!(sample.starts_with("    it is\n") && !sample.contains("<|"), "{said}");
+    let sample = said.split_once("writes:\n  │ > Hello!\n").expect(&said).1;
+    assert!(sample.starts_with("  │ it is\n") && !sample.contains("<|"), "{said}");
     assert_eq!(ok("chat chat say --temperature=0"), "it is\n");
 }
 

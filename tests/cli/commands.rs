@@ -76,7 +76,7 @@ fn the_commands_succeed(profile: &str) {
     // Each command prints the arithmetic of its result.
     assert_eq!(eval["profile"], profile);
     neuroshard(&["eval", run, "--sequences", "1"]).shown();
-    let spoken = neuroshard(&["chat", run, "", "--tokens", "1"]).ok().stderr;
+    let spoken = neuroshard(&["chat", run, "", "--tokens", "1", "--verbose"]).ok().stderr;
     assert!(spoken.contains(profile), "{spoken}");
     let device = std::fs::read_to_string(dir.join("device.json")).unwrap();
     let device: serde_json::Value = serde_json::from_str(&device).unwrap();

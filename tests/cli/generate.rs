@@ -26,7 +26,7 @@ fn batched_generation_matches_single_prompts() {
 
     let samples: String =
         ["7", "8", "9"].map(|seed| format!("[seed {seed}] {}\n", alone(&word, seed))).concat();
-    let got = generate(&[&word, "--seed", "7", "--samples", "3"]).ok();
+    let got = generate(&[&word, "--seed", "7", "--samples", "3", "--verbose"]).ok();
     assert_eq!(got.stdout, samples);
     assert!(got.stderr.contains("tokens/s after the first"), "{}", got.stderr);
 

@@ -134,7 +134,7 @@ fn killed_ranks_do_not_change_the_result() {
         sleep(Duration::from_millis(next(60)));
         // Kills one rank, the other, or both. Before the ranks connect it kills both: only a
         // launcher could notify the other rank.
-        let met = fs::read_to_string(&job.words).unwrap().contains("ranks     2");
+        let met = fs::read_to_string(&job.words).unwrap().contains("ranks       2");
         let victims = match next(3) {
             0 if met => vec![0],
             1 if met => vec![1],

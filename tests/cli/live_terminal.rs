@@ -33,15 +33,16 @@ fn a_run_has_an_opening_events_and_a_result() {
         "Training a model of",
         &page,
         "At the start, the model writes:",
-        "\n · step 20: loss ",
+        "\n · step 20: held-out loss ",
         "After step 40, the model writes:",
         "Trained up to step 40",
-        " → ",
+        "state hash",
         "try the model",
     ] {
         rest = rest.split_once(words).unwrap_or_else(|| panic!("no `{words}` in\n{text}")).1;
     }
     assert!(!has_log_line(&text) && !text.contains("tokens/s"), "{text}");
+    assert!(!text.contains("optimizer"), "a routine line of the opening is shown:\n{text}");
     assert!(run.written().contains("\x1b[1m"));
 }
 

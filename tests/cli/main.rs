@@ -15,6 +15,7 @@ mod chat_templates;
 mod chats;
 mod commands;
 mod config;
+mod continued_runs;
 mod conversation;
 mod dataset;
 mod document_masking;

@@ -147,6 +147,7 @@ fn a_plan_lists_every_memory_class_and_cost() {
         "--set=parallel.zero=1",
         "--memory",
         "1GiB,512MiB",
+        "--verbose",
     ];
     let printed = neuroshard(&args).shown().stdout;
     assert!(printed.contains("512.0 MiB"), "{printed}");
@@ -163,7 +164,7 @@ fn a_job_that_does_not_fit_is_refused_with_the_memory_table() {
 fn the_checkpoint_copy_counts_against_the_host_of_a_gpu() {
     let plan = |more: &[&str]| {
         let args = ["plan", "--size", "1b", "--memory", "24GB", "--set", "model.recompute=true"];
-        neuroshard(&[&args[..], more].concat())
+        neuroshard(&[&args[..], &["--verbose"], more].concat())
     };
     assert!(plan(&[]).ok().stdout.contains("total on the host"));
     assert!(plan(&["--hardware", "host-memory=16GiB"]).ok().stdout.contains("checkpoint copy"));

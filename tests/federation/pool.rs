@@ -182,7 +182,7 @@ fn a_pool_continues_from_a_model_that_only_the_leader_has() {
     assert_eq!(pool.exit_code(leader), 0, "{}", pool.log("leader"));
     pool.assert_same_as_alone(&pool.path("leader", "run"), from);
     // The summary counts only this run's steps.
-    assert!(pool.log("leader").contains("training  2 steps"), "{}", pool.log("leader"));
+    assert!(pool.log("leader").contains("length      2 steps"), "{}", pool.log("leader"));
 }
 
 #[test]
@@ -294,7 +294,7 @@ fn a_crashed_machine_returns_and_an_operator_removes_another() {
     pool.progresses();
     assert_eq!(pool.exit_code(pool.join("a")), 1);
     let log = pool.log("leader");
-    assert!(!log.contains("--resume") && log.contains("Z  pool  a has joined"), "{log}");
+    assert!(!log.contains("--resume") && log.contains("Z pool: a has joined"), "{log}");
 }
 
 #[test]

@@ -79,7 +79,7 @@ class Pool:
         return int(re.search(r"peak memory +(\d+)", output)[1])
 
     def placement(self):
-        return re.findall(r"pool +(.* has layer.*)", self.log())[-1]
+        return re.findall(r"pool: (.* has layer.*)", self.log())[-1]
 
 
 def check(is_so, otherwise):
@@ -157,7 +157,7 @@ def kills(args):
     interval, lost, pauses, draw = 10, [], [], random.Random(args.seed)
     pool = Pool(args, HOSTS, [*SMALL, "train.steps=1000000", f"train.checkpoint_every={interval}"], 60.5)
     done = lambda: len(pool.steps())
-    starts = lambda: re.findall(r"step +(\d+) +continuing from", pool.log())
+    starts = lambda: re.findall(r"step (\d+): continuing from", pool.log())
     pool.start_all()
     pool.wait("a checkpoint", lambda: "saved" in pool.log())
     for _ in range(args.kills):

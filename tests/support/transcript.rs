@@ -82,13 +82,11 @@ static HASH: LazyLock<Regex> = LazyLock::new(|| compile(r"\b(?:[0-9a-f]{8})+\b")
 static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
     let masks = [
         (r"\d{4}-\d\d-\d\dT[\d:.]+Z", "[time]"),
-        // What a model writes, and the samples that only a slow run has time for.
+        // What a model writes.
         (r"^(.*(?:sample|writes):?\n)(?:(?:! )?  .*\n)+", "${1}    [text]\n"),
-        (r"^! \[time\].*(?:sample|writes):\n.*\n", ""),
         // Lines that appear only if something is slow.
         (r"^! .*(?: \.\.\.|since the start|so far, .* left)\n", ""),
         (r"^! .*(?:\d tokens/s|will take about|straggler).*\n", ""),
-        (r" +\([^()\n]* elapsed[^()\n]*\)", ""),
         // The machine.
         (r"[\w./-]*\.tmp[[:alnum:]]{6}", "[tmp]"),
         (r"127\.0\.0\.1:\d{5}", "127.0.0.1:[port]"),

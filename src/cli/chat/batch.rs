@@ -18,7 +18,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut model = args.model.open(Some(longest + args.tokens.unwrap_or(DEFAULT_CONTEXT)))?;
     let (requests, mut outputs) = prepare(args, &model, &prompts)?;
     let Some(first) = outputs.first() else { return Err(NO_PROMPT.into()) };
-    let mut header = format!("profile {} on {}\n", model.profile(), model.device());
+    let mut header = String::new();
+    if args.verbose {
+        header += &format!("profile {} on {}\n", model.profile(), model.device());
+    }
     if first.parser.is_none() && !args.raw {
         header += &format!("{}\n", args.why_text_is_continued());
     }
@@ -56,7 +59,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             cut.max_tokens
         ));
     }
-    if let Some(rate) = generation.tokens_per_second() {
+    if let Some(rate) = generation.tokens_per_second().filter(|_| args.verbose) {
         print_to_stderr(format_args!("{rate:.1} tokens/s after the first\n"));
     }
     Ok(CommandStatus::Done)

@@ -67,6 +67,8 @@ pub struct Args {
     /// them. Use it for untrusted text. Chat messages are always read this way.
     #[arg(long, help_heading = "Advanced")]
     split_special_tokens: bool,
+    #[arg(from_global)]
+    verbose: bool,
 }
 
 const EXAMPLES: &str = "\

@@ -3,15 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use neuroshard_base::plot::format_si;
 use neuroshard_node::pool::{MIN_MACHINE_BYTES, PoolEvent, PoolObserver, request_removal};
 
 use super::pool_start;
-use crate::cli::events::utc_time;
-use crate::cli::output::{Stdout, print_to_stderr};
-use crate::cli::terminal::{self, ScreenLine, StatusLine, StatusPart, Tone};
+use crate::cli::output::Stdout;
+use crate::cli::terminal::{StatusLine, StatusPart};
 use crate::cli::values::parse_size;
-use crate::cli::{CommandStatus, Failure};
+use crate::cli::{CommandStatus, Failure, events};
 use crate::job::StopSignal;
 
 #[derive(Debug, clap::Subcommand)]
@@ -66,41 +64,13 @@ pub(super) fn machine_observer(stop: &StopSignal) -> PoolObserver {
     let say = move |text: &str| line.set(vec![StatusPart::new(0, text)]);
     say("connecting to the pool's leader");
     Arc::new(move |event| {
-        match &event {
+        match event {
             PoolEvent::Reconnecting(_) => say("waiting for the pool's leader"),
             PoolEvent::Admitted => say("in the pool"),
             _ => {}
         }
-        print_event(event);
+        events::report(&event);
     })
-}
-
-pub(super) fn print_event(event: PoolEvent) {
-    let tone = match event {
-        PoolEvent::Joined(_) | PoolEvent::Admitted => Tone::Good,
-        PoolEvent::Left(..) | PoolEvent::Refused(_) | PoolEvent::Reconnecting(_) => Tone::Warning,
-        PoolEvent::Notice(_) => Tone::Plain,
-    };
-    let text = match event {
-        PoolEvent::Joined(machine) => format!(
-            "{} has joined: {} MiB for layers, {}, {}, round trip {:.0} ms",
-            machine.offer.name,
-            machine.profile.budget.bytes >> 20,
-            format_si(machine.profile.flops_per_s, "FLOP/s"),
-            format_si(8.0 * machine.profile.bytes_per_s, "bit/s"),
-            2e3 * machine.profile.latency_s
-        ),
-        PoolEvent::Left(name, reason) => format!("{name} has left: {reason}"),
-        PoolEvent::Refused(reason) => format!("refused {reason}"),
-        PoolEvent::Admitted => "joined".to_owned(),
-        PoolEvent::Reconnecting(reason) => format!("waiting for the leader at {reason}"),
-        PoolEvent::Notice(text) => text,
-    };
-    if terminal::is_live() {
-        terminal::show(&ScreenLine::event_with_details(tone, &format!("pool: {text}")));
-    } else {
-        print_to_stderr(format_args!("{}  pool  {text}\n", utc_time()));
-    }
 }
 
 pub(super) fn parse_memory(text: &str) -> Result<u64, Failure> {

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
 use neuroshard_node::node::{BindAddress, NetworkOptions};
+use neuroshard_node::pool::PoolEvent;
 
-use super::pool::{parse_memory, print_event};
+use super::pool::parse_memory;
 use super::{MemberCommand, start};
 use crate::cli::output::{Stdout, print_to_stderr};
-use crate::cli::{Command, CommandStatus, Failure, parent, parse, serve, terminal, train};
+use crate::cli::{Command, CommandStatus, Failure, events, parent, parse, serve, terminal, train};
 use crate::job::federation::{LocalMachine, MachineOptions, PoolLeader};
 use crate::job::{DeviceConfig, StopSignal, command_line};
 
@@ -121,7 +122,8 @@ impl LeaderArgs {
         };
 
         let network = options.config(Hash([0; 32]), &[]);
-        let leader = PoolLeader::start(local, dir, network, stop, Arc::new(print_event))?;
+        let observer = Arc::new(|event: PoolEvent| events::report(&event));
+        let leader = PoolLeader::start(local, dir, network, stop, observer)?;
         let addresses = NodeAddress::list(&leader.invitation().leader.addresses);
         let file = dir.join("invitation").display().to_string();
         out.line(format_args!(

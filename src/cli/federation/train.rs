@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::{Mutex, OnceLock};
 use std::time::Instant;
 
+use neuroshard_base::event::Notice;
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::node::access;
@@ -12,17 +13,16 @@ use neuroshard_train::train::{StopReasons, StopSignal, all_reduce_or};
 
 use super::LeaderArgs;
 use super::narrator::{Listener, Narration};
-use super::node_status::log_line;
-use super::train_report::{MemberPrinter, print_challenge_notice};
+use super::train_report::{MemberPrinter, challenge_reminder};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
-use crate::cli::terminal::{self, ScreenLine, stop_cause};
-use crate::cli::{CommandStatus, Failure, error_lines, print_error_lines, ranks};
+use crate::cli::terminal::{ScreenLine, stop_cause};
+use crate::cli::{CommandStatus, Failure, error_lines, events, print_error_lines, ranks};
 use crate::config::RunConfig;
 use crate::job;
 use crate::job::federation::{
-    FailureHandler, FederatedTrainer, IdleLimit, MemberEnding, MemberEvent, Node, NodeDir,
-    TrainerConfig, TrainerRole,
+    FailureHandler, FederatedTrainer, IdleLimit, MemberEnding, Node, NodeDir, TrainerConfig,
+    TrainerRole,
 };
 use crate::job::{JobOptions, Rank};
 
@@ -56,15 +56,12 @@ impl TrainerLaunch<'_> {
         let mut last = None;
         let mut is_done = false;
         let train = |role, stop: &StopSignal| {
-            let ending = self.train_in_log(role, stop, started)?;
+            let ending = self.train_as(role, stop, started)?;
             last = Some(ending);
             if !is_done && role == TrainerRole::Trainer && ending == MemberEnding::Finished {
                 is_done = true;
-                log_line(&format!(
-                    "training is done. You may stop with Ctrl-C once the phase is `finished`. To \
-                     try the model: {}",
-                    command_line(["chat", &dir])
-                ));
+                let chat = command_line(["chat", &dir]);
+                events::report(&Notice::success("training is done").suggest("try the model", chat));
             }
             Ok(ending)
         };
@@ -90,8 +87,8 @@ impl TrainerLaunch<'_> {
         Ok(status)
     }
 
-    /// Trains until the trainer ends, and prints its events as lines of the node's log.
-    fn train_in_log(
+    /// Trains or audits in this `role`, until the trainer ends.
+    fn train_as(
         &self,
         role: TrainerRole,
         stop: &StopSignal,
@@ -102,12 +99,12 @@ impl TrainerLaunch<'_> {
         if let Some(pool) = self.pool {
             let (job, mut printer) = launch.open(Rank::default(), stop, started)?;
             // In either role it leads the trainer's pool, which the machines have joined.
-            return self.lead(pool, &job, &mut |event, out| printer.log(event, out), stop, out);
+            return self.lead(pool, &job, &mut printer, stop, out);
         }
         let ending = OnceLock::new();
-        ranks::run(self.ranks, &launch.config.rendezvous_dir(), out, |rank, out| {
+        ranks::run(self.ranks, &launch.config.rendezvous_dir(), out, |rank, _| {
             let (job, mut printer) = launch.open(rank.clone(), stop, started)?;
-            _ = ending.set(job.train(|event| printer.log(event, out))?);
+            _ = ending.set(job.train(|event| printer.print(event))?);
             rank.barrier()?;
             Ok(CommandStatus::Done)
         })?;
@@ -120,10 +117,12 @@ impl TrainerLaunch<'_> {
         stop: &StopSignal,
         started: Instant,
     ) -> Result<(FederatedTrainer, MemberPrinter<'_>), job::Error> {
+        let is_rank_zero = rank.is_rank_zero();
         let options = JobOptions { rank, stop: stop.clone(), started: Some(started) };
         let mut job = FederatedTrainer::open(&self.config, options)?;
         job.run.attack = self.cheat;
-        let printer = MemberPrinter::new(self.config.dir.path(), job.run.genesis.clone());
+        let printer =
+            MemberPrinter::new(self.config.dir.path(), job.run.genesis.clone(), is_rank_zero);
         Ok((job, printer))
     }
 
@@ -132,13 +131,13 @@ impl TrainerLaunch<'_> {
         &self,
         pool: &LeaderArgs,
         job: &FederatedTrainer,
-        print: &mut dyn FnMut(MemberEvent<'_>, &mut Stdout),
+        printer: &mut MemberPrinter<'_>,
         stop: &StopSignal,
         out: &mut Stdout,
     ) -> Result<MemberEnding, Failure> {
         let device = job.run.config.device.clone();
         let leader = pool.start(&self.config.rendezvous_dir().join("pool"), device, stop, out)?;
-        Ok(leader.train_member(&job.run, &mut |event| print(event, out))?)
+        Ok(leader.train_member(&job.run, &mut |event| printer.print(event))?)
     }
 
     /// Trains or audits for a node that runs in another process.
@@ -154,12 +153,11 @@ impl TrainerLaunch<'_> {
             Mutex::new(Some(Narration::start(&self.config.dir, Listener::Trainer, stop)));
         // Its summary comes before the last lines.
         let end_narration = || drop(narration.lock().map(|mut narration| narration.take()));
-        let gave_up = self.config.wait_for_node(stop, || print_waiting(dir, out));
+        let gave_up = self.config.wait_for_node(stop, || print_waiting(dir));
         let is_idle = gave_up == Some(MemberEnding::Idle);
         if let Some(pool) = self.pool.filter(|_| !is_idle && !stop.is_requested()) {
             let (job, mut printer) = self.open(Rank::default(), stop, started)?;
-            let ending =
-                self.lead(pool, &job, &mut |event, out| _ = printer.print(event, out), stop, out)?;
+            let ending = self.lead(pool, &job, &mut printer, stop, out)?;
             end_narration();
             return Ok(self.conclude(ending, &printer, started, out));
         }
@@ -176,8 +174,7 @@ impl TrainerLaunch<'_> {
                 return Ok(CommandStatus::Stopped);
             }
             let (job, mut printer) = self.open(rank.clone(), stop, started)?;
-            // Training continues even if nobody reads its output.
-            let ending = job.train(|event| _ = printer.print(event, out))?;
+            let ending = job.train(|event| printer.print(event))?;
             end_narration();
             let status = self.conclude(ending, &printer, started, out);
             rank.barrier()?;
@@ -198,41 +195,35 @@ impl TrainerLaunch<'_> {
                 let done = printer.audits;
                 let failed = printer.failed_audits;
                 let status = if failed > 0 { CommandStatus::Failed } else { CommandStatus::Done };
-                (format!("no audit is left for this job: {done} done, {failed} failed"), status)
+                (format!("No audit is left for this job: {done} done, {failed} failed."), status)
             }
             MemberEnding::Finished => {
-                ("the federation's last step is done".into(), CommandStatus::Done)
+                ("The federation's last step is done.".into(), CommandStatus::Done)
             }
             MemberEnding::NoMember => {
-                let line = "no longer a member of the federation; the node has reported why";
+                let line =
+                    "This is no longer a member of the federation. The node has reported why.";
                 (line.into(), CommandStatus::Done)
             }
             MemberEnding::Stopped(by) => {
-                (format!("stopped by {by}; the same command continues"), CommandStatus::Stopped)
+                let line = format!("Stopped by {}. The same command continues.", stop_cause(by));
+                (line, CommandStatus::Stopped)
             }
             MemberEnding::Idle => (IDLE.into(), CommandStatus::Stopped),
         };
-        if terminal::is_live() {
-            _ = out.show(&[ScreenLine::Blank]);
-        }
-        _ = out.line(line);
-        print_challenge_notice(&self.config.dir, None, out);
-        _ = out.line(printer.usage_line(started.elapsed()));
+        let mut lines = vec![ScreenLine::Blank, ScreenLine::Heading(line)];
+        lines.push(printer.usage(started.elapsed()));
+        lines.extend(challenge_reminder(&self.config.dir, None));
+        _ = out.show(&lines);
         status
     }
 }
 
 /// Says that the member in `dir` has stopped, and that `start` continues it.
 pub fn print_stop(dir: &NodeDir, reasons: StopReasons, start: String, out: &mut Stdout) {
-    if !terminal::is_live() {
-        _ = out.line(format_args!("stopped by {reasons}; to continue: {start}"));
-        return print_challenge_notice(dir, Some(&start), out);
-    }
-    _ = out.show(&[
-        ScreenLine::Blank,
-        ScreenLine::Heading(format!("Stopped by {}.", stop_cause(reasons))),
-    ]);
-    print_challenge_notice(dir, Some(&start), out);
+    let heading = ScreenLine::Heading(format!("Stopped by {}.", stop_cause(reasons)));
+    _ = out.show(&[ScreenLine::Blank, heading]);
+    _ = out.show(&challenge_reminder(dir, Some(&start)));
     let chat = command_line(["chat", &dir.path().display().to_string()]);
     _ = next_commands(out, &[("continue", start), ("try the model", chat)]);
 }
@@ -252,13 +243,12 @@ pub fn member_config(
 }
 
 /// Every process of a job waits, and the first one reports it.
-fn print_waiting(dir: &Path, out: &mut Stdout) {
+fn print_waiting(dir: &Path) {
     if collective::is_rank_zero() {
         let dir = quote(dir);
-        _ = out.line(format_args!(
-            "waiting for the node of {dir} to join its federation; if it is not running: \
-             neuroshard join FILE --dir {dir}"
-        ));
+        let notice = Notice::info(format!("waiting for the node of {dir} to join its federation"));
+        let join = format!("neuroshard join FILE --dir {dir}");
+        events::report(&notice.suggest("if it is not running", join));
     }
 }
 

@@ -18,7 +18,7 @@ use super::volunteer_report::{Printer, model_commands};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::volunteer_dir::{self, path_or_volunteer};
-use crate::cli::{CommandStatus, Failure, terminal};
+use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
     HostedAccount, Service, ServiceStart, VolunteerConfig, VolunteerDir, VolunteerLimits, volunteer,
@@ -69,11 +69,10 @@ pub fn run(
     let printer = Mutex::new(Printer::new(config.dir.path(), &stop));
     let printer = || printer.lock().unwrap_or_else(PoisonError::into_inner);
     volunteer(&config, &stop, |event| printer().print(&event))?;
-    printer().sum_up();
-    let again = terminal::is_live().then(|| ("volunteer again", start_command(&config.dir)));
-    let mut next = Vec::from_iter(again);
+    let mut next = vec![("volunteer again", start_command(&config.dir))];
     next.extend(model_commands(config.dir.path()).into_iter().filter(|_| config.dir.has_model()));
     // A closed terminal is no failure.
+    _ = out.show(&printer().ending());
     _ = next_commands(out, &next);
     Ok(CommandStatus::Done)
 }

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::event::Notice;
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_node::node::{NodeStatus, StartCommands, round_amount};
 use neuroshard_protocol::CodeKind;
@@ -11,18 +12,18 @@ use serde_json::json;
 
 use super::narrator::{Listener, Narrator, ShownSamples};
 use super::node_report::print_readiness;
-use super::node_status::{log_line, shown_name};
+use super::node_status::shown_name;
 use super::volunteer::{flags, start_command};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::{Stdout, printable};
 use crate::cli::status::StatusView;
 use crate::cli::terminal::{self, ScreenLine, StatusLine, StatusPart, count};
-use crate::cli::{CommandStatus, Failure, volunteer_dir};
+use crate::cli::{CommandStatus, Failure, events, volunteer_dir};
 use crate::job::StopSignal;
 use crate::job::federation::status::unix_time;
 use crate::job::federation::{Activity, Costs, Service, VolunteerDir, VolunteerEvent};
 
-/// Shows events and a status line on a terminal. Elsewhere it writes a log.
+/// The view of a volunteer's events: it folds what the volunteer is doing, and passes the rest on.
 pub struct Printer {
     dir: PathBuf,
     line: StatusLine,
@@ -53,24 +54,33 @@ impl Printer {
     }
 
     pub fn print(&mut self, event: &VolunteerEvent<'_>) {
+        // A closed terminal must not stop the volunteer.
+        let out = &mut Stdout::new();
         match event {
-            VolunteerEvent::Doing(activity) if terminal::is_live() => self.show(activity),
-            VolunteerEvent::Doing(it) if !self.log.is_news(it.to_string(), Instant::now()) => {}
-            // A closed terminal must not stop the volunteer.
-            _ => _ = print_event(event, &self.dir, &mut Stdout::new()),
+            VolunteerEvent::Page(address) => _ = out.line(format_args!("page    http://{address}")),
+            VolunteerEvent::Described(costs) => _ = print_costs(costs, &self.dir, out),
+            VolunteerEvent::Checked(checks) => _ = print_readiness(checks, out),
+            VolunteerEvent::Doing(activity) => self.fold(activity),
+            VolunteerEvent::Notice(text) => events::report(&Notice::info(text)),
+            VolunteerEvent::Model(text, dir) => {
+                let [(try_it, chat), (keep_it, export)] = model_commands(dir);
+                let notice = Notice::info(text).detail(format!("{try_it}: {chat}"));
+                events::report(&notice.suggest(keep_it, export));
+            }
         }
     }
 
-    fn show(&mut self, activity: &Activity) {
+    fn fold(&mut self, activity: &Activity) {
+        let text = activity.to_string();
+        let is_new_state = self.log.is_new_state(&text);
+        if self.log.is_news(text, Instant::now()) {
+            if is_new_state { events::report(activity) } else { events::log(activity) }
+        }
+        if !terminal::has_status_line() {
+            return;
+        }
         let parts = match activity {
-            Activity::Waiting(why) => {
-                // The status line may have no room for its end, which often has the remedy.
-                if self.log.is_new_state(why) {
-                    self.log.last.clone_from(why);
-                    terminal::show(&[ScreenLine::note(why)]);
-                }
-                vec![StatusPart::new(0, why)]
-            }
+            Activity::Waiting(why) => vec![StatusPart::new(0, why)],
             Activity::Downloading { bytes, total_bytes, time_left } => {
                 let mut parts = StatusPart::bytes("downloading", *bytes, *total_bytes);
                 parts.extend(time_left.map(|left| StatusPart::time_left(2, left.as_secs_f64())));
@@ -100,27 +110,20 @@ impl Printer {
         narrator.status_parts(&status, status.time)
     }
 
-    /// Says on a live terminal what has come of the volunteer's work.
-    pub fn sum_up(&self) {
+    /// Says what has come of the volunteer's work.
+    pub fn ending(&self) -> Vec<ScreenLine> {
         self.line.clear();
-        if !terminal::is_live() {
-            return;
-        }
-        let heading = ScreenLine::Heading("This volunteer has stopped.".into());
         let mut lines = self.samples.at_end(&self.dir);
-        lines.extend([ScreenLine::Blank, heading]);
-        if let Some(((_, narrator), status)) =
-            self.narrator.as_ref().zip(NodeStatus::read(&self.dir))
-        {
-            lines.extend(narrator.results(&status));
+        lines
+            .extend([ScreenLine::Blank, ScreenLine::Heading("This volunteer has stopped.".into())]);
+        if let Some(status) = NodeStatus::read(&self.dir) {
+            lines.extend(self.narrator.iter().flat_map(|(_, narrator)| narrator.results(&status)));
             let updates = count(status.contribution.updates, "update");
             let paid = round_amount(status.funds.balance);
-            lines.push(ScreenLine::field(
-                "your work",
-                format!("{updates} counted, {paid} NEURO paid"),
-            ));
+            let work = format!("{updates} counted, {paid} NEURO paid");
+            lines.push(ScreenLine::field("your work", work));
         }
-        terminal::show(&lines);
+        lines
     }
 }
 
@@ -145,21 +148,6 @@ impl LogFilter {
         self.logged_at = Some(now);
         true
     }
-}
-
-fn print_event(event: &VolunteerEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
-    match event {
-        VolunteerEvent::Page(address) => out.line(format_args!("page    http://{address}"))?,
-        VolunteerEvent::Described(costs) => print_costs(costs, dir, out)?,
-        VolunteerEvent::Checked(checks) => print_readiness(checks, out)?,
-        VolunteerEvent::Doing(activity) => log_line(&activity.to_string()),
-        VolunteerEvent::Notice(text) => log_line(text),
-        VolunteerEvent::Model(text, dir) => {
-            let [(_, chat), (_, export)] = model_commands(dir);
-            log_line(&format!("{text}: try it with `{chat}`, or keep it with `{export}`"));
-        }
-    }
-    Ok(())
 }
 
 fn print_costs(costs: &Costs, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {

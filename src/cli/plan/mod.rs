@@ -34,6 +34,8 @@ pub struct Args {
     /// Print JSON. It also has the model's tensors, and all settings as a config file.
     #[arg(long)]
     json: bool,
+    #[arg(from_global)]
+    verbose: bool,
 }
 
 const EXAMPLES: &str = "\
@@ -46,7 +48,7 @@ Examples:
 The first plans for this machine, the second finds the fastest layout on a GPU cluster, the third
 computes the noise of a private run, and the fourth the traffic of a federation. None starts a run.
 Raw text is prepared once, and `train` reuses the result. A run that does not fit in memory is still
-described, and the exit code is then 1. docs/internals/cost-model.md has the formulas.";
+described, and the exit code is then 1. --verbose explains the defaults, the memory and the speed.";
 
 /// A run on a machine.
 struct PlannedRun {
@@ -87,7 +89,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if args.json {
         out.json(&json::describe(&planned)?)?;
     } else {
-        report::print(&planned, out)?;
+        report::print(&planned, args.verbose, out)?;
     }
     match planned.layout {
         Err(error) if machine.is_this_one() => {
@@ -120,7 +122,7 @@ fn run_for_federation(
         out.json(&json)?;
     } else {
         out.line("for one member alone:")?;
-        report::print(&planned, out)?;
+        report::print(&planned, args.verbose, out)?;
         if let Err(error) = &planned.layout {
             out.line(format_args!("\n{error}"))?;
         }
@@ -203,7 +205,7 @@ fn is_auto(set: &str) -> bool {
 }
 
 /// The command that trains what was planned on this machine: this process's own arguments, without
-/// `--hardware`, and with the `chosen` values in place of `auto`.
+/// `--hardware` and `--verbose`, and with the `chosen` values in place of `auto`.
 fn train_command(chosen: &[String]) -> String {
     let mut words = vec!["train".to_owned()];
     let given = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
@@ -216,7 +218,7 @@ fn train_command(chosen: &[String]) -> String {
             chosen.iter().find(|choice| is_auto(set) && key_of(choice) == key_of(set))
         {
             words.push(word.replace(set, choice));
-        } else if !word.starts_with("--hardware=") {
+        } else if !word.starts_with("--hardware=") && word != "--verbose" {
             words.push(word);
         }
     }

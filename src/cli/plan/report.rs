@@ -1,4 +1,4 @@
-//! The text that `plan` prints: first the answers that everybody wants, then the details.
+//! The text that `plan` prints: the answers that everybody wants and, with `--verbose`, the details.
 
 use neuroshard_base::plot::{format_bytes, format_duration, format_number, format_si};
 use neuroshard_train::model::ActivationMode;
@@ -13,15 +13,21 @@ use crate::cli::summary::SYNCHRONOUS_SAVING;
 use crate::config::preset_name;
 use crate::job::{DataUse, Explanation, PrivacyBudget, RunPreview};
 
-pub fn print(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure> {
+pub fn print(planned: &PlannedRun, is_verbose: bool, out: &mut Stdout) -> Result<(), Failure> {
     let preview = &planned.preview;
     print_model(preview, out)?;
     print_data(preview, out)?;
     print_cost(planned, out)?;
-    print_defaults(&preview.explanations, out)?;
+    if let Ok(layout) = &planned.layout {
+        print_placement(layout, is_verbose, out)?;
+    }
     if preview.plan.privacy.is_on() {
         print_privacy(preview.privacy.as_ref(), out)?;
     }
+    if !is_verbose {
+        return out.line("details     --verbose explains the defaults, the memory and the speed");
+    }
+    print_defaults(&preview.explanations, out)?;
     if let Ok(layout) = &planned.layout {
         print_layout(layout, out)?;
         print_forecast(layout, &planned.speeds, out)?;
@@ -111,12 +117,12 @@ fn print_cost(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure> {
 fn print_privacy(budget: Option<&PrivacyBudget>, out: &mut Stdout) -> Result<(), Failure> {
     let Some(PrivacyBudget { epsilon, delta, noise, sampling_rate, steps, accountant }) = budget
     else {
-        return out.line("\nprivacy     the budget depends on the size of the data");
+        return out.line("privacy     the budget depends on the size of the data");
     };
     // An upper bound must not be rounded down.
     let bound = (epsilon * 1e4).ceil() / 1e4;
     out.line(format_args!(
-        "\nprivacy     epsilon {bound} at delta {delta:.1e}, with a noise multiplier of {noise}"
+        "privacy     epsilon {bound} at delta {delta:.1e}, with a noise multiplier of {noise}"
     ))?;
     let remark = if *epsilon == 0.0 {
         "delta alone covers the influence of a sequence".to_owned()
@@ -127,6 +133,28 @@ fn print_privacy(budget: Option<&PrivacyBudget>, out: &mut Stdout) -> Result<(),
     };
     let rate = format_number(*sampling_rate, 3);
     out.line(format_args!("            {steps} steps at a sampling rate of {rate}; {remark}"))
+}
+
+/// Prints how several ranks divide the model, and what a tight memory costs.
+fn print_placement(
+    FastestPlacement { input, placement, .. }: &FastestPlacement,
+    is_verbose: bool,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
+    let is_recomputed = input.job.activation_mode == ActivationMode::Recomputed;
+    if is_verbose || is_recomputed || input.budgets.len() > 1 {
+        out.line(format_args!(
+            "placement   pipeline stages {}, data-parallel size {}, ZeRO-{}, activations {}",
+            input.stages,
+            input.dp_size(),
+            u8::from(input.job.zero),
+            if is_recomputed { "recomputed" } else { "stored" }
+        ))?;
+    }
+    if placement.save_mode == SaveMode::Synchronous {
+        out.line(format_args!("saving      {SYNCHRONOUS_SAVING}"))?;
+    }
+    Ok(())
 }
 
 fn print_layout(choice: &FastestPlacement, out: &mut Stdout) -> Result<(), Failure> {
@@ -142,17 +170,6 @@ fn print_layout(choice: &FastestPlacement, out: &mut Stdout) -> Result<(), Failu
         job.micro_batch_sequences,
         job.precision.name(),
     ))?;
-    let recompute =
-        if job.activation_mode == ActivationMode::Recomputed { "recomputed" } else { "stored" };
-    out.line(format_args!(
-        "placement   pipeline stages {}, data-parallel size {}, ZeRO-{}, activations {recompute}",
-        input.stages,
-        input.dp_size(),
-        u8::from(job.zero),
-    ))?;
-    if placement.save_mode == SaveMode::Synchronous {
-        out.line(format_args!("saving      {SYNCHRONOUS_SAVING}"))?;
-    }
     out.line("")?;
     out.print(&placement.to_string())?;
     out.line("")?;

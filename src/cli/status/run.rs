@@ -37,12 +37,14 @@ pub fn view(dir: &Path, status: RunStatus, pool: Option<StatusView>) -> StatusVi
     });
     let dir = dir.to_owned();
     StatusView::new(json, move |out| {
+        let setback = report::setback(&dir);
         print(&dir, &status, out)?;
+        print_warnings(&dir, &status, setback.as_deref(), out)?;
         if let Some(pool) = pool {
             out.line("\nPool")?;
             (pool.print)(out)?;
         }
-        print_next(&dir, &status, out)
+        print_next(&dir, &status, setback.is_none(), out)
     })
 }
 
@@ -54,6 +56,9 @@ pub fn summary(status: &RunStatus) -> String {
         return format!("a model of {size} parameters, not trained in this directory");
     }
     let loss = match (status.last_eval, status.last_step) {
+        (Some(eval), _) if eval.step < status.step => {
+            format!(", held-out loss {:.4} at step {}", eval.loss, eval.step)
+        }
         (Some(eval), _) => format!(", held-out loss {:.4}", eval.loss),
         (None, Some(last)) => format!(", loss {:.4}", last.loss),
         (None, None) => String::new(),
@@ -93,7 +98,7 @@ fn print(dir: &Path, status: &RunStatus, out: &mut Stdout) -> Result<(), Failure
     row(out, "progress", progress)?;
     if let Some((first, last)) = status.first_step.zip(status.last_step) {
         let start = format!("{:.4} at step {}", first.loss, first.step);
-        row(out, "loss", format_args!("{:.4}; it was {start}", last.loss))?;
+        row(out, "loss", format_args!("{:.4} at step {}; it was {start}", last.loss, last.step))?;
     }
     if let Some(eval) = status.last_eval {
         row(out, "held-out loss", format_args!("{:.4} at step {}", eval.loss, eval.step))?;
@@ -102,12 +107,23 @@ fn print(dir: &Path, status: &RunStatus, out: &mut Stdout) -> Result<(), Failure
     if let Some(saved) = &status.latest {
         print_provenance(saved, out)?;
     }
-    if status.last_step.is_some() {
-        for finding in report::diagnose(&[dir.to_owned()])? {
-            row(out, "warning", finding)?;
-        }
-    }
     Ok(())
+}
+
+fn print_warnings(
+    dir: &Path,
+    status: &RunStatus,
+    setback: Option<&str>,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
+    if status.last_step.is_none() {
+        return Ok(());
+    }
+    let mut warnings = report::diagnose(&[dir.to_owned()])?;
+    // A short run can get worse without a finding that says why.
+    let unexplained = setback.filter(|text| !warnings.iter().any(|it| it.ends_with(text)));
+    warnings.extend(unexplained.map(str::to_owned));
+    warnings.iter().try_for_each(|warning| row(out, "warning", warning))
 }
 
 /// The files that the data was prepared from, which say more than the name of its directory.
@@ -133,11 +149,17 @@ fn describe_checkpoints(steps: &[u64]) -> String {
     }
 }
 
-fn print_next(dir: &Path, status: &RunStatus, out: &mut Stdout) -> Result<(), Failure> {
+/// Only a `promising` run is worth more training.
+fn print_next(
+    dir: &Path,
+    status: &RunStatus,
+    promising: bool,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
     let run = &*dir.to_string_lossy();
     let mut commands = Vec::new();
     if status.latest.is_some() {
-        if status.state == RunState::Stopped && RunDir::new(dir).config().exists() {
+        if promising && status.state == RunState::Stopped && RunDir::new(dir).config().exists() {
             let stop_after = status.config.train.stop_after;
             let resume = match stop_after > 0 && stop_after <= status.step {
                 true => command_line(["train", "--resume", run, "--set", "train.stop_after=0"]),

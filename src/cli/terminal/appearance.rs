@@ -46,6 +46,11 @@ impl Appearance {
         }
     }
 
+    /// Whether it is [`Self::PLAIN`].
+    pub(super) fn is_plain(&self) -> bool {
+        self.columns == Self::PLAIN.columns
+    }
+
     /// Makes untrusted text safe for one line, in characters that the terminal has.
     pub(super) fn clean(&self, text: &str) -> String {
         let text = printable(text).replace(['\n', '\t'], " ");

@@ -15,6 +15,11 @@ pub enum ScreenLine {
     Heading(String),
     /// Ordinary text. If it begins with a label and several spaces, it wraps beside the label.
     Text(String),
+    /// A row of an opening or of an ending: a label, several spaces and a value. A terminal indents
+    /// it, while a script finds the label at the start of its line.
+    Field(String),
+    /// A line that a log has, and a terminal leaves out.
+    Routine(Box<ScreenLine>),
     /// Something that has happened, with a mark for its tone.
     Event(Tone, String),
     /// More about the event above.
@@ -58,7 +63,12 @@ impl ScreenLine {
 
     /// A row of an opening or of a summary, such as `page  http://...`.
     pub fn field(label: &str, value: impl Display) -> Self {
-        Self::Text(format!("  {label:LABEL_COLUMNS$}  {value}"))
+        Self::Field(format!("{label:LABEL_COLUMNS$}  {value}"))
+    }
+
+    /// The same line, for the log only.
+    pub fn routine(self) -> Self {
+        Self::Routine(Box::new(self))
     }
 
     /// A command that belongs to the event above.
@@ -104,6 +114,12 @@ impl ScreenLine {
                 let label = appearance.clean(label);
                 rows(&appearance.paint(&label, Tone::Faint), width(&label), rest, Tone::Plain)
             }
+            Self::Field(text) => {
+                let indent = if appearance.is_plain() { "" } else { "  " };
+                Self::Text(format!("{indent}{text}")).render(appearance)
+            }
+            Self::Routine(line) if appearance.is_plain() => line.render(appearance),
+            Self::Routine(_) => String::new(),
             Self::Event(tone, text) => {
                 let (mark, text_tone) = match tone {
                     Tone::Good => ("✓", Tone::Plain),

@@ -27,7 +27,7 @@ pub enum OutputMode {
     Log,
     /// Its results on stdout, and its progress in a status line on stderr.
     Progress,
-    /// Only events in plain words, and the status line.
+    /// The events that are not routine, and the status line.
     Live,
 }
 
@@ -57,7 +57,7 @@ pub fn choose_mode(wanted: OutputMode) {
     *lock(&MODE) = wanted.min(possible);
 }
 
-/// Whether the command prints events in plain words, instead of its log.
+/// Whether the command shows its events on a terminal, instead of printing a log.
 pub fn is_live() -> bool {
     *lock(&MODE) == OutputMode::Live
 }

@@ -87,7 +87,7 @@ impl Model {
     }
 
     /// The stored type of `weights`, and the profile whose rounding they get first.
-    pub(crate) fn rounding(&self, weights: ExportedWeights) -> (ExportDtype, Precision) {
+    fn rounding(&self, weights: ExportedWeights) -> (ExportDtype, Precision) {
         let is_conversion = self.pretrained.is_some() && self.dims.lora.is_none();
         match weights {
             // Nothing was trained, so the source's own values are the model.

@@ -162,7 +162,7 @@ fn lagging_spool(lab: &Lab) {
     let since = lab.next_round(&[BERN]) + 1;
     lab.wait(20, "the trainer learns that its update counted", || {
         let is_counted = |line: &str| {
-            let round = line.strip_prefix("round ").and_then(|rest| rest.split_whitespace().next());
+            let round = line.split_once("trainer: round ").and_then(|(_, it)| it.split(':').next());
             round.and_then(|round| round.parse::<u64>().ok()).is_some_and(|round| round >= since)
                 && !line.contains("did not count")
         };

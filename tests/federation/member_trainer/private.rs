@@ -101,7 +101,7 @@ fn a_private_member_never_releases_two_updates_for_one_round() {
     // The node may have broadcast that update, but the ledger does not have it.
     fs::remove_file(member.dir().join("spool/update")).unwrap();
     let trainer = texts.start(&member, &[]);
-    member.wait_for_words("round    2  left out");
+    member.wait_for_words("round 2: left out");
     assert!(member.spooled().is_none());
     member.close(None);
     let released = member.update();
@@ -120,7 +120,7 @@ fn a_private_member_never_releases_two_updates_for_one_round() {
     fs::create_dir_all(&dir).unwrap();
     fs::write(dir.join("privacy-secret"), [7; 32]).unwrap();
     let _trainer = texts.start(&member, &[]);
-    member.wait_for_words("round    3  left out");
+    member.wait_for_words("round 3: left out");
     member.close(None);
     member.update();
 }

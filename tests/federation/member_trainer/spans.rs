@@ -318,7 +318,7 @@ fn a_round_that_is_half_done_at_its_close_is_published_late_and_replayed() {
             order.assignments.clear();
         });
         sleep(computed * 2);
-        let is_late = member.count_words(&format!("{round}  late")) > 0;
+        let is_late = member.count_words(&format!("{round}: late")) > 0;
         let update = member.spooled_for(round).filter(|_| is_late);
         member.order(|_| ());
         update

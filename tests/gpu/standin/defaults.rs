@@ -24,7 +24,8 @@ fn a_new_run_defaults_to_bf16() {
 
 /// The batch shards and the micro-batch that `plan` shows for one GPU.
 fn planned_batching(host: &Host, arguments: &str) -> [u64; 2] {
-    let plan = host.run(&format!("neuroshard plan {arguments} | grep '^batch '")).expect(0, &[]);
+    let plan =
+        host.run(&format!("neuroshard plan --verbose {arguments} | grep '^batch '")).expect(0, &[]);
     ["tokens in ", "micro-batches of "].map(|before| {
         let (_, rest) = plan.text.split_once(before).expect(&plan.text);
         rest.split(' ').next().unwrap().parse().unwrap()
@@ -46,7 +47,7 @@ fn one_gpu_takes_the_largest_micro_batch_that_fits_and_then_the_most_shards() {
     }
     let [_, sequences] = planned_batching(&host, "--size 350m --memory 12GiB");
     assert!((2..8).contains(&sequences), "{sequences}");
-    let tight = host.run("neuroshard plan --size 1b --memory 24GiB");
+    let tight = host.run("neuroshard plan --verbose --size 1b --memory 24GiB");
     tight.expect(0, &["More batch shards would not fit"]).without("set it to");
     // This is the need of micro-batches of one sequence. Those of eight need twice as much.
     host.run("neuroshard plan --size 1b --memory 20GiB").expect(1, &["every rank needs 21"]);
@@ -110,12 +111,12 @@ fn auto_explains_why_a_gpu_is_unused() {
     ] {
         let Some(host) = Host::new(model, 1) else { return };
         let train = |more| host.run(&format!("{variable} {TRAIN} {arguments} --out {more}"));
-        train("auto").expect(0, &["warning: running on the CPU", why, "device    cpu"]);
+        train("auto").expect(0, &["warning: running on the CPU", why, "device      cpu"]);
         train("cuda --set device.kind=cuda").expect(1, &[why]);
         train("cpu --set device.kind=cpu").expect(0, &[]).without("GPU");
     }
     let Some(host) = Host::new("a100", 0) else { return };
-    host.run(TRAIN).expect(0, &["device    cpu"]).without("GPU");
+    host.run(TRAIN).expect(0, &["device      cpu"]).without("GPU");
 }
 
 #[test]
@@ -137,7 +138,7 @@ fn the_oldest_driver_of_the_compilers_major_version_is_enough() {
 #[test]
 fn plan_forecasts_with_the_default_profile_of_train() {
     let Some(host) = Host::new("a100", 1) else { return };
-    let plan = |more| host.run(&format!("STANDIN_DRY=1 neuroshard plan {more}"));
+    let plan = |more| host.run(&format!("STANDIN_DRY=1 neuroshard plan --verbose {more}"));
     let here = plan("--config run.toml --hardware flops=1,memory-bandwidth=1");
     here.expect(0, &["stand-in A100", "profile bf16"]);
     plan("--memory 80GB").expect(0, &["profile bf16\n", "speeds      500"]).without("warning");

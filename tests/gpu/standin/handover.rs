@@ -15,7 +15,7 @@ fn a_bf16_checkpoint_is_evaluated_served_and_trained_on_in_grid_on_a_cpu() {
 
     let eval = on_cpu("neuroshard eval gpu --sequences 1 --json").expect(0, &["\"grid\""]);
     assert!(eval.text.contains("cpu"), "{}", eval.text);
-    on_cpu("neuroshard chat gpu '' --tokens 2").expect(0, &["profile grid on cpu"]);
+    on_cpu("neuroshard chat gpu '' --tokens 2 --verbose").expect(0, &["profile grid on cpu"]);
     on_cpu(&format!("run=gpu; {SERVE_ONE_REQUEST}")).expect(0, &["grid on cpu"]);
     on_cpu("neuroshard audit answer.json --model gpu").expect(0, &["equal"]);
 

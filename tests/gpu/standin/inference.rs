@@ -4,7 +4,7 @@ use super::Host;
 
 /// Runs each command on the model of `run`, which the GPU of `host` can compute.
 pub fn assert_matches_cpu(host: &Host, run: &str) {
-    let generate = format!("neuroshard chat {run} '' --tokens 3 --samples 2");
+    let generate = format!("neuroshard chat {run} '' --tokens 3 --samples 2 --verbose");
     let eval = format!("neuroshard eval {run} --sequences 1 --json");
     host.run(&format!("{generate} >gpu.txt && {generate} --set device.kind=cpu | cmp - gpu.txt"))
         .expect(0, &["on cuda:0 stand-in", "on cpu"]);
@@ -30,7 +30,7 @@ pub fn assert_matches_cpu(host: &Host, run: &str) {
 fn an_unsuitable_gpu_is_replaced_by_the_cpu_with_the_reason() {
     let Some(host) = Host::new("a100", 1) else { return };
     let short = "--set train.steps=1 --set train.batch_sequences=1 --set optim.kind=adamw";
-    let generate = "neuroshard chat cpu '' --tokens 1";
+    let generate = "neuroshard chat cpu '' --tokens 1 --verbose";
     let falls_back = |variable: &str, why: &str| {
         let ran = host.run(&format!("{variable} {generate}"));
         ran.expect(0, &["warning: running on the CPU", why, "on cpu"]);

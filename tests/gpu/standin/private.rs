@@ -13,5 +13,5 @@ fn a_private_run_on_two_gpus_matches_the_cpu_hash() {
     // Without its checkpoints, the run starts again with the same secret.
     let again =
         "rm -r gpu/checkpoints; neuroshard train --out gpu --resume-or-start --set device.kind=cpu";
-    assert_eq!(host.run(again).expect(0, &["device    cpu"]).state_hash(), hash);
+    assert_eq!(host.run(again).expect(0, &["device      cpu"]).state_hash(), hash);
 }

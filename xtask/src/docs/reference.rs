@@ -17,7 +17,7 @@ const INTRODUCTION: &str = "\
 <!-- `cargo xtask write-commands` generates this page. Edit the help texts in src/cli instead. -->
 
 This page has the `--help` of every command. [Configuration](configuration.md) lists the settings
-that `--set` takes. Every command also takes `--verbose`, which prints the full log on a terminal.
+that `--set` takes. Every command also takes `--verbose`, which prints all details.
 
 | Command | What it does |
 |---|---|

@@ -50,7 +50,7 @@ impl<'a> EvalData<'a> {
     /// The held-out sequences of a dataset that is not a mixture, exactly as a run evaluates them.
     pub fn from_heldout_sequences(dataset: &'a Dataset) -> Self {
         let corpus = dataset.corpus();
-        let description = describe(corpus.dir(), Some(NamedSplit::Validation));
+        let description = describe(&corpus.name(), Some(NamedSplit::Validation));
         let has_chats = corpus.manifest().is_masked();
         let left_out = Vec::from_iter(has_chats.then(|| ONLY_ANSWERS.into()));
         Self { description, left_out, has_chats, source: Source::HeldOut(dataset) }
@@ -89,7 +89,7 @@ impl<'a> EvalData<'a> {
         let skip = u64::from(is_blocks || manifest.is_masked());
         let ranges = ranges.into_iter().map(|it| it.start + skip..it.end + 1);
         let description =
-            describe(corpus.dir(), split) + if is_blocks { " (held-out blocks)" } else { "" };
+            describe(&corpus.name(), split) + if is_blocks { " (held-out blocks)" } else { "" };
         let source = Source::Prepared(corpus, ranges.collect());
         Self { description, left_out, has_chats: manifest.is_masked(), source }
     }
@@ -120,7 +120,7 @@ impl<'a> EvalData<'a> {
         if !others.is_empty() {
             left_out.push(format!("other splits: {}", names(&others)));
         }
-        let mut description = describe(path, split);
+        let mut description = describe(&path.to_string_lossy(), split);
         if path.is_dir() && !inputs.is_empty() {
             description += &format!(" ({})", names(&inputs));
         }
@@ -185,9 +185,9 @@ impl<'a> EvalData<'a> {
     }
 }
 
-fn describe(path: &Path, split: Option<NamedSplit>) -> String {
+fn describe(name: &str, split: Option<NamedSplit>) -> String {
     let part = split.map_or_else(|| "all".into(), |split| format!("the {split} split"));
-    format!("{part} of {}", path.display())
+    format!("{part} of {name}")
 }
 
 /// Cuts a stream of tokens into sequences. Fails with [`DataError::Stopped`] if `visit` declines.

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::event::Notice;
 use neuroshard_base::metrics::EvalRecord;
-use neuroshard_protocol::participant::CheckResult;
+use neuroshard_base::plot::format_duration;
+use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 use neuroshard_protocol::{Action, AuditFinding, DisputeId, SpanId};
 use neuroshard_train::train::StopReasons;
 
@@ -112,3 +114,126 @@ pub struct RoundReport {
     /// Whether it closed with this update.
     pub is_accepted: bool,
 }
+
+impl TrainingEvent {
+    /// Its severity and its wording. Only the node knows the `name` of every member.
+    pub fn notice(&self, name: &dyn Fn(&PeerId) -> String) -> Notice {
+        let rounds = |span: &SpanId, end: u64| {
+            format!("{}, rounds {} to {}", name(&span.author), span.first, end.saturating_sub(1))
+        };
+        match self {
+            Self::SpanStarted { member, round, step, .. } => Notice::routine(format!(
+                "training for {} from step {step}: a span begins at round {round}",
+                name(member)
+            )),
+            Self::Round(report) => report.notice(),
+            Self::Abandoned(round) => {
+                Notice::routine(format!("round {round}: not needed, as it ended without this work"))
+            }
+            Self::Late(round) => Notice::routine(format!(
+                "round {round}: late, but its update can count in the next round"
+            )),
+            Self::Reloading(round) => Notice::warning(format!(
+                "round {round}: other members name another outer state; reloading it"
+            )),
+            Self::SpanRefused(reason) => Notice::warning(format!("cannot start a span: {reason}")),
+            Self::LeftOut(round) => Notice::warning(format!(
+                "round {round}: left out, because another update may have been released for it, \
+                 and the privacy budget covers only one"
+            )),
+            Self::BudgetSpent => Notice::warning("the privacy budget is spent; only audits remain"),
+            Self::Grown { parameters } => {
+                Notice::routine(format!("the model has grown to {parameters} parameters"))
+            }
+            Self::Shrunk { parameters } => Notice::routine(format!(
+                "a rollback has restored the model with {parameters} parameters"
+            )),
+            Self::Evaluated(record) => {
+                let text = format!("held-out loss {:.4} after {} rounds", record.loss, record.step);
+                Notice::routine(text).detail(format!("{:.1} s", record.seconds()))
+            }
+            Self::Waiting(time) => {
+                Notice::routine(format!("waiting for {}", format_duration(time.as_secs_f64())))
+            }
+            Self::HardwareFault(fault) => Notice::warning(format!(
+                "{fault}; the unfinished work is discarded and computed again"
+            )),
+            Self::ReplayResumed(step) => {
+                Notice::routine(format!("resuming a replay after step {step}"))
+            }
+            Self::Audited { span, end, finding, time } => {
+                let notice = match finding {
+                    Some(AuditFinding::Correct) => Notice::routine("correct"),
+                    Some(AuditFinding::Differs { round, .. }) => differs(*round),
+                    None => Notice::warning(NOT_REPLAYED),
+                };
+                result_of(&format!("audit of {}", rounds(span, *end)), notice, *time)
+            }
+            Self::Checked(CheckResult { span, end, outcome, time }) => {
+                let notice = match outcome {
+                    CheckOutcome::Passed => Notice::routine("correct"),
+                    CheckOutcome::Failed { round } => differs(*round),
+                    CheckOutcome::Void(_) => Notice::routine(NOT_REPLAYED),
+                };
+                result_of(&format!("check of {}", rounds(span, *end)), notice, *time)
+            }
+            Self::Moved { dispute: DisputeId { span, challenger, .. }, action, time } => {
+                let parties = format!("{} with {}", name(challenger), name(&span.author));
+                let task = format!("dispute of {parties}, from round {}", span.first);
+                result_of(&task, move_notice(action.as_ref()), *time)
+            }
+            Self::Ended { published: Some(round), .. } => {
+                Notice::routine(format!("round {round}: published; it has not closed yet"))
+            }
+            Self::Ended { published: None, .. } => Notice::routine("ended, with no update pending"),
+        }
+    }
+}
+
+impl RoundReport {
+    fn notice(&self) -> Notice {
+        let Self { round, step, batches, .. } = self;
+        let loss = self.loss.map_or("private".to_owned(), |loss| format!("loss {loss:.4}"));
+        let mut text = format!(
+            "round {round}: step {step}, {loss}, computed {:.1} s, waited {:.1} s",
+            self.computed.as_secs_f64(),
+            self.waited.as_secs_f64()
+        );
+        if *batches > 1 {
+            text += &format!(", {batches} batches per step");
+        }
+        if !self.is_accepted {
+            text +=
+                "; its update did not count in this round, but a late one can count in the next";
+        }
+        Notice::routine(text)
+    }
+}
+
+/// It is routine here, because the node reports the challenge or the dismissal that follows.
+fn differs(round: u64) -> Notice {
+    Notice::routine(format!("round {round} DIFFERS"))
+}
+
+fn move_notice(action: Option<&Action>) -> Notice {
+    match action {
+        Some(Action::Answer(hashes)) => {
+            Notice::routine(format!("answered with {} hashes", hashes.len()))
+        }
+        Some(Action::Select(index)) => Notice::routine(format!("selected hash {index}")),
+        Some(Action::Prove(proof)) => {
+            Notice::routine(format!("wrote a proof of {} bytes", proof.size_bytes))
+        }
+        Some(Action::Concede) => {
+            Notice::warning("conceded, because its replay contradicts its claim")
+        }
+        None => Notice::warning("the move could not be computed"),
+    }
+}
+
+/// Adds to a `result` the `task` that has led to it, and how long that took.
+fn result_of(task: &str, result: Notice, time: Duration) -> Notice {
+    Notice::new(result.level, format!("{task}: {}; {:.1} s", result.text, time.as_secs_f64()))
+}
+
+const NOT_REPLAYED: &str = "it could not be replayed";

@@ -40,6 +40,8 @@ pub use invitation::PoolInvitation;
 pub use leader::{Candidate, Leader};
 pub use link::{Formation, read_messages};
 pub use machine::{Machine, MachineEnding};
+use neuroshard_base::event::{Event, Notice};
+use neuroshard_base::plot::format_si;
 pub use probe::{KnownAnswer, ProbeFn};
 pub use status::{LeaderStatus, request_removal};
 pub use wire::{FailureOrigin, MachineId, Offer, StageFailure};
@@ -59,6 +61,29 @@ pub enum PoolEvent {
     Reconnecting(String),
     /// News from the leader: the placement, or what the pool waits for.
     Notice(String),
+}
+
+impl Event for PoolEvent {
+    fn notice(&self) -> Notice {
+        let notice = match self {
+            Self::Joined(Candidate { offer, profile, .. }) => Notice::success(format!(
+                "{} has joined: {} MiB for layers, {}, {}, round trip {:.0} ms",
+                offer.name,
+                profile.budget.bytes >> 20,
+                format_si(profile.flops_per_s, "FLOP/s"),
+                format_si(8.0 * profile.bytes_per_s, "bit/s"),
+                2e3 * profile.latency_s
+            )),
+            Self::Left(name, reason) => Notice::warning(format!("{name} has left: {reason}")),
+            Self::Refused(reason) => Notice::warning(format!("refused {reason}")),
+            Self::Admitted => Notice::success("joined"),
+            Self::Reconnecting(reason) => {
+                Notice::warning(format!("waiting for the leader at {reason}"))
+            }
+            Self::Notice(text) => Notice::info(text),
+        };
+        Notice { text: format!("pool: {}", notice.text), ..notice }
+    }
 }
 
 /// Receives the events of a pool, on any thread.

@@ -3,9 +3,10 @@
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::event::{Event, Notice};
 use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 
-use super::{HardwareFault, Straggler, Trainer};
+use super::{HardwareFault, Trainer};
 
 /// An event of the training loop.
 #[derive(Clone, Copy, Debug)]
@@ -30,8 +31,6 @@ pub enum TrainEvent<'a> {
     SpikeReproduced { step: u64 },
     /// The run continues on the same ranks from the checkpoint of `step`, or from the start.
     RolledBack { fault: &'a HardwareFault, step: u64 },
-    /// A rank holds up the others. The trainer has logged a warning.
-    Straggler(Straggler),
     /// Held-out loss was measured.
     Evaluated(&'a EvalRecord),
     /// The loss on a dataset of a mixture, or on a validation set, was measured.
@@ -54,6 +53,53 @@ pub enum TrainEvent<'a> {
     SampleDue(&'a Trainer),
     /// A warning; the run continues.
     Warning(&'a str),
+}
+
+impl Event for TrainEvent<'_> {
+    fn notice(&self) -> Notice {
+        match *self {
+            Self::Resuming { step, path } => {
+                Notice::info(format!("step {step}: continuing from {}", path.display()))
+            }
+            Self::Step(StepRecord { step, loss, lr, grad_norm, tokens_per_s, .. }) => {
+                Notice::routine(format!(
+                    "step {step}: loss {loss:.4}, lr {lr:.2e}, |g| {grad_norm:.3}, \
+                     {tokens_per_s:.0} tokens/s"
+                ))
+            }
+            Self::Skipped { step, what, deviations } => Notice::warning(format!(
+                "step {step} is skipped: {what} is {deviations:.1} standard deviations above its \
+                 mean"
+            )),
+            Self::SpikeReproduced { step } => Notice::info(format!(
+                "step {step} has a spike. Repeating it gave the same bits, so the likely cause is \
+                 the data or the optimizer"
+            )),
+            Self::RolledBack { fault, step } => {
+                Notice::warning(format!("{fault}; rolling back to step {step}"))
+            }
+            Self::Evaluated(EvalRecord { step, loss, epsilon, .. }) => {
+                let spent = epsilon.map(|epsilon| format!(", epsilon {epsilon:.3} so far"));
+                let spent = spent.unwrap_or_default();
+                Notice::info(format!("step {step}: held-out loss {loss:.4}{spent}"))
+            }
+            Self::SourceEvaluated(SourceEvalRecord { step, loss, source, .. }) => {
+                Notice::routine(format!("step {step}: loss {loss:.4} on {source}"))
+            }
+            Self::Saved { step, path, hash } => Notice::routine(format!(
+                "step {step}: saved {} (state {:.16})",
+                path.display(),
+                hash.to_string()
+            )),
+            Self::Exported { step, path } => {
+                Notice::info(format!("step {step}: exported {}", path.display()))
+            }
+            Self::SampleDue(trainer) => {
+                Notice::routine(format!("step {}: a sample is due", trainer.steps_done()))
+            }
+            Self::Warning(text) => Notice::warning(text),
+        }
+    }
 }
 
 /// Receives the events of a run. Closures implement it.

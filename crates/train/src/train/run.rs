@@ -141,7 +141,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         Ok(run)
     }
 
-    /// Evaluates a resumed run if a signal came between its last step and that step's evaluation.
+    /// Evaluates the weights that the run has loaded, if that is due and not in the log: they are
+    /// its parent's, or a signal came between its last step and that step's evaluation.
     fn catch_up_on_evaluation(&mut self) -> Result<(), Error> {
         let done = self.trainer.steps_done();
         let log_file = self.setup.dir.metrics();
@@ -245,9 +246,6 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         if outcome.is_spike {
             self.observer.observe(&TrainEvent::SpikeReproduced { step: outcome.step });
         }
-        if let Some(straggler) = outcome.straggler {
-            self.observer.observe(&TrainEvent::Straggler(straggler));
-        }
         if let SpikeDecision::Skip { what, deviations } = outcome.decision {
             self.observer.observe(&TrainEvent::Skipped { step: outcome.step, what, deviations });
         }
@@ -294,12 +292,14 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
     }
 
-    /// Evaluates every `train.eval_every` steps, and after the last.
+    /// Evaluates every `train.eval_every` steps, and after the last. A run that continues another
+    /// one also evaluates before its first step, so that it can be judged against its parent.
     fn evaluate_if_due(&mut self) -> Result<(), Error> {
         let step = self.trainer.steps_done();
         let train = &self.setup.plan.train;
+        let is_first = self.setup.plan.parent.is_some_and(|parent| parent.step == step);
         let is_last = step == train.stop_after;
-        if !is_last && !is_due(step, train.eval_every) || !self.stop.is_empty() {
+        if !is_first && !is_last && !is_due(step, train.eval_every) || !self.stop.is_empty() {
             return Ok(());
         }
         self.world.set_timeout(self.timeouts.step_timeout());

@@ -38,7 +38,7 @@ use volunteers::Volunteers;
 use super::genesis;
 use crate::cli::output::Stdout;
 use crate::cli::terminal::{self, Tone};
-use crate::cli::{CommandStatus, Failure, summary};
+use crate::cli::{CommandStatus, Failure};
 use crate::job::federation::{AgreedModel, Ballot, Changes, NodeDir};
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -445,8 +445,7 @@ fn describe_dispute(attack: MemberAttack, genesis: &Genesis) -> Option<String> {
 }
 
 fn print_sample(what: &str, model: &AgreedModel, out: &mut Stdout) -> Result<(), Failure> {
-    let text = summary::indented_sample(&model.sample()?);
-    out.line(format_args!("\n{what}:\n{text}\n"))
+    out.show(&[terminal::ScreenLine::Sample { label: format!("{what}:"), text: model.sample()? }])
 }
 
 const POLL_PERIOD: Duration = Duration::from_millis(250);

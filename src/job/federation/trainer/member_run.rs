@@ -5,6 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::event::Notice;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{BundleState, History};
 use neuroshard_diloco::member::{
@@ -58,6 +59,33 @@ pub enum MemberEvent<'a> {
     SingleBatch(usize),
     /// A span, a round, an audit or a move in a dispute.
     Training(&'a TrainingEvent),
+}
+
+impl MemberEvent<'_> {
+    /// Its severity and its wording, with the `name` of each member that it mentions.
+    pub fn notice(&self, name: &dyn Fn(&PeerId) -> String) -> Notice {
+        let notice = match *self {
+            Self::WaitingForLock(owner) => Notice::warning(format!(
+                "{owner} is training for this member; waiting for it to exit"
+            )),
+            Self::WaitingForNode => {
+                Notice::routine("waiting for the node, which is starting or not running")
+            }
+            Self::WaitingForFiles(what) => {
+                Notice::info(format!("waiting for the node to fetch {what}"))
+            }
+            Self::Connected(ranks) => {
+                Notice { details: ranks.details(), ..Notice::routine(ranks.describe()) }
+            }
+            Self::SingleBatch(0) => Notice::info("there is memory for only one batch per step"),
+            Self::SingleBatch(size) => Notice::info(format!(
+                "after growth {size}, there is memory for only one batch per step"
+            )),
+            Self::Training(event) => event.notice(name),
+        };
+        // The trainer may share its log with the node.
+        Notice { text: format!("trainer: {}", notice.text), ..notice }
+    }
 }
 
 type Report<'a> = &'a mut dyn FnMut(MemberEvent<'_>);

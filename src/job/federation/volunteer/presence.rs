@@ -9,6 +9,7 @@ use std::{panic, thread};
 
 use chrono::TimeDelta;
 use neuroshard_base::error_chain::one_line;
+use neuroshard_base::event::{Event, Level, Notice};
 use neuroshard_base::files;
 use neuroshard_base::plot::format_si;
 use neuroshard_node::node::{
@@ -250,6 +251,14 @@ impl<'a> Presence<'a> {
 /// A wait, rounded as people would say it.
 pub(super) fn about_duration(wait: Duration) -> String {
     about(TimeDelta::from_std(wait).unwrap_or(TimeDelta::MAX))
+}
+
+impl Event for Activity {
+    fn notice(&self) -> Notice {
+        // A status line may have no room for the end of a reason, which often has the remedy.
+        let level = if matches!(self, Self::Waiting(_)) { Level::Info } else { Level::Routine };
+        Notice::new(level, self)
+    }
 }
 
 impl fmt::Display for Activity {

@@ -19,7 +19,7 @@ use super::pools::Pools;
 use super::volunteers::{VolunteerSummary, Volunteers};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
-use crate::cli::{CommandStatus, Failure, summary, terminal};
+use crate::cli::{CommandStatus, Failure, terminal};
 use crate::job::federation::{AgreedModel, node_history};
 
 pub struct Outcome {
@@ -167,8 +167,8 @@ impl Outcome {
             next_commands(out, &self.suggest_commands(&convictions, archive, &run, resume))?;
             return Ok(status);
         }
-        let text = summary::indented_sample(&self.model.sample()?);
-        out.line(format_args!("\nfinal sample:\n{text}\n"))?;
+        let text = self.model.sample()?;
+        out.show(&[terminal::ScreenLine::Sample { label: "final sample:".into(), text }])?;
         out.line(format_args!("rounds         {}", self.rounds))?;
         self.print_heldout_loss(out)?;
         if let Some(pools) = &self.pools {
