@@ -97,7 +97,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     let member = matches.subcommand_matches("federation").and_then(ArgMatches::subcommand);
     let workload = match (matches.subcommand(), member) {
-        (Some(("train", train)), _) => training(args, &RunArgs::from_arg_matches(train)?)?,
+        (Some(("train", train)), _) => {
+            training(args, &RunArgs::from_arg_matches(train).map_err(Failure::new)?)?
+        }
         (_, Some(("start", start))) => member_job(args, start)?,
         _ => return Err(NOT_A_JOB.into()),
     };
@@ -153,7 +155,7 @@ fn training(args: &Args, run: &RunArgs) -> Result<Workload, Failure> {
     }
     let job = run.job_config()?;
     let dir = job.run_dir()?;
-    let config = settings_of(args, &job).map_err(|error| run.name_flags(error))?;
+    let config = settings_of(args, &job).map_err(|error| job.name_flags(error))?;
     if let Some(config) = &config {
         check_run(args, config, "")?;
     }
@@ -263,8 +265,9 @@ fn job_array(args: &Args, job: &JobConfig, file: &Path) -> Result<SlurmJobArray,
     if job.resume == ResumeMode::Always {
         return Err("--array starts several runs; name their directory with --out".into());
     }
-    let text = std::fs::read_to_string(file)
-        .map_err(|error| format!("--array: cannot read {}: {error}", file.display()))?;
+    let text = std::fs::read_to_string(file).map_err(|error| {
+        Failure::from(error).at(format!("--array: cannot read {}", file.display()))
+    })?;
     let mut lines = 0;
     for line in text.lines() {
         lines += 1;

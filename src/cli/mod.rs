@@ -43,19 +43,17 @@ mod status;
 mod summary;
 mod terminal;
 mod train;
-mod troubleshooting;
 mod values;
 mod verify;
 mod volunteer_dir;
 mod warnings;
 
-use std::error::Error;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use federation::member_config;
-use neuroshard_base::error_chain;
+use neuroshard_base::diagnostic::Diagnostic;
 use output::Stdout;
 use terminal::{OutputMode, ScreenLine, Tone};
 use warnings::WarningStyle;
@@ -131,8 +129,8 @@ enum CommandStatus {
     Unhealthy(u8),
 }
 
-/// Why a command failed; its sources are the causes.
-type Failure = Box<dyn Error + Send + Sync>;
+/// Why a command failed.
+type Failure = Diagnostic;
 
 /// Runs the command line of this process.
 pub fn run() -> ExitCode {
@@ -161,9 +159,9 @@ pub fn run() -> ExitCode {
         #[cfg(feature = "federation")]
         Ok(CommandStatus::Unhealthy(code)) => code,
         // The reader closed the pipe, as `head` does.
-        Err(error) if output::is_broken_pipe(error.as_ref()) => return ExitCode::SUCCESS,
+        Err(error) if output::is_broken_pipe(&error) => return ExitCode::SUCCESS,
         Err(error) => {
-            print_error_lines(&error_lines(error.as_ref()));
+            print_error(&error, &[]);
             FAILED
         }
     };
@@ -230,8 +228,8 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
 /// For commands where [`FAILED`] is a verdict: an error must not look like one.
 fn exit_with_verdict(outcome: Result<CommandStatus, Failure>) -> Result<CommandStatus, Failure> {
     match outcome {
-        Err(error) if !output::is_broken_pipe(error.as_ref()) => {
-            print_error_lines(&error_lines(error.as_ref()));
+        Err(error) if !output::is_broken_pipe(&error) => {
+            print_error(&error, &[]);
             Ok(CommandStatus::Unusable)
         }
         other => other,
@@ -244,33 +242,26 @@ fn keep_verdict(
     status: CommandStatus,
 ) -> Result<CommandStatus, Failure> {
     match printed {
-        Err(error) if !output::is_broken_pipe(error.as_ref()) => Err(error),
+        Err(error) if !output::is_broken_pipe(&error) => Err(error),
         _ => Ok(status),
     }
 }
 
-/// An error and its causes, one per line and without repetition, then its troubleshooting page, if
-/// any. Control characters are replaced, since a message may quote a file or another node.
-fn error_text(error: &(dyn Error + 'static)) -> String {
-    let page = troubleshooting::section(error).map_or(String::new(), |at| format!("\n  see {at}"));
-    output::printable(&error_chain::messages(error).join("\n  caused by: ")) + &page
-}
-
-/// Formats an error, with a remedy if the operating system has refused something.
-fn error_lines(error: &(dyn Error + 'static)) -> String {
-    let text = error_text(error);
-    let remedy = neuroshard_base::limits::remedy(&text)
-        .map_or(String::new(), |remedy| format!("  {remedy}\n"));
-    format!("error: {text}\n{remedy}")
-}
-
-/// Prints the result of [`error_lines`].
-fn print_error_lines(text: &str) {
+/// Prints a failure, followed by `notes`.
+fn print_error(failure: &Failure, notes: &[&str]) {
+    let text = error_text("error", failure, notes);
     if terminal::is_live() {
-        terminal::show(&ScreenLine::event_with_details(Tone::Bad, text));
+        terminal::show(&ScreenLine::event_with_details(Tone::Bad, &text));
     } else {
         output::print_to_stderr(text);
     }
+}
+
+/// The lines of a failure. Control characters are replaced, since a message may quote a file or
+/// another node.
+fn error_text(label: &str, failure: &Failure, notes: &[&str]) -> String {
+    let notes: String = notes.iter().map(|note| format!("  {note}\n")).collect();
+    output::printable(&format!("{label}: {}\n{notes}", failure.report()))
 }
 
 /// Whether this build has the commands of federations.
@@ -296,7 +287,8 @@ mod tests {
 
     #[test]
     fn errors_cannot_inject_terminal_escapes() {
-        let error = std::io::Error::other("no model \u{1b}[2J\u{9b}2J;\n\tname another");
-        assert_eq!(error_text(&error), "no model \u{fffd}[2J\u{fffd}2J;\n\tname another");
+        let error = Failure::new("no model \u{1b}[2J\u{9b}2J;\n\tname another");
+        let text = error_text("error", &error, &[]);
+        assert_eq!(text, "error: no model \u{fffd}[2J\u{fffd}2J;\n\tname another\n");
     }
 }

@@ -26,7 +26,7 @@ pub mod audit {
     use crate::cli::audit::Args;
     use crate::cli::output::Stdout;
     use crate::cli::{CommandStatus, Failure};
-    use crate::job::{ExportAudit, InspectError, PathKind};
+    use crate::job::{ExportAudit, PathKind};
 
     pub fn run(
         args: &Args,
@@ -34,7 +34,7 @@ pub mod audit {
         _export: Option<&ExportAudit>,
         _out: &mut Stdout,
     ) -> Result<CommandStatus, Failure> {
-        Err(InspectError::NeedsFederation(args.path.clone(), kind).into())
+        Err(kind.needs_federation(&args.path))
     }
 }
 
@@ -43,10 +43,10 @@ pub mod status {
 
     use crate::cli::Failure;
     use crate::cli::status::StatusView;
-    use crate::job::{InspectError, PathKind};
+    use crate::job::PathKind;
 
     pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
-        Err(InspectError::NeedsFederation(path.to_owned(), kind).into())
+        Err(kind.needs_federation(path))
     }
 
     pub fn page(_dir: &Path, _kind: PathKind) -> Result<Option<neuroshard_page::Page>, Failure> {

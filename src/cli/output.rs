@@ -1,7 +1,6 @@
 //! Standard output and standard error that never panic on a broken pipe, and silently continue when
 //! their terminal is gone: a run must still write its checkpoint.
 
-use std::error::Error;
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
 
@@ -128,6 +127,7 @@ pub fn print_to_stderr(text: impl fmt::Display) {
 }
 
 /// Whether writing failed because the reader of a pipe is gone.
-pub fn is_broken_pipe(error: &(dyn Error + Send + Sync + 'static)) -> bool {
-    error.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == io::ErrorKind::BrokenPipe)
+pub fn is_broken_pipe(failure: &Failure) -> bool {
+    // Any other broken pipe, such as a socket's, comes with more than the bare error.
+    *failure == Failure::from(io::Error::from(Errno::PIPE))
 }

@@ -7,9 +7,21 @@ use neuroshard_train::collective;
 
 use super::output::{Stdout, print_to_stderr};
 use super::progress::SlowNotice;
-use super::{CommandStatus, FAILED, Failure, error_lines};
-use crate::job;
+use super::{CommandStatus, FAILED, Failure, error_text};
 use crate::job::{Blame, Rank};
+
+/// What a rank's failure says about the job, from the most informative to the least.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    /// This rank has failed, and all other ranks know it.
+    Reporter,
+    /// This rank has failed, and the others may not know.
+    Alone,
+    /// Another rank does not respond.
+    CutOff,
+    /// Another rank has failed, and reports that itself.
+    Bystander,
+}
 
 /// Runs `body` on `threads` ranks in this process if given, else as this process's rank of the job
 /// that a launcher started, whose ranks meet in `dir`. Only rank 0 gets `out`.
@@ -49,7 +61,7 @@ fn run_in_threads(
             outcomes.push(other.join().unwrap_or_else(panicked));
         }
         // Report the root cause, not what it led to on other ranks.
-        outcomes.sort_by_key(|outcome| (outcome.is_ok(), outcome.as_ref().err().map(blame)));
+        outcomes.sort_by_key(|outcome| (outcome.is_ok(), outcome.as_ref().err().map(role)));
         outcomes.swap_remove(0)
     })
 }
@@ -58,21 +70,21 @@ fn run_in_threads(
 /// together; otherwise the others may be anywhere, and are aborted.
 fn abort_job(rank: &Rank, error: &Failure) -> CommandStatus {
     let world = &rank.world;
-    match blame(error) {
-        Blame::Shared => {
+    match role(error) {
+        Role::Reporter => {
             print_error(rank, error);
             // A rank that does not arrive has already exited.
             let _ = world.barrier();
             return CommandStatus::Failed;
         }
-        Blame::OtherRank => {
+        Role::Bystander => {
             world.set_timeout(REPORT_TIMEOUT);
             if world.barrier().is_ok() {
                 return CommandStatus::Failed;
             }
         }
         // If several ranks have the same error, the lowest prints it and aborts the others.
-        Blame::ThisRank | Blame::Communication => {
+        Role::Alone | Role::CutOff => {
             std::thread::sleep(REPORT_DELAY * world.rank().min(MAX_DELAYS) as u32);
         }
     }
@@ -83,20 +95,21 @@ fn abort_job(rank: &Rank, error: &Failure) -> CommandStatus {
 /// Prints the error with this rank's host, and the hosts of the ranks that it names.
 fn print_error(rank: &Rank, error: &Failure) {
     let me = rank.world.rank();
-    let prefix = format!("error on rank {me} (host {}): ", rank.host(me).unwrap_or("?"));
-    let mut text = error_lines(error.as_ref()).replacen("error: ", &prefix, 1);
-    let named = error.downcast_ref().map(job::Error::ranks).unwrap_or_default();
+    let label = format!("error on rank {me} (host {})", rank.host(me).unwrap_or("?"));
+    let named = if let Blame::Ranks(ranks) = error.blame() { &ranks[..] } else { &[] };
     let host = |&r: &usize| Some(format!("rank {r} is on host {}", rank.host(r)?));
-    let hosts: Vec<String> = named.iter().take(MAX_HOSTS).filter_map(host).collect();
-    if !hosts.is_empty() {
-        text += &format!("  {}\n", hosts.join(", "));
-    }
-    print_to_stderr(text);
+    let hosts = named.iter().take(MAX_HOSTS).filter_map(host).collect::<Vec<_>>().join(", ");
+    let notes = if hosts.is_empty() { &[][..] } else { &[hosts.as_str()] };
+    print_to_stderr(error_text(&label, error, notes));
 }
 
-/// Any error but a job's is an output failure, local to this rank.
-fn blame(error: &Failure) -> Blame {
-    error.downcast_ref().map_or(Blame::ThisRank, job::Error::blame)
+fn role(error: &Failure) -> Role {
+    match (error.origin(), error.blame()) {
+        (Some(origin), _) if origin.is_this_rank => Role::Reporter,
+        (Some(_), _) => Role::Bystander,
+        (None, Blame::Ranks(_)) => Role::CutOff,
+        (None, _) => Role::Alone,
+    }
 }
 
 /// Each rank delays its report by this much more than the rank below it.

@@ -1,7 +1,6 @@
 //! [`RunArgs`]: the arguments that describe a run, which `train` and `plan` share.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::shell::quote;
@@ -9,7 +8,7 @@ use neuroshard_base::shell::quote;
 use super::settings::key_of;
 use super::{Failure, values};
 use crate::config::{parse_count, parse_size};
-use crate::job::{self, ConfigError, JobConfig, PathKind, ResumeMode, command_line};
+use crate::job::{self, JobConfig, PathKind, ResumeMode, command_line};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct RunArgs {
@@ -95,6 +94,7 @@ impl RunArgs {
             data: self.data.clone(),
             file: self.config.clone(),
             overrides,
+            flags: self.flags_of_keys()?,
             steps: self.steps,
             tokens: self.tokens,
             resume,
@@ -116,26 +116,13 @@ impl RunArgs {
         self.ranks
     }
 
-    /// Makes an error about a setting name the flag that gave it, instead of `--set`.
-    pub fn name_flags(&self, error: job::Error) -> job::Error {
-        let mut diagnostics = match error {
-            job::Error::Config(ConfigError::Invalid(diagnostics)) => diagnostics,
-            job::Error::Shared(shared) => {
-                let named = Arc::try_unwrap(shared).map(|error| Arc::new(self.name_flags(error)));
-                return job::Error::Shared(named.unwrap_or_else(|shared| shared));
-            }
-            other => return other,
-        };
-        let mut flags = self.flag_settings().unwrap_or_default();
+    /// The flags that are given for settings, each with the setting's key.
+    fn flags_of_keys(&self) -> Result<Vec<(&'static str, String)>, Failure> {
+        let with_key = |(flag, set): (_, String)| (flag, key_of(&set).to_owned());
+        let mut flags: Vec<_> = self.flag_settings()?.into_iter().map(with_key).collect();
         flags.extend(self.steps.map(|_| ("--steps", "train.steps".to_owned())));
         flags.extend(self.tokens.map(|_| ("--tokens", "train.tokens".to_owned())));
-        for diagnostic in &mut diagnostics {
-            if let Some((flag, _)) = flags.iter().find(|(_, set)| key_of(set) == diagnostic.key) {
-                diagnostic.place = (*flag).to_owned();
-                diagnostic.line = None;
-            }
-        }
-        ConfigError::Invalid(diagnostics).into()
+        Ok(flags)
     }
 
     /// The overrides that the flags stand for, each with its flag.

@@ -58,7 +58,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let opening = (rank.is_rank_zero() && is_silent).then(|| SlowNotice::new(OPENING));
         let is_first_thread = args.run.ranks().is_none() || rank.is_rank_zero();
         let interruptible = is_first_thread.then(|| ExitOnSignal::new(&stop));
-        let job = Job::open(&config, options).map_err(|error| args.run.name_flags(error))?;
+        let job = Job::open(&config, options)?;
         drop((opening, interruptible));
         if rank.is_rank_zero() {
             out.show(&summary::opening(&job)?)?;

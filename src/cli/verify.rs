@@ -2,12 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::error_chain::one_line;
 use serde_json::{Value, json};
 
-use super::output::{Stdout, print_to_stderr, printable};
+use super::output::{Stdout, printable};
 use super::progress::SlowNotice;
-use super::{CommandStatus, Failure, error_lines};
+use super::{CommandStatus, Failure, print_error};
 use crate::job::{self, Check, PathKind, TrustAnchor, Verification, VerifyOutcome};
 
 #[derive(Debug, clap::Args)]
@@ -81,7 +80,7 @@ fn print(found: &Verification, is_verbose: bool, out: &mut Stdout) -> Result<(),
         };
         out.line(format_args!("{label:11} {}", one_row(&check.text)))?;
         if let Some(cause) = &check.cause {
-            print_to_stderr(error_lines(cause.as_ref()));
+            print_error(cause, &[]);
         }
     }
     let verdict = match found.outcome() {
@@ -100,7 +99,7 @@ fn label(name: &str) -> String {
 
 fn to_json(found: &Verification) -> Value {
     let text = |check: &Check| match &check.cause {
-        Some(cause) => format!("{}: {}", check.text, one_line(cause.as_ref())),
+        Some(cause) => format!("{}: {cause}", check.text),
         None => check.text.clone(),
     };
     let outcome = found.outcome();

@@ -9,7 +9,7 @@ use serde::de::IntoDeserializer;
 use toml::de::{DeTable, DeValue};
 use toml::{Spanned, Table, Value};
 
-use super::{Diagnostic, Error};
+use super::{Error, SettingError};
 use neuroshard_train::model::PRESETS;
 
 /// Section, key, and the keys of that section that would override it. Settings come in layers (a
@@ -47,7 +47,7 @@ pub struct Document {
     place: String,
     entries: BTreeMap<(String, String), Entry>,
     /// Malformed `--set` arguments.
-    malformed: Vec<Diagnostic>,
+    malformed: Vec<SettingError>,
 }
 
 /// Lists the settings that differ from `old` to `new` as `section.key=value`, filtered by
@@ -133,7 +133,7 @@ impl Document {
             nonempty.then(|| (section.to_owned(), key.to_owned(), text.trim().to_owned()))
         });
         let Some((section, key, text)) = parts else {
-            self.malformed.push(Diagnostic {
+            self.malformed.push(SettingError {
                 place: "--set".into(),
                 line: None,
                 key: argument.to_owned(),
@@ -187,12 +187,12 @@ impl Document {
     }
 
     /// The malformed `--set` arguments.
-    pub fn malformed(&self) -> &[Diagnostic] {
+    pub fn malformed(&self) -> &[SettingError] {
         &self.malformed
     }
 
-    /// Creates a diagnostic for `section.key`, located where the key was set.
-    pub fn diagnostic(&self, key: &str, why: String) -> Diagnostic {
+    /// Creates an error for `section.key`, located where the key was set.
+    pub fn locate(&self, key: &str, why: String) -> SettingError {
         let (section, name) = split(key).unwrap_or((key, ""));
         let entry = self.entries.get(&(section.to_owned(), name.to_owned()));
         let (place, line) = match entry.map(|e| &e.origin) {
@@ -201,7 +201,7 @@ impl Document {
             Some(ValueOrigin::OtherRun(place)) => (place.clone(), None),
             None => (self.place.clone(), None),
         };
-        Diagnostic { place, line, key: key.to_owned(), why }
+        SettingError { place, line, key: key.to_owned(), why }
     }
 }
 
@@ -293,7 +293,7 @@ impl LineIndex {
     }
 }
 
-/// Parser errors span several lines; a diagnostic has one.
+/// Parser errors span several lines; an error has one.
 pub fn first_line(message: &str) -> String {
     message.lines().next().unwrap_or_default().to_owned()
 }

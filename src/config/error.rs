@@ -3,9 +3,11 @@
 use std::path::PathBuf;
 use std::{fmt, io};
 
+use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic};
+
 /// An invalid setting and its source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Diagnostic {
+pub struct SettingError {
     /// The file, or `--set`.
     pub place: String,
     /// Line in the file, from 1; none for `--set` and for defaults.
@@ -16,7 +18,7 @@ pub struct Diagnostic {
     pub why: String,
 }
 
-impl fmt::Display for Diagnostic {
+impl fmt::Display for SettingError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.line {
             Some(line) => write!(f, "{}:{line}: {}: {}", self.place, self.key, self.why),
@@ -40,7 +42,13 @@ pub enum Error {
     InvalidFile { place: String, why: String },
     /// All invalid settings.
     #[error("{}", listed(.0))]
-    Invalid(Vec<Diagnostic>),
+    Invalid(Vec<SettingError>),
+}
+
+impl Diagnose for Error {
+    fn diagnose(&self) -> Diagnostic {
+        Diagnostic::from_error(self).blaming(Blame::Settings)
+    }
 }
 
 impl Error {
@@ -49,14 +57,13 @@ impl Error {
     }
 }
 
-/// Formats one diagnostic per line.
-fn listed(diagnostics: &[Diagnostic]) -> String {
-    let mut lines: Vec<_> =
-        diagnostics.iter().take(MAX_LISTED).map(Diagnostic::to_string).collect();
-    if diagnostics.len() > MAX_LISTED {
-        lines.push(format!("and {} more", diagnostics.len() - MAX_LISTED));
+/// Formats one error per line.
+fn listed(errors: &[SettingError]) -> String {
+    let mut lines: Vec<_> = errors.iter().take(MAX_LISTED).map(SettingError::to_string).collect();
+    if errors.len() > MAX_LISTED {
+        lines.push(format!("and {} more", errors.len() - MAX_LISTED));
     }
-    match diagnostics.len() {
+    match errors.len() {
         1 => lines.concat(),
         n => format!("{n} errors in the configuration\n  {}", lines.join("\n  ")),
     }

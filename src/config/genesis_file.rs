@@ -41,7 +41,7 @@ impl GenesisFile {
         self
     }
 
-    /// The settings in this file overlaid by `overrides`, or all diagnostics at once: those about
+    /// The settings in this file overlaid by `overrides`, or all mistakes at once: those about
     /// single values, and those that `check` finds. Before validation, `fit` may change the keys
     /// that are not set.
     pub(super) fn load<T: DeserializeOwned>(
@@ -55,13 +55,13 @@ impl GenesisFile {
         for text in &self.defaults {
             document.fill_from(Document::parse("the built-in defaults", text)?, |_| true);
         }
-        let mut diagnostics = Vec::new();
-        let table = validate(&document, sections, &mut diagnostics);
+        let mut mistakes = Vec::new();
+        let table = validate(&document, sections, &mut mistakes);
         let mut settings = T::deserialize(toml::Value::Table(table))
             .map_err(|e| Error::invalid_file(&self.name, e.message().to_owned()))?;
         fit(&mut settings, &document.keys());
         let errors = check(&settings).err().unwrap_or_default();
-        diagnostics.extend(errors.iter().map(|e| document.diagnostic(&e.key, e.reason.clone())));
-        if diagnostics.is_empty() { Ok(settings) } else { Err(Error::Invalid(diagnostics)) }
+        mistakes.extend(errors.iter().map(|e| document.locate(&e.key, e.reason.clone())));
+        if mistakes.is_empty() { Ok(settings) } else { Err(Error::Invalid(mistakes)) }
     }
 }

@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::defaults::{Context, Derived, Hardware, derive, steps_for_tokens, token_budget};
 use super::document::Document;
-use super::{Diagnostic, Error, RunConfig, load_document, sections};
+use super::{Error, RunConfig, SettingError, load_document, sections};
 
 /// The settings of a config file and its overrides, possibly over those of another run. They
 /// remember where each value was set, for error messages.
@@ -18,7 +18,7 @@ pub(crate) struct GivenSettings {
     pub config: RunConfig,
     document: Document,
     /// The values that were invalid on their own, and are left out of `config`.
-    diagnostics: Vec<Diagnostic>,
+    mistakes: Vec<SettingError>,
 }
 
 impl GivenSettings {
@@ -31,13 +31,13 @@ impl GivenSettings {
     }
 
     pub(super) fn from_document(document: Document) -> Result<Self, Error> {
-        let mut diagnostics = Vec::new();
-        let table = sections::validate(&document, sections::RUN_SECTIONS, &mut diagnostics);
+        let mut mistakes = Vec::new();
+        let table = sections::validate(&document, sections::RUN_SECTIONS, &mut mistakes);
         // Every entry was checked alone, so any remaining error concerns their combination.
         let mut config = RunConfig::deserialize(toml::Value::Table(table))
             .map_err(|e| Error::invalid_file(document.place(), e.message().to_owned()))?;
         config.given = document.keys();
-        Ok(Self { config, document, diagnostics })
+        Ok(Self { config, document, mistakes })
     }
 
     /// These settings over those of `other`, which messages call `name`. Of its keys, only those
@@ -92,8 +92,8 @@ impl GivenSettings {
     /// Validates `config`, and reports all errors at once, together with `errors`.
     fn check(&self, config: &RunConfig, mut errors: ValidationErrors) -> Result<(), Error> {
         errors.merge(config.parts().validate());
-        let located = errors.iter().map(|e| self.document.diagnostic(&e.key, e.reason.clone()));
-        let diagnostics: Vec<_> = self.diagnostics.iter().cloned().chain(located).collect();
-        if diagnostics.is_empty() { Ok(()) } else { Err(Error::Invalid(diagnostics)) }
+        let located = errors.iter().map(|e| self.document.locate(&e.key, e.reason.clone()));
+        let mistakes: Vec<_> = self.mistakes.iter().cloned().chain(located).collect();
+        if mistakes.is_empty() { Ok(()) } else { Err(Error::Invalid(mistakes)) }
     }
 }

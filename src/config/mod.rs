@@ -29,7 +29,7 @@ pub(crate) use defaults::{Context, Devices, Fit, Hardware, Origin, ParentRun};
 pub(crate) use defaults::{MAX_EPOCHS, SIZE_KEYS};
 use document::Document;
 pub use document::changes;
-pub use error::{Diagnostic, Error};
+pub use error::{Error, SettingError};
 #[cfg(feature = "federation")]
 pub use genesis::load_genesis;
 #[cfg(feature = "federation")]

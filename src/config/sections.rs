@@ -12,7 +12,7 @@ use schemars::{JsonSchema, Schema};
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
-use super::Diagnostic;
+use super::SettingError;
 use super::document::{Document, Entry, ValueOrigin, first_line};
 use super::fields::field_names;
 
@@ -72,13 +72,13 @@ pub const fn map_section<T: DeserializeOwned>(name: &'static str) -> Section {
     }
 }
 
-/// Returns the valid values of `document`, and adds a diagnostic for each invalid one.
+/// Returns the valid values of `document`, and adds an error for each invalid one.
 pub fn validate(
     document: &Document,
     sections: &[Section],
-    diagnostics: &mut Vec<Diagnostic>,
+    mistakes: &mut Vec<SettingError>,
 ) -> Table {
-    diagnostics.extend_from_slice(document.malformed());
+    mistakes.extend_from_slice(document.malformed());
     let mut table = Table::new();
     let mut lists = BTreeMap::new();
     for (name, key, entry) in document.entries() {
@@ -107,7 +107,7 @@ pub fn validate(
         };
         let path = if key.is_empty() { name.to_owned() } else { format!("{name}.{key}") };
         match (outcome, keys) {
-            (Err(why), _) => diagnostics.push(document.diagnostic(&path, why)),
+            (Err(why), _) => mistakes.push(document.locate(&path, why)),
             (Ok(value), Value::Table(keys)) => {
                 keys.insert(key.to_owned(), value);
             }
@@ -121,7 +121,7 @@ pub fn validate(
         }
         if let Some((gap, (place, _))) = list.iter().enumerate().find(|(i, (at, _))| i != *at) {
             let why = format!("there are only {gap}: the next is {name}.{gap}");
-            diagnostics.push(document.diagnostic(&format!("{name}.{place}"), why));
+            mistakes.push(document.locate(&format!("{name}.{place}"), why));
         }
         table.insert(name.to_owned(), Value::Array(list.into_values().collect()));
     }

@@ -1,5 +1,6 @@
 //! Turns a model size such as `tiny` or `30m` into settings.
 
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_train::model::{self, Dims, PRESETS};
 
 /// A size that is neither a preset nor a usable number of parameters.
@@ -9,6 +10,8 @@ use neuroshard_train::model::{self, Dims, PRESETS};
     PRESETS.iter().map(|preset| preset.name).collect::<Vec<_>>().join(", ")
 )]
 pub(crate) struct InvalidSize;
+
+impl Diagnose for InvalidSize {}
 
 /// The overrides (`model.key=value`) for a preset, or for a number of parameters such as `30m`.
 ///

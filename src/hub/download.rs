@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use reqwest::StatusCode;
 use sha2::{Digest, Sha256};
@@ -56,10 +57,13 @@ impl<'a> Download<'a> {
         let cache = self.server.environment.cache.clone();
         let needed_bytes = self.remote.size_bytes.saturating_sub(self.done_bytes);
         match files::free_bytes(&cache) {
-            Ok(free_bytes) if free_bytes < needed_bytes => {
-                let name = self.server.name.to_string();
-                Err(HubError::DiskFull { name, cache, needed_bytes, free_bytes })
-            }
+            Ok(free_bytes) if free_bytes < needed_bytes => Err(Diagnostic::new(format!(
+                "{} needs another {needed_bytes} bytes in {}, but only {free_bytes} are free",
+                self.server.name,
+                cache.display()
+            ))
+            .with_remedy("set HF_HOME to a directory on a larger disk")
+            .into()),
             _ => Ok(()),
         }
     }

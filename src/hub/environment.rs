@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 
 use super::HubError;
@@ -44,7 +45,10 @@ impl Environment {
         let is_on = |value: String| ["1", "on", "yes", "true"].contains(&&*value.to_lowercase());
         Ok(Self {
             endpoint: endpoint.trim_end_matches('/').to_owned(),
-            cache: path("HF_HUB_CACHE").or_else(|| in_home("hub")).ok_or(HubError::NoCache)?,
+            cache: path("HF_HUB_CACHE").or_else(|| in_home("hub")).ok_or_else(|| {
+                Diagnostic::new("HOME is not set, so there is no place for downloads")
+                    .with_remedy("set HF_HOME to a directory")
+            })?,
             token: token.filter(|token| !token.is_empty()),
             is_offline: text("HF_HUB_OFFLINE").is_some_and(is_on),
             stall_timeout: Duration::from_secs(seconds.unwrap_or(STALL_TIMEOUT_S).into()),

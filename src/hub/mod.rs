@@ -90,7 +90,7 @@ impl HubSnapshot {
     pub fn download_weights(&self) -> Result<(), HubError> {
         for file in self.weight_files()? {
             if !self.fetch(&file, u64::MAX)? {
-                return Err(HubError::NoSuchFile { name: self.server.name.to_string(), file });
+                return Err(self.server.no_such_file(&file));
             }
         }
         Ok(())
@@ -196,7 +196,7 @@ fn find_commit(
             }
         }
     }
-    Err(HubError::NoSuchFile { name: server.name.to_string(), file: CONFIG_FILES[0].to_owned() })
+    Err(server.no_such_file(CONFIG_FILES[0]))
 }
 
 fn is_disconnection(error: &HubError) -> bool {

@@ -6,6 +6,7 @@ use std::io::Read;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain;
 use reqwest::blocking::{Client, Response};
 use reqwest::header::{CONTENT_LENGTH, ETAG, LOCATION, RANGE};
@@ -155,9 +156,17 @@ impl HubServer {
         let status = response.status();
         match (status.as_u16(), header(response, "x-error-code")) {
             _ if status.is_success() || status.is_redirection() => Ok(()),
-            (_, Some("GatedRepo")) => Err(HubError::Gated { name, page: self.page() }),
+            (_, Some("GatedRepo")) => Err(Diagnostic::new(format!("{name} is a gated model"))
+                .with_remedy(format!(
+                    "accept its terms at {}, and set HF_TOKEN to a token of the same account, or \
+                     run `hf auth login`",
+                    self.page()
+                ))
+                .into()),
             (_, Some("RevisionNotFound")) => {
-                Err(HubError::NoSuchRevision { name, page: self.page() })
+                Err(Diagnostic::new(format!("{name}: the model has no such revision"))
+                    .with_remedy(format!("see {} for its branches and commits", self.page()))
+                    .into())
             }
             // The Hub does not reveal whether a model is private or missing.
             (401 | 403 | 404, _) => Err(self.no_such_model()),
@@ -171,13 +180,26 @@ impl HubServer {
     }
 
     fn no_such_model(&self) -> HubError {
-        let endpoint = self.environment.endpoint.clone();
-        HubError::NoSuchModel { name: self.name.to_string(), endpoint }
+        Diagnostic::new(format!(
+            "{} is neither a directory here nor a model at {}",
+            self.name, self.environment.endpoint
+        ))
+        .with_remedy(
+            "check the spelling. For a private model, set HF_TOKEN to a token that may read it",
+        )
+        .into()
+    }
+
+    pub fn no_such_file(&self, file: &str) -> HubError {
+        Diagnostic::new(format!("{} has no {file}", self.name))
+            .with_remedy("name a model in the format of transformers, with safetensors")
+            .into()
     }
 
     pub fn invalid(&self, file: &str, problem: &str) -> HubError {
-        let name = self.name.to_string();
-        HubError::InvalidResponse { name, file: file.to_owned(), problem: problem.to_owned() }
+        Diagnostic::new(format!("{}: {file} {problem}", self.name))
+            .with_remedy("try again, or set HF_ENDPOINT to another server")
+            .into()
     }
 
     /// The error for a failed connection. Only the innermost cause says what went wrong.

@@ -108,7 +108,8 @@ impl JobConfig {
     /// [`Self::resolve`] for all ranks of a job. A member's model changes with every round, so rank
     /// 0 writes it for all of them. Collective.
     pub(super) fn resolve_on(&self, rank: &Rank) -> Result<Start, Error> {
-        let Some(from) = &self.from else { return rank.agree(self.resolve()) };
+        let resolve = |job: &Self| rank.agree(job.resolve().map_err(|it| job.name_flags(it)));
+        let Some(from) = &self.from else { return resolve(self) };
         let mut member = None;
         let written = on_rank_zero(rank, || {
             let run = RunDir::new(&self.run_dir()?);
@@ -119,7 +120,7 @@ impl JobConfig {
             Ok(Some(member.insert(MemberModel::write(from)?).run.path()))
         })?;
         let from = written.or_else(|| self.from.clone());
-        let mut start = rank.agree(Self { from, ..self.clone() }.resolve())?;
+        let mut start = resolve(&Self { from, ..self.clone() })?;
         if let Some(member) = member {
             start.edit_settings(|config| config.run.parent = Some(member.origin()));
             start.conversion = Conversion::new(ConversionStage::Written { _run: member.run });

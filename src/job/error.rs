@@ -1,149 +1,126 @@
-//! The errors of a job, and which rank should report one.
+//! The errors of a job.
 
-use std::fmt::Display;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::fmt::{self, Debug, Display};
+use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
+use neuroshard_base::shell::quote;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::DataError;
 use neuroshard_kernels::backend;
-use neuroshard_train::collective::RankFailure;
 use neuroshard_train::parallel::DoesNotFit;
-use neuroshard_train::{checkpoint, collective, run_audit, train};
+use neuroshard_train::{checkpoint, collective, export, run_audit, train};
 
+use super::ModelError;
 use super::model::did_you_mean;
-use super::{ModelError, command_line};
 use crate::config;
 
-/// Why a job could not be opened, trained or audited. Messages name the file, setting or rank at
-/// fault, and the remedy.
-#[derive(Debug, thiserror::Error)]
+/// Why a job could not be opened, trained or audited.
+///
+/// The variants are the failures that a program may want to handle, and all others are
+/// [`Error::Other`]. [`Diagnose::diagnose`] gives the message, the remedy and the blame of any.
+#[derive(thiserror::Error)]
+#[error("{}", self.diagnose())]
 #[non_exhaustive]
 pub enum Error {
     /// The config file or an override cannot be read, or is invalid on its own.
-    #[error(transparent)]
     Config(#[from] config::Error),
     /// Settings do not fit the dataset, the ranks or the run that they continue.
-    #[error(transparent)]
     InvalidSettings(#[from] ValidationErrors),
-    /// The model has fewer embedding rows than the dataset's tokenizer has tokens.
-    #[error(
-        "model.vocab: {vocab}, but the tokenizer of {data} has {needed} tokens; use --set \
-         model.vocab={needed} or more"
-    )]
-    VocabTooSmall {
-        /// The model's vocabulary size.
-        vocab: usize,
-        /// The tokenizer's vocabulary size.
-        needed: usize,
-        /// The dataset's directory.
-        data: PathBuf,
-    },
     /// The directory holds no run to resume. The second field is a run with a similar name.
-    #[error(
-        "there is no run in {} to resume{}\n  --resume-or-start starts one if there is none",
-        .0.display(), did_you_mean(.1.as_deref())
-    )]
     NothingToResume(PathBuf, Option<PathBuf>),
-    /// The run to resume was stopped before its first checkpoint.
-    #[error(
-        "{0} has no checkpoint to resume from; to start it again:\n  {command}",
-        command = command_line(["train", "--out", &(.0.to_string_lossy()), "--resume-or-start"])
-    )]
-    NoCheckpointToResume(PathBuf),
     /// A new run would overwrite another.
-    #[error("{dir} holds a run already; {remedy}")]
     RunExists {
         /// The directory of both runs.
         dir: PathBuf,
-        /// What to do about it, appended to the message.
+        /// What to do about it.
         remedy: String,
     },
-    /// The directory to resume is a checkpoint of the run in the second field.
-    #[error("{0} is a checkpoint; resume its run {1}, or start a new run from it with --from")]
-    ResumesCheckpoint(PathBuf, PathBuf),
-    /// The run started from the checkpoint in the second field, and has lost its own checkpoints.
-    #[error(
-        "{0} has no readable checkpoint, and its initial weights were not random: it began from \
-         {1}. Start from there again, in a new directory"
-    )]
-    FirstStateLost(PathBuf, String),
     /// A resumed run has other values for settings that affect results.
-    #[error("{dir} has different settings: {}; undo the change{remedy}", .differences.join("; "))]
     SettingsChanged {
         /// The directory of the run that was to be resumed.
         dir: PathBuf,
         /// One entry per setting, with its old and new value.
         differences: Vec<String>,
-        /// What to do about it, appended to the message.
+        /// What else can be done than to undo the change, as the end of a sentence.
         remedy: String,
     },
     /// The files given to a resumed run are not those that it began with.
-    #[error(
-        "{data}: not the text that {run} began with; it has changed, or it is another one. To \
-         resume with the original text, leave out the files. To train on this text, start a new \
-         run with --out, and add --from {quoted} to keep what the model has learned",
-        quoted = neuroshard_base::shell::quote(.run)
-    )]
     TextChanged {
         /// The directory of the run.
         run: PathBuf,
         /// The names of the files.
         data: String,
     },
-    /// A new run would start from this checkpoint of a differentially private run.
-    #[error(
-        "{0} is from a private run, and a new run would not account for the privacy budget that it \
-         has spent; resume that run (--resume), or start from a public model"
-    )]
-    PrivateParent(PathBuf),
-    /// The model of this run cannot grow to the requested one.
-    #[error("{0}: its model cannot grow to this one: {1}")]
-    CannotGrow(PathBuf, ValidationErrors),
     /// The checkpoint to start from does not exist, or has another tokenizer than the dataset.
-    #[error(transparent)]
     Model(#[from] ModelError),
     /// The run cannot be audited.
-    #[error(transparent)]
     RunAudit(#[from] run_audit::Error),
-    /// A model has no manifest to check it against.
-    #[error(
-        "{0} has no manifest on this machine. A model that NeuroShard has exported comes with \
-         provenance.json, or with NAME.gguf.provenance.json; download all of its files"
-    )]
-    NoManifest(PathBuf),
-    /// A path does not hold what an operation needs.
-    #[error(transparent)]
-    Inspect(#[from] super::InspectError),
     /// The device is not available.
-    #[error(transparent)]
     Device(#[from] backend::Unavailable),
     /// The dataset cannot be read.
-    #[error(transparent)]
     Data(#[from] DataError),
-    /// A checkpoint cannot be read.
-    #[error(transparent)]
-    Checkpoint(#[from] checkpoint::Error),
-    /// A file cannot be read or written.
-    #[error(transparent)]
-    File(#[from] files::Error),
-    /// An output directory is occupied or cannot be written.
-    #[error(transparent)]
-    Export(#[from] neuroshard_train::export::Error),
     /// The model does not fit in the memory of the ranks.
-    #[error(transparent)]
     OutOfMemory(#[from] Box<DoesNotFit>),
-    /// Training, or communication between ranks, failed.
-    #[error(transparent)]
+    /// Training failed.
     Train(#[from] train::Error),
     /// A federation cannot be founded, or one of its members has failed.
     #[cfg(feature = "federation")]
-    #[error(transparent)]
     Federation(#[from] super::FederationError),
-    /// With several ranks: this rank's own failure, which the other ranks know of.
-    #[error(transparent)]
-    Shared(#[from] Arc<Error>),
+    /// Any other failure. With several ranks, that includes any failure of one rank that the others
+    /// have learned of; [`Diagnostic::origin`] then names it.
+    Other(#[from] Diagnostic),
+}
+
+impl Diagnose for Error {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::NothingToResume(dir, similar) => Diagnostic::new(format!(
+                "there is no run in {} to resume{}\n  --resume-or-start starts one if there is \
+                 none",
+                dir.display(),
+                did_you_mean(similar.as_deref())
+            )),
+            Self::RunExists { dir, remedy } => {
+                Diagnostic::new(format!("{} holds a run already", dir.display()))
+                    .with_remedy(remedy)
+            }
+            Self::SettingsChanged { dir, differences, remedy } => Diagnostic::new(format!(
+                "{} has different settings: {}",
+                dir.display(),
+                differences.join("; ")
+            ))
+            .with_remedy(format!("undo the change{remedy}")),
+            Self::TextChanged { run, data } => Diagnostic::new(format!(
+                "{data}: not the text that {} began with; it has changed, or it is another one",
+                run.display()
+            ))
+            .with_remedy(format!(
+                "to resume with the original text, leave out the files. To train on this text, \
+                 start a new run with --out, and add --from {} to keep what the model has learned",
+                quote(run)
+            )),
+            Self::Config(error) => error.diagnose(),
+            Self::InvalidSettings(error) => error.diagnose(),
+            Self::Model(error) => error.diagnose(),
+            Self::RunAudit(error) => error.diagnose(),
+            Self::Device(error) => error.diagnose(),
+            Self::Data(error) => error.diagnose(),
+            Self::OutOfMemory(error) => error.diagnose(),
+            Self::Train(error) => error.diagnose(),
+            #[cfg(feature = "federation")]
+            Self::Federation(error) => error.diagnose(),
+            Self::Other(diagnostic) => diagnostic.clone(),
+        }
+    }
+}
+
+/// The whole report, because that is what a `main` that returns it prints.
+impl Debug for Error {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Debug::fmt(&self.diagnose(), formatter)
+    }
 }
 
 impl Error {
@@ -152,60 +129,39 @@ impl Error {
         ValidationErrors::single(key, reason).into()
     }
 
-    /// Whose failure this is.
-    pub(crate) fn blame(&self) -> Blame {
-        match self {
-            Self::Shared(_) | Self::Train(train::Error::ThisRankFailed(_)) => Blame::Shared,
-            Self::Train(train::Error::OtherRankFailed(_)) => Blame::OtherRank,
-            Self::Train(train::Error::Exchange { .. } | train::Error::Collective(_)) => {
-                Blame::Communication
+    /// A new run would start from this checkpoint of a differentially private run.
+    pub(crate) fn private_parent(path: &Path) -> Self {
+        Diagnostic::new(format!(
+            "{} is from a private run, and a new run would not account for the privacy budget \
+             that it has spent",
+            path.display()
+        ))
+        .with_remedy("resume that run (--resume), or start from a public model")
+        .into()
+    }
+
+    /// The model at `path` has no manifest to check it against.
+    pub(crate) fn no_manifest(path: &Path) -> Self {
+        Diagnostic::new(format!(
+            "{} has no manifest on this machine. A model that NeuroShard has exported comes with \
+             provenance.json, or with NAME.gguf.provenance.json",
+            path.display()
+        ))
+        .with_remedy("download all of its files")
+        .into()
+    }
+}
+
+/// Lets `?` turn errors that no caller matches on into the variant `Other` of `$target`.
+macro_rules! other_errors {
+    ($target:ty: $($source:ty),+) => {$(
+        impl From<$source> for $target {
+            fn from(error: $source) -> Self {
+                Self::Other(error.into())
             }
-            _ => Blame::ThisRank,
         }
-    }
-
-    /// The ranks that the message names.
-    pub(crate) fn ranks(&self) -> Vec<usize> {
-        match self {
-            Self::Shared(error) => error.ranks(),
-            Self::Train(
-                train::Error::Exchange { source, .. }
-                | train::Error::Collective(source)
-                | train::Error::Checkpoint(checkpoint::Error::Collective(source)),
-            ) => source.ranks(),
-            Self::Train(train::Error::RanksDiffer { ranks, .. }) => ranks.clone(),
-            _ => Vec::new(),
-        }
-    }
+    )+};
 }
+pub(super) use other_errors;
 
-/// Whose failure an error is, ordered from the most informative report to the least.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Blame {
-    /// This rank failed, and all other ranks know it.
-    Shared,
-    /// This rank failed.
-    ThisRank,
-    /// Another rank did not respond.
-    Communication,
-    /// Another rank failed, and reports the error itself.
-    OtherRank,
-}
-
-impl From<collective::Error> for Error {
-    fn from(error: collective::Error) -> Self {
-        Self::Train(error.into())
-    }
-}
-
-impl From<RankFailure> for Error {
-    fn from(failure: RankFailure) -> Self {
-        Self::Train(failure.into())
-    }
-}
-
-impl collective::RankError for Error {
-    fn once_agreed(self, is_first: bool, first: RankFailure) -> Self {
-        if is_first { Arc::new(self).into() } else { first.into() }
-    }
-}
+other_errors!(Error: checkpoint::Error, collective::Error, export::Error, files::Error);

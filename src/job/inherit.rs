@@ -24,7 +24,7 @@ pub(super) fn inherit(
         config.find_inputs(run);
     }
     if config.privacy.is_on() || PrivacyStatement::is_in(manifest) {
-        return Err(Error::PrivateParent(path.to_owned()));
+        return Err(Error::private_parent(path));
     }
     let dims: Dims = serde_json::from_value(manifest.model.clone())
         .map_err(|error| Error::invalid("model", format!("in {}: {error}", path.display())))?;

@@ -49,7 +49,6 @@ pub(crate) use claimed_job::{count_segments, steps_before_receipts};
 pub(crate) use data::is_stories;
 pub use data::{prepare, prepare_stories};
 pub(crate) use device::{open_device, select_device, verify_device};
-pub(crate) use error::Blame;
 pub use error::Error;
 pub use export_audit::{ExportAudit, ExportAuditOptions, ExportAuditReport};
 #[cfg(feature = "federation")]
@@ -58,8 +57,7 @@ pub use federation::FederationError;
 #[doc(hidden)]
 pub use federation::{Task as PoolTask, errors::ChainError, verify_chain};
 pub use inspect::{
-    Check, InspectError, PathKind, RunState, RunStatus, TrustAnchor, Verification, VerifyOutcome,
-    verify,
+    Check, PathKind, RunState, RunStatus, TrustAnchor, Verification, VerifyOutcome, verify,
 };
 pub(crate) use inspect::{
     HuggingFaceSummary, list_directory, pool_directory, read_inclusion_proof,
@@ -71,6 +69,7 @@ pub use model::{
 };
 pub(crate) use model::{DEFAULT_CONTEXT, MAX_TOKENS, free_bytes, tokenizer_file};
 pub use neuroshard_base::crypto::Hash;
+pub use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, Origin, Section};
 pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 pub use neuroshard_base::validation::{InvalidSetting, ValidationErrors};
 pub use neuroshard_data::{
@@ -105,7 +104,6 @@ pub(crate) use start::free_name;
 pub use train::{Job, JobEvent, JobOptions, JobOutcome};
 
 pub use crate::config::{Error as ConfigError, RunConfig};
-pub use crate::hub::HubError;
 
 /// A command of this program, as the user invoked it, with every word quoted for the shell.
 pub(crate) fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) -> String {

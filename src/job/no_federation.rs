@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_train::train::provenance::ChainSummary;
 
-use super::{Error, InspectError, ModelError, TrustAnchor, Verification};
+use super::{Error, PathKind, TrustAnchor, Verification};
 
 /// A member's directory, which this build cannot read.
 pub struct UnsupportedMember(PathBuf);
@@ -17,15 +18,15 @@ impl UnsupportedMember {
     }
 
     pub fn write_model(&self, _run: &Path) -> Result<u64, Error> {
-        Err(ModelError::NoFederations(self.0.clone()).into())
+        Err(PathKind::Member.needs_federation(&self.0).into())
     }
 
     pub fn summarize_chain(&self, _rounds: u64) -> Result<Option<ChainSummary>, Error> {
-        Err(ModelError::NoFederations(self.0.clone()).into())
+        Err(PathKind::Member.needs_federation(&self.0).into())
     }
 
     pub fn write_tokenizer(&self) -> Result<PathBuf, Error> {
-        Err(ModelError::NoFederations(self.0.clone()).into())
+        Err(PathKind::Member.needs_federation(&self.0).into())
     }
 }
 
@@ -34,5 +35,16 @@ pub fn verify_record(
     _trust: Option<&TrustAnchor>,
     found: &mut Verification,
 ) -> Result<(), Error> {
-    Err(InspectError::NeedsFederation(path.to_owned(), found.kind).into())
+    Err(found.kind.needs_federation(path).into())
+}
+
+impl PathKind {
+    /// The error for `path`, which holds this part of a federation.
+    pub(crate) fn needs_federation(self, path: &Path) -> Diagnostic {
+        Diagnostic::new(format!(
+            "{} is {self}, which needs the cargo feature `federation`",
+            path.display()
+        ))
+        .with_remedy("rebuild without --no-default-features")
+    }
 }

@@ -353,13 +353,24 @@ impl Rank {
         let mut shared = RunConfig { device: Default::default(), ..config.clone() };
         shared.run.parent = None;
         let shared = self.agree(shared.to_toml())?;
+        let same_command = "start all ranks with the same command";
         let hashes = [
-            ("another neuroshard program", program.unwrap_or_else(version)),
-            ("other data (another [data] dir or its contents)", data.hash()),
-            ("another plan (other settings)", plan.hash),
-            ("other settings", Hash::digest(Domain::Plan, shared.as_bytes())),
+            (
+                "another neuroshard program",
+                "install the same build on all hosts",
+                program.unwrap_or_else(version),
+            ),
+            (
+                "other data (another [data] dir or its contents)",
+                "give all ranks the same files",
+                data.hash(),
+            ),
+            ("another plan (other settings)", same_command, plan.hash),
+            ("other settings", same_command, Hash::digest(Domain::Plan, shared.as_bytes())),
         ];
-        let check = |(what, hash): (_, Hash)| train::check_equal(world, what, hash.as_bytes());
+        let check = |(what, remedy, hash): (_, _, Hash)| {
+            train::check_equal(world, what, remedy, hash.as_bytes())
+        };
         self.agree(hashes.into_iter().try_for_each(check))
     }
 

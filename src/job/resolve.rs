@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::{Blame, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::shell::quote;
@@ -37,6 +38,9 @@ pub struct JobConfig {
     pub file: Option<PathBuf>,
     /// Settings as `section.key=value`.
     pub overrides: Vec<String>,
+    /// Flags with the keys of the settings that they give, such as `--lr` with `optim.lr`. An error
+    /// about such a setting names its flag.
+    pub flags: Vec<(&'static str, String)>,
     /// How many steps the run takes. Unlike the setting `train.steps`, it does not count those of
     /// the run that this one starts from.
     pub steps: Option<u64>,
@@ -102,6 +106,19 @@ impl JobConfig {
                 },
             },
         }
+    }
+
+    /// Makes an `error` about a setting name the flag that gave it, instead of `--set`.
+    pub(crate) fn name_flags(&self, mut error: Error) -> Error {
+        if let Error::Config(super::ConfigError::Invalid(mistakes)) = &mut error {
+            for mistake in mistakes {
+                if let Some((flag, _)) = self.flags.iter().find(|(_, key)| *key == mistake.key) {
+                    mistake.place = (*flag).to_owned();
+                    mistake.line = None;
+                }
+            }
+        }
+        error
     }
 
     /// Reads the settings, and checks that the run directory is as expected. Writes nothing,
@@ -176,10 +193,21 @@ impl JobConfig {
         let name = path.display().to_string();
         let mut own = RunConfig::from_text(&name, &text, &[])?;
         if let (None, Some(parent)) = (&newest, &own.run.parent) {
-            return Err(Error::FirstStateLost(dir.path().to_owned(), parent.clone()));
+            return Err(Diagnostic::new(format!(
+                "{} has no readable checkpoint, and its initial weights were not random: it began \
+                 from {parent}",
+                dir.path().display()
+            ))
+            .with_remedy("start from there again, in a new directory")
+            .blaming(Blame::Machine)
+            .into());
         }
         if self.resume == ResumeMode::Always && !has_checkpoint(dir) {
-            return Err(Error::NoCheckpointToResume(dir.path().to_owned()));
+            let run = dir.path().to_string_lossy();
+            let command = super::command_line(["train", "--out", &run, "--resume-or-start"]);
+            return Err(Diagnostic::new(format!("{run} has no checkpoint to resume from"))
+                .with_remedy(format!("to start it again:\n  {command}"))
+                .into());
         }
         own.find_inputs(dir.path());
         // A config file resets what is not part of the job, such as train.stop_after.
@@ -211,7 +239,12 @@ impl JobConfig {
             Start { conversion, ..self.start(NewRun { given, parent: Some(parent) }, state)? };
         let now = start.config.model.dims()?;
         if !now.has_shape_of(&then) {
-            Growth::new(then, now, 0).map_err(|why| Error::CannotGrow(from.to_owned(), why))?;
+            Growth::new(then, now, 0).map_err(|why| {
+                Diagnostic::new(format!(
+                    "{}: its model cannot grow to this one: {why}",
+                    from.display()
+                ))
+            })?;
             check_growth(&start.config, done)?;
         }
         start.check_has_steps()?;
@@ -266,7 +299,12 @@ fn check_dir_name(dir: &Path) -> Result<(), Error> {
 
 fn nothing_to_resume(dir: PathBuf) -> Error {
     match run_of(&dir).filter(|_| files::is_dir(&dir)) {
-        Some(run) => Error::ResumesCheckpoint(dir.clone(), run.to_owned()),
+        Some(run) => Diagnostic::new(format!("{} is a checkpoint", dir.display()))
+            .with_remedy(format!(
+                "resume its run {}, or start a new run from it with --from",
+                run.display()
+            ))
+            .into(),
         None => Error::NothingToResume(dir.clone(), similar_run(&dir)),
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use neuroshard_base::diagnostic::{Diagnostic, Section};
 use neuroshard_data::{Corpus, Dataset, TOKENIZER_CONFIG};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::checkpoint::Attachment;
@@ -29,8 +30,11 @@ pub fn check_vocab(vocab: usize, dataset: &Dataset) -> Result<(), Error> {
     if vocab >= dataset.vocab_size() || dataset.corpora().all(has_rows) {
         return Ok(());
     }
-    let data = dataset.corpus().dir().to_owned();
-    Err(Error::VocabTooSmall { vocab, needed: dataset.vocab_size(), data })
+    let data = dataset.corpus().dir().display();
+    let needed = dataset.vocab_size();
+    let message = format!("model.vocab: {vocab}, but the tokenizer of {data} has {needed} tokens");
+    let remedy = format!("use --set model.vocab={needed} or more");
+    Err(Diagnostic::new(message).with_remedy(remedy).see(Section::Tokenizer).into())
 }
 
 /// Warns if the sequences of a new run are too short for the chats of its datasets.

@@ -126,7 +126,8 @@ impl Job {
         let dataset = rank.agree(open_dataset(&start))?;
         rank.agree(check_privacy(&mut start, &dataset))?;
         start.share_machine(rank)?;
-        rank.agree(start.derive(hardware, Some(&dataset)))?;
+        let derived = start.derive(hardware, Some(&dataset));
+        rank.agree(derived.map_err(|error| start.request.name_flags(error)))?;
         // Only now is the profile known.
         let device = rank.verify_device(device, &start.config)?;
         let kernels = device.kernels.as_ref();
@@ -345,7 +346,9 @@ fn open_validation(
     for set in &sets {
         let world = rank.world.as_ref();
         let hash = set.dataset.hash();
-        rank.agree(train::check_equal(world, "other data in data.validation", hash.as_bytes()))?;
+        let what = "other data in data.validation";
+        let remedy = "give all ranks the same files";
+        rank.agree(train::check_equal(world, what, remedy, hash.as_bytes()))?;
     }
     Ok(sets)
 }

@@ -7,9 +7,8 @@ use std::fmt::Write;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::shell::quote;
-
-use super::Error;
 
 /// The requests and settings of a job.
 #[derive(Clone, Debug)]
@@ -53,7 +52,7 @@ pub struct SlurmJobArray {
 }
 
 /// The text of the job's script. If Slurm would misread a value, the error names its option.
-pub fn render_script(job: &SlurmJob) -> Result<String, Error> {
+pub fn render_script(job: &SlurmJob) -> Result<String, Diagnostic> {
     let mut text = String::from("#!/usr/bin/env bash\n");
     let program = env!("CARGO_PKG_NAME");
     let version = env!("CARGO_PKG_VERSION");
@@ -96,7 +95,7 @@ const TEMPLATE: &str = include_str!("../../slurm/train.sbatch");
 const BODY: &str = "# ---- What runs.";
 
 /// The job's requests, without `#SBATCH --`.
-fn directives(job: &SlurmJob) -> Result<Vec<String>, Error> {
+fn directives(job: &SlurmJob) -> Result<Vec<String>, Diagnostic> {
     let mut lines = vec![
         format!("job-name={}", word("the job's name", &job.name)?),
         format!("nodes={}", job.nodes),
@@ -128,7 +127,7 @@ fn directives(job: &SlurmJob) -> Result<Vec<String>, Error> {
 }
 
 /// The settings of the template, by name.
-fn settings(job: &SlurmJob) -> Result<Vec<(&'static str, String)>, Error> {
+fn settings(job: &SlurmJob) -> Result<Vec<(&'static str, String)>, Diagnostic> {
     let modules: Result<Vec<_>, _> = job.modules.iter().map(|m| word("--module", m)).collect();
     let path = |field, path: &Option<PathBuf>| match path {
         None => Ok(String::new()),
@@ -148,34 +147,31 @@ fn settings(job: &SlurmJob) -> Result<Vec<(&'static str, String)>, Error> {
 }
 
 /// Checks that Slurm and the shell read a value unchanged.
-fn word<'a>(field: &'static str, value: &'a str) -> Result<&'a str, Error> {
+fn word<'a>(field: &'static str, value: &'a str) -> Result<&'a str, Diagnostic> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "_-+./,:@%=".contains(c);
     if !value.is_empty() && value.chars().all(fits) && !value.starts_with('-') {
         return Ok(value);
     }
-    let why = "is not allowed in a job script; use only letters, digits and _-+./,:@%=";
-    Err(Error::InvalidArgument { field, value: value.to_owned(), why: why.into() })
+    Err(Diagnostic::new(format!("{field}: `{value}` is not allowed in a job script"))
+        .with_remedy("use only letters, digits and _-+./,:@%="))
 }
 
 /// Checks a time limit in Slurm's format: minutes, minutes:seconds, hours:minutes:seconds, or
 /// days-hours, optionally followed by minutes and seconds.
-fn time(value: &str) -> Result<&str, Error> {
+fn time(value: &str) -> Result<&str, Diagnostic> {
     let number = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
     let (days, rest) = value.split_once('-').unwrap_or(("0", value));
     let parts: Vec<&str> = rest.split(':').collect();
     if number(days) && parts.len() <= 3 && parts.iter().all(|part| number(part)) {
         return Ok(value);
     }
-    let why = "is not a time limit; write minutes, H:MM:SS or D-HH, such as 90, 12:00:00 or 2-00";
-    Err(Error::InvalidArgument { field: "--time", value: value.to_owned(), why: why.into() })
+    Err(Diagnostic::new(format!("--time: `{value}` is not a time limit"))
+        .with_remedy("write minutes, H:MM:SS or D-HH, such as 90, 12:00:00 or 2-00"))
 }
 
-fn utf8(field: &'static str, path: &Path) -> Result<String, Error> {
-    path.to_str().map(str::to_owned).ok_or_else(|| Error::InvalidArgument {
-        field,
-        value: path.display().to_string(),
-        why: "is not valid UTF-8".into(),
-    })
+fn utf8(field: &'static str, path: &Path) -> Result<String, Diagnostic> {
+    let invalid = || Diagnostic::new(format!("{field}: `{}` is not valid UTF-8", path.display()));
+    path.to_str().map(str::to_owned).ok_or_else(invalid)
 }
 
 #[cfg(test)]

@@ -4,24 +4,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
+use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-
-use super::Error;
 
 /// Appends the runs in `path`: itself, or those in its subdirectories, sorted by name. Fails if
 /// there is none.
-pub(super) fn find_runs(path: &Path, found: &mut Vec<PathBuf>) -> Result<(), Error> {
+pub(super) fn find_runs(path: &Path, found: &mut Vec<PathBuf>) -> Result<(), Diagnostic> {
     let before = found.len();
-    fs::metadata(path).map_err(Error::read(path))?;
+    fs::metadata(path).map_err(files::Error::new("read", path))?;
     search(path, MAX_DEPTH, found)?;
     match found.len() {
-        n if n == before => Err(Error::Nothing { path: path.to_owned(), depth: MAX_DEPTH }),
-        n if n > MAX_RUNS => Err(Error::TooMany { most: MAX_RUNS }),
+        n if n == before => Err(Diagnostic::new(format!(
+            "{} has no run: found no metrics.jsonl within {MAX_DEPTH} directory levels",
+            path.display()
+        ))),
+        n if n > MAX_RUNS => Err(Diagnostic::new(format!("more than {MAX_RUNS} runs"))
+            .with_remedy("name fewer directories")),
         _ => Ok(()),
     }
 }
 
-fn search(path: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<(), Error> {
+fn search(path: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<(), Diagnostic> {
     if RunDir::new(path).metrics().is_file() {
         found.push(path.to_owned());
         return Ok(());
@@ -30,8 +34,8 @@ fn search(path: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<(), Err
         return Ok(());
     }
     let mut inside = Vec::new();
-    for entry in fs::read_dir(path).map_err(Error::read(path))? {
-        let entry = entry.map_err(Error::read(path))?;
+    for entry in fs::read_dir(path).map_err(files::Error::new("read", path))? {
+        let entry = entry.map_err(files::Error::new("read", path))?;
         // Symlinks are not followed: they could form a cycle.
         let is_dir = entry.file_type().is_ok_and(|t| t.is_dir());
         let hidden = entry.file_name().to_string_lossy().starts_with('.');

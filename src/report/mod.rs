@@ -7,7 +7,6 @@
 mod answers;
 mod diagnosis;
 mod difference;
-mod error;
 mod find;
 mod live;
 mod page;
@@ -18,22 +17,22 @@ mod training;
 use std::path::{Path, PathBuf};
 
 use answers::RunCondition;
-pub use error::Error;
 pub use live::{LivePage, live_page_path};
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_page::Page;
 use training::TrainingRun;
 
 /// Renders the page for all runs in `paths`, with this `title`.
-pub fn render_html(paths: &[PathBuf], title: &str) -> Result<String, Error> {
+pub fn render_html(paths: &[PathBuf], title: &str) -> Result<String, Diagnostic> {
     Ok(read_page(paths, title)?.render())
 }
 
 /// Renders the loss chart of that page as an SVG file.
-pub fn render_loss_svg(paths: &[PathBuf], title: &str) -> Result<String, Error> {
+pub fn render_loss_svg(paths: &[PathBuf], title: &str) -> Result<String, Diagnostic> {
     Ok(read_page(paths, title)?.render_svg())
 }
 
-fn read_page(paths: &[PathBuf], title: &str) -> Result<Page, Error> {
+fn read_page(paths: &[PathBuf], title: &str) -> Result<Page, Diagnostic> {
     Ok(match &read_runs(paths)?[..] {
         [run] if !run.is_member => page::of_run(run, &RunCondition::read(run), title),
         runs => page::of_comparison(runs, title),
@@ -41,7 +40,7 @@ fn read_page(paths: &[PathBuf], title: &str) -> Result<Page, Error> {
 }
 
 /// Diagnoses problems of the training runs in `paths`, each with its cause and remedy.
-pub fn diagnose(paths: &[PathBuf]) -> Result<Vec<String>, Error> {
+pub fn diagnose(paths: &[PathBuf]) -> Result<Vec<String>, Diagnostic> {
     let mut all = Vec::new();
     for run in read_runs(paths)? {
         all.extend(run.diagnosis().iter().map(|finding| format!("{}: {}", run.name, finding.text)));
@@ -56,7 +55,7 @@ pub fn setback(dir: &Path) -> Option<String> {
 }
 
 /// Reads the training runs in `paths`.
-fn read_runs(paths: &[PathBuf]) -> Result<Vec<TrainingRun>, Error> {
+fn read_runs(paths: &[PathBuf]) -> Result<Vec<TrainingRun>, Diagnostic> {
     let mut dirs = Vec::new();
     for path in paths {
         find::find_runs(path, &mut dirs)?;

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
+use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::files;
 use neuroshard_base::files::check_link;
 use neuroshard_base::json_lines::JsonLines;
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, StepRecord};
 use neuroshard_page::{Downsampled, Points};
-
-use super::Error;
 
 /// The metrics of a run, in bounded memory.
 #[derive(Debug, Default)]
@@ -54,9 +54,9 @@ pub(super) struct StepTotals {
 
 impl Steps {
     /// Reads every record of the file.
-    pub fn read(path: &Path) -> Result<Self, Error> {
+    pub fn read(path: &Path) -> Result<Self, Diagnostic> {
         let mut all = Self::default();
-        all.add_file(path).map_err(Error::read(path))?;
+        all.add_file(path).map_err(files::Error::new("read", path))?;
         if all.steps.is_empty() {
             all.warnings.push("metrics.jsonl: has no step".to_owned());
         }

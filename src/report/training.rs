@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::bounded_toml;
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::check_link;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_page::{Axis, Chart, Points, Scale, Series};
@@ -11,7 +12,7 @@ use toml::Table;
 use super::diagnosis::Finding;
 use super::difference::FlatSettings;
 use super::steps::{Curves, Steps};
-use super::{Error, diagnosis, difference};
+use super::{diagnosis, difference};
 
 /// A run directory.
 #[derive(Debug)]
@@ -51,7 +52,7 @@ impl TrainingRun {
     }
 
     /// Reads the whole directory.
-    pub fn read(dir: &Path, name: String) -> Result<Self, Error> {
+    pub fn read(dir: &Path, name: String) -> Result<Self, Diagnostic> {
         let mut run = Self::new(dir, name, Steps::read(&RunDir::new(dir).metrics())?);
         run.read_settings();
         Ok(run)

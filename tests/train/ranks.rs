@@ -287,16 +287,10 @@ fn rank_failure_is_reported_once() {
         ranks.collect::<Vec<_>>().into_iter().map(|r| r.join().unwrap()).collect::<Vec<_>>()
     });
     for (rank, outcome) in outcomes.into_iter().enumerate() {
-        match outcome.unwrap_err() {
-            Error::ThisRankFailed(error) => {
-                assert!(rank == 2 && error.to_string().contains("rank-2"), "{error}");
-            }
-            Error::OtherRankFailed(first) => {
-                assert!(rank != 2 && first.rank == 2, "{first}");
-                assert!(first.cause.contains("rank-2"), "{first}");
-            }
-            other => panic!("{other}"),
-        }
+        let Err(Error::RankFailed(first)) = outcome else { panic!("{outcome:?}") };
+        let origin = first.origin().unwrap();
+        assert_eq!((origin.rank, origin.is_this_rank), (2, rank == 2));
+        assert!(first.message().contains("rank-2"), "{first}");
     }
 }
 
@@ -308,7 +302,8 @@ fn disagreeing_rank_is_identified() {
                 scope.spawn(move || {
                     let value = [u8::from(world.rank() == odd); 32];
                     let error =
-                        train::check_equal(world.as_ref(), "another hat", &value).unwrap_err();
+                        train::check_equal(world.as_ref(), "another hat", "swap it", &value)
+                            .unwrap_err();
                     let text = error.to_string();
                     let want = format!("rank {odd} has another hat than the {others}");
                     assert_eq!(text, want);

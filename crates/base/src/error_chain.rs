@@ -2,7 +2,15 @@
 
 use std::error::Error;
 
-/// The messages of an error and its causes, root cause last, without repetitions.
+/// An error and its causes, root cause last.
+pub fn links<'a>(
+    error: &'a (dyn Error + 'static),
+) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source())
+}
+
+/// The messages of an error and its causes, root cause last. Many errors, also those of other
+/// libraries, repeat their cause in their own message, and such a cause is left out.
 pub fn messages(error: &dyn Error) -> Vec<String> {
     let causes = std::iter::successors(Some(error), |&error| <dyn Error>::source(error));
     let mut messages: Vec<String> = Vec::new();

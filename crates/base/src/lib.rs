@@ -1,11 +1,12 @@
 //! What all other crates share: hashes, Merkle trees and signatures, counter-based random numbers,
-//! atomic file writes, run metrics, and helpers for messages.
+//! atomic file writes, run metrics, and diagnostics.
 //!
 //! It knows nothing about tensors, models or the ledger, and opens no network connection.
 
 pub mod address;
 pub mod bounded_toml;
 pub mod crypto;
+pub mod diagnostic;
 pub mod error_chain;
 pub mod event;
 pub mod files;

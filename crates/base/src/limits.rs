@@ -3,7 +3,7 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::{env, fs, io, thread};
+use std::{env, fs, thread};
 
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, getuid};
@@ -67,11 +67,9 @@ fn spare_in_cgroups() -> Option<u64> {
     dirs.filter_map(|dir| Path::new(&dir).ancestors().filter_map(spare).min()).min()
 }
 
-/// The remedy for an error of the operating system in `message`. Errors cross ranks and libraries
-/// as text, so their types cannot be matched.
-pub fn remedy(message: &str) -> Option<&'static str> {
-    let is_in = |errno: Errno| message.contains(&io::Error::from(errno).to_string());
-    REMEDIES.iter().find(|(errno, _)| is_in(*errno)).map(|(_, remedy)| *remedy)
+/// The remedy for an error of the operating system.
+pub fn remedy(errno: Errno) -> Option<&'static str> {
+    REMEDIES.iter().find(|(known, _)| *known == errno).map(|(_, remedy)| *remedy)
 }
 
 const REMEDIES: [(Errno, &str); 9] = [

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::KeyError;
+use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, OtherVersion, Section};
 use neuroshard_base::files;
 use thiserror::Error;
 
@@ -33,8 +34,8 @@ pub enum DataError {
     },
     /// Too many records cannot be read.
     #[error(
-        "{bad} of {records} records cannot be read:{places}\nfix them, or skip them with \
-         `prepare --max-bad-records {bad}`"
+        "{bad} of {records} records cannot be read:{places}\nfix them, or skip them with `prepare \
+         --max-bad-records {bad}`"
     )]
     BadRecords {
         /// Number of lines, rows and text files that cannot be read.
@@ -133,14 +134,13 @@ pub enum DataError {
         path.display(), line.map(|line| format!(", line {line}")).unwrap_or_default()
     )]
     Template { path: PathBuf, line: Option<usize>, reason: String },
-    #[error("{}: {reason}; prepare the data again, or restore the file", path.display())]
+    #[error("{}", self.diagnose())]
     Manifest { path: PathBuf, reason: String },
+    /// Another release has prepared the data.
+    #[error("{}", self.diagnose())]
+    Version { path: PathBuf, versions: OtherVersion },
     /// The shard does not match the manifest.
-    #[error(
-        "shard {}: {reason}{}; restore the file, or prepare the data again (in a node's spool, \
-         delete the file, and the node fetches it from another member)",
-        path.display(), place(bytes)
-    )]
+    #[error("{}", self.diagnose())]
     Shard {
         path: PathBuf,
         /// The corrupt byte range, if known.
@@ -158,6 +158,32 @@ pub enum DataError {
     /// The settings name no dataset.
     #[error("there is no dataset; name one with --set data.dir=DIR")]
     NoDataset,
+}
+
+impl Diagnose for DataError {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Manifest { path, reason } => Diagnostic::new(reason)
+                .at(path.display())
+                .with_remedy("prepare the data again, or restore the file")
+                .blaming(Blame::Machine),
+            Self::Version { path, versions } => versions.diagnose().at(path.display()).with_remedy(
+                "remove its directory and prepare the data again, or use the release that \
+                 prepared it",
+            ),
+            Self::Shard { path, bytes, reason } => {
+                Diagnostic::new(format!("shard {}: {reason}{}", path.display(), place(bytes)))
+                    .with_remedy(
+                        "restore the file, or prepare the data again (in a node's spool, delete \
+                         the file, and the node fetches it from another member)",
+                    )
+                    .blaming(Blame::Machine)
+            }
+            Self::NotPrepared { .. } => Diagnostic::new(self).blaming(Blame::Machine),
+            Self::Tokenizer { .. } => Diagnostic::new(self).see(Section::Tokenizer),
+            _ => Diagnostic::from_error(self),
+        }
+    }
 }
 
 impl DataError {

@@ -2,6 +2,7 @@
 
 use hyper::StatusCode;
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_data::DataError;
 use neuroshard_train::model::ModelError;
 use serde_json::{Value, json};
@@ -56,6 +57,8 @@ pub enum Error {
     #[error("detokenizing the completion")]
     Text(#[from] DataError),
 }
+
+impl Diagnose for Error {}
 
 /// Why a request was rejected or failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

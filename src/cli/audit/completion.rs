@@ -17,7 +17,7 @@ use crate::job::{MAX_TOKENS, Model, ModelOptions, PathKind};
 
 pub fn run(args: &Args, model: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let place = args.path.display();
-    let text = read(&args.path).map_err(|error| format!("{place}: {error}"))?;
+    let text = read(&args.path).map_err(|error| Failure::from(error).at(&place))?;
     let saved = SavedCompletion::parse(&text).map_err(|error| format!("{place}: {error}"))?;
     let positions = saved.positions();
     if positions > MAX_TOKENS {

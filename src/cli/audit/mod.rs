@@ -10,7 +10,7 @@ use super::output::Stdout;
 use super::settings::key_of;
 use super::verify::parse_trust;
 use super::{CommandStatus, Failure};
-use crate::job::{InspectError, PathKind, TrustAnchor};
+use crate::job::{PathKind, TrustAnchor};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
@@ -103,7 +103,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
                 PathKind::Demo | PathKind::Runs => "so name one of those",
                 _ => "but only an export, a run, a member, an archive or a completion is replayed",
             };
-            Err(InspectError::WrongKind { path: args.path.clone(), kind, problem }.into())
+            Err(kind.refuse(&args.path, problem))
         }
     }
 }

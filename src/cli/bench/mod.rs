@@ -80,7 +80,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             (JsonLines(Box::new(io::stdout())), &mut quiet)
         }
         Some(path) => {
-            let file = File::create(path).map_err(|e| format!("{}: {e}", path.display()))?;
+            let file = File::create(path).map_err(|e| Failure::from(e).at(path.display()))?;
             (JsonLines(Box::new(file)), out)
         }
     };

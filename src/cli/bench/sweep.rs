@@ -51,7 +51,7 @@ pub fn run(
     }
     let device = kernels_of(launch).describe();
     let tuning = Tuning { device, version: env!("CARGO_PKG_VERSION").into(), launch };
-    std::fs::write(table, tuning.to_toml()?).map_err(|e| format!("{}: {e}", table.display()))?;
+    std::fs::write(table, tuning.to_toml()?).map_err(|e| Failure::from(e).at(table.display()))?;
     out.line(format_args!("sweep       {}: {}", table.display(), tuning.hash()))?;
     Ok(SweepOutcome::Written)
 }

@@ -35,7 +35,7 @@ pub fn read_prompts(args: &Args) -> Result<Vec<String>, Failure> {
 
 fn read_lines(file: &Path) -> Result<Vec<String>, Failure> {
     let flag = format!("--prompts {}", file.display());
-    let text = fs::read_to_string(file).map_err(|error| format!("{flag}: {error}"))?;
+    let text = fs::read_to_string(file).map_err(|error| Failure::from(error).at(&flag))?;
     let text = text.trim_start_matches(BYTE_ORDER_MARK);
     if text.is_empty() {
         return Err(format!("{flag}: the file is empty; write one prompt per line").into());

@@ -10,7 +10,7 @@ use signal_hook::consts::SIGINT;
 
 use super::{Args, ReasoningPrinter};
 use crate::cli::output::{Stdout, print_to_stderr, printable};
-use crate::cli::{CommandStatus, Failure, error_lines};
+use crate::cli::{CommandStatus, Failure, error_text};
 use crate::job::{AnswerEnding, Conversation, ConversationEvent, ConversationOptions};
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -34,7 +34,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     // Until here, Ctrl-C ends the program. At the prompt, the editor reads it as a key.
     let interrupted = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register(SIGINT, interrupted.clone())?;
-    let mut editor = DefaultEditor::new()?;
+    let unreadable =
+        |error: ReadlineError| Failure::from_error(&error).at("cannot read from the terminal");
+    let mut editor = DefaultEditor::new().map_err(unreadable)?;
     loop {
         let line = match editor.readline(">>> ") {
             Ok(line) => line,
@@ -43,9 +45,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
                 print_to_stderr("(Ctrl-D or /bye exits)\n");
                 continue;
             }
-            Err(error) => return Err(format!("cannot read from the terminal: {error}").into()),
+            Err(error) => {
+                return Err(unreadable(error));
+            }
         };
-        editor.add_history_entry(&line)?;
+        editor.add_history_entry(&line).map_err(unreadable)?;
         match line.trim() {
             "/bye" => break,
             "/clear" => {
@@ -103,7 +107,7 @@ fn answer(
         Ok(AnswerEnding::ContextFull) => {
             format!("(stopped at the end of the context of {context} tokens{more})\n\n")
         }
-        Err(error) => error_lines(&error),
+        Err(error) => error_text("error", &error.into(), &[]),
     });
     Ok(())
 }

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_base::shell::quote;
@@ -220,7 +219,7 @@ fn start(
             ))?;
             next.push(("the invitee, with a copy of the file", command_line(["join", &file])));
         }
-        Err(error) => tracing::warn!("no invitation was written: {}", one_line(&*error)),
+        Err(error) => tracing::warn!("no invitation was written: {error}"),
     }
     let path = dir.path().display().to_string();
     next.extend([

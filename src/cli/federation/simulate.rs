@@ -13,7 +13,7 @@ use serde_json::json;
 use super::speedup;
 use crate::cli::output::Stdout;
 use crate::cli::settings::split_device_settings;
-use crate::cli::{CommandStatus, Failure, device, error_text};
+use crate::cli::{CommandStatus, Failure, device};
 use crate::config::{GenesisFile, load_genesis};
 use crate::job::prepare_stories;
 
@@ -126,7 +126,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             Err(error) if runs.len() == 1 => return Err(error.into()),
             Err(error) => {
                 failed += 1;
-                let error = error_text(&error);
+                let error = crate::cli::output::printable(&Failure::from(error).report());
                 if args.json {
                     out.line(json!({ "members": members, "seed": seed, "error": error }))?;
                 } else {

@@ -17,12 +17,11 @@ use super::train_report::{MemberPrinter, challenge_reminder};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::terminal::{ScreenLine, stop_cause};
-use crate::cli::{CommandStatus, Failure, error_lines, events, print_error_lines, ranks};
+use crate::cli::{CommandStatus, Failure, events, print_error, ranks};
 use crate::config::RunConfig;
 use crate::job;
 use crate::job::federation::{
-    FailureHandler, FederatedTrainer, IdleLimit, MemberEnding, Node, NodeDir, TrainerConfig,
-    TrainerRole,
+    FederatedTrainer, IdleLimit, MemberEnding, Node, NodeDir, TrainerConfig, TrainerRole,
 };
 use crate::job::{JobOptions, Rank};
 
@@ -55,7 +54,7 @@ impl TrainerLaunch<'_> {
         let started = Instant::now();
         let mut last = None;
         let mut is_done = false;
-        let train = |role, stop: &StopSignal| {
+        let train = |role, stop: &StopSignal| -> Result<_, Failure> {
             let ending = self.train_as(role, stop, started)?;
             last = Some(ending);
             if !is_done && role == TrainerRole::Trainer && ending == MemberEnding::Finished {
@@ -65,14 +64,9 @@ impl TrainerLaunch<'_> {
             }
             Ok(ending)
         };
-        let failures = FailureHandler::<Failure> {
-            job_error: |error| error.downcast_ref(),
-            report: |error, next| {
-                print_error_lines(&format!("{}  {next}\n", error_lines(&**error)))
-            },
-        };
+        let report = |failure: &Failure, next: &str| print_error(failure, &[next]);
         let narration = Narration::start(&self.config.dir, Listener::Member, stop);
-        node.run_with(stop, self.config.role, train, &failures)?;
+        node.run_with(stop, self.config.role, train, report)?;
         drop(narration);
         let (reasons, status) = match last {
             _ if stop.is_requested() => (stop.reasons(), CommandStatus::Done),

@@ -73,7 +73,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if args.federation.is_given() {
         return run_for_federation(args, &job, search, out);
     }
-    let resolve = |job: &JobConfig| job.resolve_for_preview().map_err(|it| args.run.name_flags(it));
+    let resolve = |job: &JobConfig| job.resolve_for_preview().map_err(|it| job.name_flags(it));
     let start = resolve(&job)?;
     let mut machine = args.open_machine(&start.config.device)?;
     let preview = RunPreview::new(start, machine.hardware(), args.sequences)?;
@@ -95,7 +95,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         Err(error) if machine.is_this_one() => {
             return Err(format!("{error}\n{FOR_THIS_MACHINE}").into());
         }
-        Err(error) => return Err(error),
+        Err(error) => return Err((*error).into()),
         Ok(_) if args.json || !machine.is_this_one() || planned.preview.lacks_data() => {}
         Ok(_) => next_commands(out, &[("train it", train_command(&chosen))])?,
     }

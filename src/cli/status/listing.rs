@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::error_chain::one_line;
 use neuroshard_base::plot::format_si;
 use neuroshard_data::Manifest;
 use serde_json::json;
@@ -20,8 +19,7 @@ pub fn view(dir: &Path, volunteer: Option<PathBuf>) -> StatusView {
     let volunteer = volunteer.filter(|dir| dir.exists()).map(|dir| (dir, PathKind::Member));
     for (path, kind) in list_directory(dir).into_iter().chain(volunteer) {
         // One unreadable entry must not hide the others.
-        let summary = summary(&path, kind)
-            .unwrap_or_else(|error| format!("{kind}: {}", one_line(error.as_ref())));
+        let summary = summary(&path, kind).unwrap_or_else(|error| format!("{kind}: {error}"));
         let path = path.strip_prefix(".").unwrap_or(&path).to_owned();
         entries.push(json!({ "kind": kind, "path": path.to_string_lossy(), "summary": summary }));
         rows.push((volunteer_dir::name(&path).into(), summary));

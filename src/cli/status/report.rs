@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::cli::next::next_commands;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, federation};
-use crate::job::{InspectError, PathKind};
+use crate::job::PathKind;
 use crate::report;
 
 pub fn write(
@@ -24,7 +24,7 @@ pub fn write(
         let containers = [PathKind::Runs, PathKind::Demo, PathKind::Directory];
         if kind != PathKind::Run && kind != PathKind::Member && !containers.contains(&kind) {
             let problem = "but --out plots only runs and members";
-            return Err(InspectError::WrongKind { path: dir.clone(), kind, problem }.into());
+            return Err(kind.refuse(dir, problem));
         }
     }
     let name = file.display();

@@ -9,6 +9,7 @@ mod inputs;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::{Diagnose, OtherVersion};
 use neuroshard_base::files;
 use neuroshard_train::checkpoint::ARITHMETIC;
 use neuroshard_train::export::{BaseModelName, KeptFile};
@@ -65,15 +66,16 @@ impl ExportAudit {
         let path = path.as_ref();
         let location = ExportLocation::new(path);
         if !location.has_manifest() {
-            return Err(Error::NoManifest(path.to_owned()));
+            return Err(Error::no_manifest(path));
         }
         let manifest = location.read_manifest()?;
-        if manifest.arithmetic != ARITHMETIC {
-            let reason = format!(
-                "version {}, but this program has {ARITHMETIC}; audit it with neuroshard {:?}",
-                manifest.arithmetic, manifest.program
-            );
-            return Err(Error::invalid("the export's arithmetic", reason));
+        if let Err(versions) = OtherVersion::check(manifest.arithmetic, ARITHMETIC) {
+            let remedy = format!("audit it with neuroshard {:?}", manifest.program);
+            return Err(versions
+                .diagnose()
+                .at("the export's arithmetic")
+                .with_remedy(remedy)
+                .into());
         }
         Ok(Self { path: path.to_owned(), manifest })
     }

@@ -5,12 +5,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::address::NodeAddress;
-use neuroshard_base::error_chain;
+use neuroshard_base::diagnostic::{Blame, Diagnostic};
 use neuroshard_base::plot::format_duration;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole};
 use neuroshard_node::node::{self, NodeStatus, unix_time};
-use neuroshard_train::collective;
-use neuroshard_train::train::{self, StopSignal};
+use neuroshard_train::train::StopSignal;
 
 use crate::job::federation::error::FederationError;
 use crate::job::federation::node::{Node, STACK_BYTES};
@@ -18,13 +17,8 @@ use crate::job::federation::node_dir::NodeDir;
 use crate::job::federation::trainer::{FederatedTrainer, IdleLimit, MemberEvent, TrainerConfig};
 use crate::job::{Error, JobOptions};
 
-/// How [`Node::run_with`] reads and reports the errors of a trainer.
-pub(crate) struct FailureHandler<E> {
-    /// Finds the library's error in one.
-    pub job_error: fn(&E) -> Option<&Error>,
-    /// Reports one, with a sentence on what happens next.
-    pub report: fn(&E, &str),
-}
+/// Reports the failure of a trainer, with a sentence on what happens next.
+type ReportFailure = fn(&Diagnostic, &str);
 
 /// A pause that doubles with every attempt.
 struct RetryPause {
@@ -58,24 +52,21 @@ impl Node {
             let options = JobOptions { stop: stop.clone(), ..JobOptions::default() };
             FederatedTrainer::open(&config, options)?.train(&mut observer)
         };
-        let failures = FailureHandler::<Error> {
-            job_error: |error| Some(error),
-            report: |error, next| tracing::error!("{}; {next}", error_chain::one_line(error)),
-        };
-        self.run_with(stop, config.role, train, &failures)
+        let report: ReportFailure = |failure, next| tracing::error!("{failure}; {next}");
+        self.run_with(stop, config.role, train, report)
     }
 
     /// As [`Self::run_with_trainer`], for a trainer that `train` runs in a role until it ends. That
     /// is `role`, except after a failure.
-    pub(crate) fn run_with<E: From<Error> + Send>(
+    pub(crate) fn run_with<E: From<Error> + Into<Diagnostic> + Send>(
         self,
         stop: &StopSignal,
         role: TrainerRole,
         train: impl FnMut(TrainerRole, &StopSignal) -> Result<MemberEnding, E> + Send,
-        failures: &FailureHandler<E>,
+        report: ReportFailure,
     ) -> Result<(), E> {
         let dir = self.dir();
-        let work = |stop: &StopSignal| keep_working(dir, stop, role, train, failures);
+        let work = |stop: &StopSignal| keep_working(dir, stop, role, train, report);
         let wait_while = |is_running: &dyn Fn() -> bool| {
             while is_running() && !stop.is_requested() {
                 thread::sleep(STOP_PERIOD);
@@ -155,12 +146,12 @@ impl RetryPause {
 
 /// Calls `train` whenever the member has work, until a stop request or the end of the membership.
 /// It fails only for settings that are refused right at the start.
-fn keep_working<E: From<Error>>(
+fn keep_working<E: From<Error> + Into<Diagnostic>>(
     dir: &NodeDir,
     stop: &StopSignal,
     own_role: TrainerRole,
     mut train: impl FnMut(TrainerRole, &StopSignal) -> Result<MemberEnding, E>,
-    failures: &FailureHandler<E>,
+    report: ReportFailure,
 ) -> Result<MemberEnding, E> {
     let longest = longest_pause(dir);
     let mut start = Some(Instant::now());
@@ -194,12 +185,13 @@ fn keep_working<E: From<Error>>(
             Ok(_) if role == own_role => *pause = RetryPause::new(),
             // An auditor job also ends normally if it could not compute its orders.
             Ok(_) => pause.lengthen(longest),
-            Err(error) if is_start && (failures.job_error)(&error).is_some_and(is_bad_setting) => {
-                return Err(error);
-            }
             Err(error) => {
+                let failure: Diagnostic = error.into();
+                if is_start && *failure.blame() == Blame::Settings {
+                    return Err(Error::from(failure).into());
+                }
                 pause.lengthen(longest);
-                (failures.report)(&error, &retry_notice(role, pause.length));
+                report(&failure, &retry_notice(role, pause.length));
             }
         }
         // The status may still show the work that has just been done.
@@ -219,7 +211,10 @@ fn catch_panic<T, E: From<Error>>(run: impl FnOnce() -> Result<T, E>) -> Result<
     panic::catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|payload| {
         let formatted = payload.downcast_ref::<String>().map(String::as_str);
         let message = formatted.or(payload.downcast_ref().copied()).unwrap_or("no message");
-        Err(Error::from(FederationError::TrainerPanicked(message.into())).into())
+        Err(Error::from(Diagnostic::new(format!(
+            "the trainer has panicked, which is a bug: {message}"
+        )))
+        .into())
     })
 }
 
@@ -268,16 +263,6 @@ pub(super) fn sleep(time: Duration, stop: &StopSignal) {
     let begun = Instant::now();
     while begun.elapsed() < time && !stop.is_requested() {
         thread::sleep(STOP_PERIOD);
-    }
-}
-
-fn is_bad_setting(error: &Error) -> bool {
-    match error {
-        Error::Shared(error) => is_bad_setting(error),
-        Error::Config(_) | Error::InvalidSettings(_) => true,
-        // The number of ranks does not fit the stages or the shards of the batch.
-        Error::Train(train::Error::Collective(collective::Error::Group { .. })) => true,
-        error => matches!(error, Error::Federation(FederationError::OtherSettings(_))),
     }
 }
 

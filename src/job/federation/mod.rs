@@ -47,7 +47,6 @@ pub use governance::{
     ToleranceChange, ToleratedFaults, VoteOutcome, Withdrawal,
 };
 pub(crate) use invitation::AnyInvitation;
-pub(crate) use member::FailureHandler;
 pub use neuroshard_base::address::NodeAddress;
 pub use neuroshard_base::crypto::PeerId;
 pub use neuroshard_data::{LeftOut, PrepareProgress, PrepareStage};
@@ -102,7 +101,7 @@ pub mod errors {
     pub use neuroshard_protocol::{
         AmountParseError, MoveError, Refusal, RefusalReason, RulesError, SnapshotError,
     };
-    pub use neuroshard_train::collective::{Error as CollectiveError, RankFailure};
+    pub use neuroshard_train::collective::Error as CollectiveError;
     pub use neuroshard_train::export::Error as ExportError;
 
     pub use super::error::ChainError;

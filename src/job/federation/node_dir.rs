@@ -5,6 +5,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, StagedDir};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{self, NodeStatus, StartCommands};
@@ -54,13 +55,18 @@ impl NodeDir {
     /// The status that the node wrote last. [`NodeStatus::health`] tells whether it is current.
     ///
     /// # Errors
-    /// [`FederationError::NoNode`], or [`FederationError::NoStatus`] if it has not written one yet.
+    /// [`FederationError::NoNode`], or another if it has not written one yet.
     pub fn status(&self) -> Result<NodeStatus, Error> {
         if let Some(status) = NodeStatus::read(&self.path) {
             return Ok(status);
         }
         self.genesis()?;
-        Err(FederationError::NoStatus(self.path.clone()).into())
+        Err(Diagnostic::new(format!("the node in {} has not run yet", self.path.display()))
+            .with_remedy(format!(
+                "start it with `neuroshard federation start {}`",
+                neuroshard_base::shell::quote(&self.path)
+            ))
+            .into())
     }
 
     /// Writes the federation's current model to the directory `run`, which
@@ -217,7 +223,11 @@ pub(super) fn retry_while_busy<T>(
         }
         sleep(SUBMIT_PAUSE);
     }
-    Err(FederationError::Contended.into())
+    Err(Diagnostic::new(
+        "other transactions of the same key keep winning the race; nothing has changed",
+    )
+    .with_remedy("try again")
+    .into())
 }
 
 /// Reads and validates a genesis file.

@@ -16,7 +16,7 @@ pub(super) fn verify_export(
 ) -> Result<(), Error> {
     let location = ExportLocation::new(path);
     if !location.has_manifest() {
-        return Err(Error::NoManifest(path.to_owned()));
+        return Err(Error::no_manifest(path));
     }
     let read = location.read_manifest();
     let Ok(manifest) = read.map_err(|error| found.add_damage(&location.manifest_path(), error))

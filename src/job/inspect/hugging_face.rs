@@ -11,7 +11,7 @@ use super::Verification;
 use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use crate::hub;
 use crate::job::model::{HfLocation, ModelSource, Pretrained};
-use crate::job::{Error, InspectError, PathKind};
+use crate::job::{Error, PathKind};
 
 /// What the settings of a Hugging Face model say. Reading them downloads no weights of the model.
 pub(crate) struct HuggingFaceSummary {
@@ -113,7 +113,7 @@ fn open(name: &Path) -> Result<Pretrained, Error> {
         ModelSource::Run | ModelSource::Member => {
             let kind = PathKind::detect(name)?;
             let problem = "but also has the files of a run or a member";
-            Err(InspectError::WrongKind { path: name.to_owned(), kind, problem }.into())
+            Err(kind.refuse(name, problem).into())
         }
     }
 }

@@ -8,11 +8,12 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs};
 
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use serde::Serialize;
 
-use super::InspectError;
+use crate::job::model::did_you_mean;
 use crate::job::model::{ModelSource, StoredModel, checkpoints_of, similar_run};
 use crate::job::{Error, ModelError, command_line};
 
@@ -72,23 +73,33 @@ pub enum PathKind {
 }
 
 impl PathKind {
+    /// The error of an operation that does not apply to `path`, which holds this. `problem` says
+    /// why, as a relative clause.
+    pub(crate) fn refuse(self, path: &Path, problem: &str) -> Diagnostic {
+        Diagnostic::new(format!("{} is {self}, {problem}. {}", path.display(), self.advice(path)))
+    }
+
     /// Says what `path` holds. This reads a bounded number of bytes, and verifies nothing.
     ///
     /// # Errors
     /// If the path does not exist, cannot be read, or holds more than one model.
-    pub fn detect(path: impl AsRef<Path>) -> Result<Self, InspectError> {
+    pub fn detect(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
         let unreadable = |error: io::Error| match error.kind() {
-            io::ErrorKind::NotFound => InspectError::NotFound(path.to_owned(), similar_run(path)),
-            _ => InspectError::Read(path.to_owned(), error),
+            io::ErrorKind::NotFound => Diagnostic::new(format!(
+                "{} does not exist{}",
+                path.display(),
+                did_you_mean(similar_run(path).as_deref())
+            )),
+            _ => files::Error::new("read", path)(error).into(),
         };
         let found = fs::metadata(path).map_err(unreadable)?;
         if found.is_file() {
-            return file_kind(path, found.len()).map_err(unreadable);
+            return Ok(file_kind(path, found.len()).map_err(unreadable)?);
         } else if !found.is_dir() {
             return Ok(Self::Stream);
         }
-        let model = StoredModel::find(path).map_err(|it| InspectError::Ambiguous(Box::new(it)))?;
+        let model = StoredModel::find(path)?;
         if let Some(kind) = directory_kind(path, model) {
             return Ok(kind);
         }
@@ -104,13 +115,17 @@ impl PathKind {
     pub fn resolve(name: impl AsRef<Path>) -> Result<Self, Error> {
         let name = name.as_ref();
         match Self::detect(name) {
-            Err(missing @ InspectError::NotFound(..)) => match ModelSource::resolve(name) {
-                Ok(ModelSource::HuggingFace(files)) if files.adapter.is_some() => Ok(Self::Adapter),
-                Ok(_) => Ok(Self::HuggingFaceModel),
-                Err(ModelError::NoSuchDirectory(path, _)) if path == name => Err(missing.into()),
-                Err(error) => Err(error.into()),
-            },
-            detected => Ok(detected?),
+            Err(missing) if missing.diagnose().errno().is_none() && !files::exists(name) => {
+                match ModelSource::resolve(name) {
+                    Ok(ModelSource::HuggingFace(files)) if files.adapter.is_some() => {
+                        Ok(Self::Adapter)
+                    }
+                    Ok(_) => Ok(Self::HuggingFaceModel),
+                    Err(ModelError::NoSuchDirectory(path, _)) if path == name => Err(missing),
+                    Err(error) => Err(error.into()),
+                }
+            }
+            detected => detected,
         }
     }
 

@@ -1,14 +1,15 @@
 //! [`verify`] and its result.
 
-use std::error::Error as StdError;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_train::train::provenance::ExportLocation;
+use rustix::io::Errno;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{InspectError, PathKind, checkpoints, contents, export, hugging_face};
+use super::{PathKind, checkpoints, contents, export, hugging_face};
 use crate::job::Error;
 
 /// Something that you got from a source that you trust. Without one, a verification shows only
@@ -44,7 +45,7 @@ pub struct Check {
     /// What it is about, and what it has found.
     pub text: String,
     /// The error that explains a failure.
-    pub cause: Option<Box<dyn StdError + Send + Sync>>,
+    pub cause: Option<Diagnostic>,
 }
 
 /// The result of a [`Check`], ordered from the best to the worst.
@@ -102,7 +103,7 @@ pub fn verify(path: impl AsRef<Path>, trust: Option<&TrustAnchor>) -> Result<Ver
                 PathKind::Completion => "which only a replay can check",
                 _ => "which has no hashes, signatures or proofs to verify",
             };
-            return Err(InspectError::WrongKind { path: path.to_owned(), kind, problem }.into());
+            return Err(kind.refuse(path, problem).into());
         }
     }
     Ok(found)
@@ -110,12 +111,12 @@ pub fn verify(path: impl AsRef<Path>, trust: Option<&TrustAnchor>) -> Result<Ver
 
 impl TrustAnchor {
     /// Its hash, for a `path` that does not belong to a federation.
-    pub(crate) fn hash_for(&self, path: &Path, kind: PathKind) -> Result<Hash, InspectError> {
+    pub(crate) fn hash_for(&self, path: &Path, kind: PathKind) -> Result<Hash, Error> {
         match self {
             Self::Hash(hash) => Ok(*hash),
             Self::Genesis(_) => {
                 let remedy = "so pass a hash of 64 hexadecimal digits and not a file";
-                Err(InspectError::WrongAnchor { path: path.to_owned(), kind, remedy })
+                Err(Error::invalid("--trust", format!("{} is {kind}, {remedy}", path.display())))
             }
         }
     }
@@ -141,21 +142,16 @@ impl Verification {
         &mut self,
         outcome: VerifyOutcome,
         text: impl Into<String>,
-        cause: impl Into<Box<dyn StdError + Send + Sync>>,
+        cause: impl Into<Diagnostic>,
     ) {
         self.checks.push(Check { outcome, text: text.into(), cause: Some(cause.into()) });
     }
 
     /// Records that reading `path` has failed. That is damage, unless the operating system has
     /// refused to read a file that exists.
-    pub(crate) fn add_damage(&mut self, path: &Path, cause: impl StdError + Send + Sync + 'static) {
-        use std::io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
-        let first: &(dyn StdError + 'static) = &cause;
-        let causes = std::iter::successors(Some(first), |error| (*error).source());
-        let is_unreadable = causes.filter_map(|it| it.downcast_ref::<std::io::Error>()).any(|it| {
-            it.raw_os_error().is_some()
-                && ![NotFound, UnexpectedEof, InvalidData].contains(&it.kind())
-        });
+    pub(crate) fn add_damage(&mut self, path: &Path, cause: impl Into<Diagnostic>) {
+        let cause = cause.into();
+        let is_unreadable = cause.errno().is_some_and(|errno| errno != Errno::NOENT);
         let path = path.display();
         match is_unreadable {
             true => {

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::metrics::SourceEvalRecord;
 use neuroshard_data as data;
 use neuroshard_data::{Batch, DataError, Dataset, EvalData, MaxBadRecords, NamedSplit};
@@ -138,7 +139,15 @@ impl Model {
         let trained_on = self.checkpoint.manifest().plan.get("data");
         let is_trained_on = trained_on.map(|hash| *hash == dataset.hash().to_string());
         if options.data.is_none() && is_trained_on == Some(false) {
-            return Err(ModelError::DatasetChanged(dir.to_owned()));
+            return Err(Diagnostic::new(format!(
+                "{}: not the dataset of this run; it was prepared again or replaced",
+                dir.display()
+            ))
+            .with_remedy(format!(
+                "to evaluate on it anyway, name {} after the model",
+                neuroshard_base::shell::quote(dir)
+            ))
+            .into());
         }
         check_tokenizer_of(&self.checkpoint, &dataset, dir)?;
         let is_own = |own: &Path| own.canonicalize().ok() == dir.canonicalize().ok();
@@ -223,7 +232,10 @@ impl Scorer<'_, '_> {
             left_out.insert(0, format!("all later sequences; {remedy}"));
         }
         if evaluation.tokens == 0 {
-            return Err(ModelError::NothingToScore(scored, left_out));
+            let notes: String = left_out.iter().map(|it| format!("\n  left out: {it}")).collect();
+            return Err(Diagnostic::new(format!("nothing to score in {scored}"))
+                .with_remedy(format!("choose other data or another --split{notes}"))
+                .into());
         }
         Ok(EvalReport {
             evaluation,

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use neuroshard_kernels::ops::Precision;
+use neuroshard_train::export;
 use neuroshard_train::export::{
     AdapterWeights, BaseModelName, ExportDtype, ExportSummary, GgufContents, KeptFile,
     SavedModules, TextFiles, Weight, round_as_computed, write_gguf,
@@ -13,7 +14,6 @@ use neuroshard_train::train::provenance::{
     publish,
 };
 use neuroshard_train::train::{ExportOptions, StopSignal, export_adapter, export_checkpoint};
-use neuroshard_train::{export, train};
 
 use super::{Model, ModelError};
 use crate::job::federation::NodeDir;
@@ -52,8 +52,7 @@ impl Model {
                 ExportFormat::Adapter => self.export_adapter(draft, base),
             };
             // The user does not know the draft.
-            if let Err(ModelError::Export(error) | ModelError::Train(train::Error::Export(error))) =
-                &mut written
+            if let Err(ModelError::Export(error)) = &mut written
                 && let export::Error::Rejected { path, .. } | export::Error::Io { path, .. } = error
                 && path == draft
             {

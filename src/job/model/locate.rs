@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::nearest::nearest;
 use neuroshard_data as data;
@@ -10,17 +11,19 @@ use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::{checkpoint, collective};
 
 use super::{ModelError, StoredModel};
+use crate::job::command_line;
 
 /// Opens the checkpoint `dir` or, if `dir` is a run directory, its latest complete checkpoint.
 pub fn find_checkpoint(dir: &Path) -> Result<SavedCheckpoint, ModelError> {
     let Some(checkpoints) = checkpoints_of(dir)? else {
-        return SavedCheckpoint::open(dir).map_err(|error| explain(dir, error));
+        return SavedCheckpoint::open(dir).map_err(|error| explain(dir, error).into());
     };
     let latest = checkpoint::find_latest(&checkpoints, collective::single_rank().as_ref())?;
     for error in &latest.broken {
         tracing::warn!("{error}");
     }
-    latest.found.ok_or(ModelError::NoCompleteCheckpoint(checkpoints))
+    let none = || Diagnostic::new(format!("{} has no complete checkpoint", checkpoints.display()));
+    Ok(latest.found.ok_or_else(none)?)
 }
 
 /// The checkpoints directory, if `dir` is one or contains one. `None` if `dir` is a checkpoint.
@@ -41,30 +44,43 @@ pub fn run_of(path: &Path) -> Option<&Path> {
 pub fn check_directory(dir: &Path) -> Result<(), ModelError> {
     match fs::metadata(dir) {
         Ok(found) if found.is_dir() => Ok(()),
-        Ok(_) => Err(ModelError::NotADirectory(dir.to_owned())),
+        Ok(_) => Err(Diagnostic::new(format!("{} is a file", dir.display()))
+            .with_remedy("expected a run directory, or that of another model")
+            .into()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             Err(ModelError::NoSuchDirectory(dir.to_owned(), similar_run(dir)))
         }
-        Err(error) => Err(ModelError::Read(dir.to_owned(), error)),
+        Err(error) => {
+            Err(Diagnostic::from(error).at(format!("cannot read {}", dir.display())).into())
+        }
     }
 }
 
 /// Refines the `error` of opening `dir` as a checkpoint, by looking at what `dir` holds.
-pub fn explain(dir: &Path, error: checkpoint::Error) -> ModelError {
+pub fn explain(dir: &Path, error: checkpoint::Error) -> Diagnostic {
+    let name = dir.to_string_lossy();
     if let Err(missing) = check_directory(dir) {
-        missing
+        missing.into()
     } else if data::Manifest::load(dir).is_ok() {
-        ModelError::IsDataset(dir.to_owned())
+        Diagnostic::new(format!("{name} is a dataset, not a run"))
+            .with_remedy(format!("to train on it:\n  {}", command_line(["train", &name])))
     } else if !matches!(error, checkpoint::Error::NotACheckpoint { .. }) {
         error.into()
     } else if RunDir::new(dir).is_member() {
-        ModelError::IsMember(dir.to_owned())
+        Diagnostic::new(format!(
+            "{name} is a federation member's directory, which has no checkpoints"
+        ))
+        .with_remedy("name a run")
     } else if RunDir::new(dir).has_run() {
-        ModelError::NoCheckpointYet(dir.to_owned())
+        let command = command_line(["train", "--out", &name, "--resume-or-start"]);
+        Diagnostic::new(format!("the run {name} has no checkpoint yet"))
+            .with_remedy(format!("to resume it:\n  {command}"))
     } else if StoredModel::list(dir).contains(&StoredModel::HuggingFace) {
-        ModelError::IsHuggingFace(dir.to_owned())
+        Diagnostic::new(format!("{name} is a Hugging Face model, which has no checkpoints"))
+            .with_remedy("name a run")
     } else if let Some(run) = runs_in(dir).into_iter().min() {
-        ModelError::ContainsRuns(dir.to_owned(), dir.join(run))
+        Diagnostic::new(format!("{name} is not a run"))
+            .with_remedy(format!("choose one inside it, such as {}", dir.join(run).display()))
     } else {
         error.into()
     }

@@ -40,6 +40,7 @@ pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
 pub(crate) use generate::{MAX_TOKENS, free_bytes, generate_tokens};
 pub(crate) use locate::{checkpoints_of, did_you_mean, explain, run_of, similar_run};
 pub(crate) use member::MemberModel;
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::{ChatTemplate, Tokenizer};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, Precision};
@@ -290,7 +291,9 @@ impl Model {
     pub(crate) fn check_tokens(&self, tokens: &[u32]) -> Result<(), ModelError> {
         match tokens.iter().find(|&&token| token as usize >= self.dims.vocab) {
             Some(&token) => Err(ModelError::UnknownToken(token, self.dims.vocab)),
-            None if tokens.is_empty() => Err(ModelError::NoTokens),
+            None if tokens.is_empty() => {
+                Err(Diagnostic::new("at least one token is required").into())
+            }
             None => Ok(()),
         }
     }

@@ -248,7 +248,7 @@ fn open_adapter(files: &HfFiles, source: &mut HfDir) -> Result<Option<PeftAdapte
     }
     // Neither one's privacy statement would hold for the combination.
     if Lineage::from_export(files.base.dir()).privacy.is_some() {
-        return Err(Error::PrivateParent(files.base.dir().to_owned()));
+        return Err(Error::private_parent(files.base.dir()));
     }
     source.overlay_side_files(dir);
     let load = |dir: &Path| Tokenizer::load_pretrained(&dir.join(TOKENIZER_FILE), None);

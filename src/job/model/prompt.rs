@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::{ChatMessage, ChatTemplate, OutputParser, Tokenizer};
 
 use super::{Model, ModelError};
@@ -42,7 +43,9 @@ impl Model {
         let tokenizer = self.tokenizer()?;
         let template = if format.raw { None } else { self.chat_template()? };
         if template.is_none() && format.system.is_some() {
-            return Err(ModelError::NoChatTemplate);
+            return Err(Diagnostic::new("--system: the model has no chat template")
+                .with_remedy("omit --system, or fine-tune the model on chats first")
+                .into());
         }
         let format = format.clone();
         Ok(PromptEncoder { model: self, tokenizer, template, format, has_warned: Cell::new(false) })

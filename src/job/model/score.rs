@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::{Dataset, Tokenizer};
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::export::TOKENIZER_FILE;
@@ -75,7 +76,12 @@ pub fn check_tokenizer_of(
     let ours = Tokenizer::from_files(&checkpoint.join(TOKENIZER_FILE), json, read)?;
     let corpus = dataset.corpus();
     if !corpus.tokenizer().extends(&ours) {
-        return Err(ModelError::OtherTokenizer(dir.to_owned(), checkpoint.to_owned()));
+        let message =
+            format!("{}: prepared with another tokenizer than the model's", dir.display());
+        let model = neuroshard_base::shell::quote(checkpoint);
+        let remedy =
+            format!("name the raw files instead, or prepare them with --tokenizer {model}");
+        return Err(Diagnostic::new(message).with_remedy(remedy).into());
     }
     let end = corpus.tokenizer().end_of_text();
     let stops = end == ours.end_of_text() || super::listed_stop_tokens(saved)?.contains(&end);

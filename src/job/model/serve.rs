@@ -1,5 +1,6 @@
 //! Loads a model for serving, or for auditing a served completion.
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_serve::{ModelIdentity, ServedModel, TokenTrie, read_generation_config};
 use neuroshard_train::model::{PackedModel, Sampling};
 
@@ -49,7 +50,15 @@ impl Model {
     pub(super) fn recommended_sampling(&self) -> Result<Option<Sampling>, ModelError> {
         let json = self.checkpoint.attachment(neuroshard_train::export::GENERATION_CONFIG)?;
         let sampling = json.map_or(Ok(None), |json| read_generation_config(&json));
-        sampling.map_err(|why| ModelError::GenerationConfig(self.path().to_owned(), why.message))
+        sampling.map_err(|why| {
+            Diagnostic::new(format!(
+                "{}: generation_config.json: {}",
+                self.path().display(),
+                why.message
+            ))
+            .with_remedy("correct that file in the Hugging Face model")
+            .into()
+        })
     }
 }
 

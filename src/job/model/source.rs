@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_train::export::{self, BaseModelName, HfDir, KeptFile, PeftAdapter, TOKENIZER_FILE};
 use neuroshard_train::train::provenance::CARD_FILE;
 
@@ -98,7 +99,7 @@ impl HfFiles {
         } else if let Some(name) = on_hub {
             HfLocation::Hub(Box::new(HubSnapshot::open(&name)?))
         } else {
-            return Err(ModelError::UnknownBase(location.origin(), name));
+            return Err(unknown_base(&location.origin(), &name).into());
         };
         Ok(Self::with_adapter(base, location))
     }
@@ -235,4 +236,13 @@ fn split_at_plus(name: &Path) -> Option<(&Path, &Path)> {
     // With one unknown part, the error names that part.
     let known_parts = |&(base, adapter): &_| u8::from(is_known(base)) + u8::from(is_known(adapter));
     splits.filter(|parts| known_parts(parts) > 0).max_by_key(known_parts)
+}
+
+fn unknown_base(adapter: &str, base: &str) -> Diagnostic {
+    let problem = match base {
+        "" => "names no base model".to_owned(),
+        _ => format!("names the base model {base:?}, which is not available"),
+    };
+    Diagnostic::new(format!("{adapter} is an adapter, and its adapter_config.json {problem}"))
+        .with_remedy(format!("name the base model too: BASE+{adapter}"))
 }

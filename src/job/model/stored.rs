@@ -6,6 +6,7 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_train::checkpoint;
@@ -32,9 +33,14 @@ impl StoredModel {
     /// The model in `dir`, if there is one. It may be damaged. Fails only if there are several.
     pub fn find(dir: &Path) -> Result<Option<Self>, ModelError> {
         match &Self::list(dir)[..] {
-            [first, second, ..] => {
-                Err(ModelError::Ambiguous(dir.to_owned(), first.describe(), second.describe()))
-            }
+            [first, second, ..] => Err(Diagnostic::new(format!(
+                "{} is ambiguous: it holds {}, and also {}",
+                dir.display(),
+                first.describe(),
+                second.describe()
+            ))
+            .with_remedy("move one of them elsewhere")
+            .into()),
             one => Ok(one.first().cloned()),
         }
     }

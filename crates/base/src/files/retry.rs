@@ -14,8 +14,7 @@ use std::{env, io, thread};
 use rustix::io::Errno;
 
 use super::{kept, locked};
-use crate::error_chain::one_line;
-use crate::limits;
+use crate::diagnostic::Diagnostic;
 
 struct RetryPolicy {
     timeout: Duration,
@@ -44,7 +43,7 @@ pub fn are_retries_enabled() -> bool {
 /// Repeats `operation` on `path` while it fails with a transient error, with one warning for each
 /// outage. Restores purged directories above `path` that are [kept](super::keep). Of nested calls
 /// on a thread, only the outermost repeats.
-pub fn retry<T, E: Error>(
+pub fn retry<T, E: Error + 'static>(
     path: &Path,
     mut operation: impl FnMut() -> Result<T, E>,
 ) -> Result<T, E> {
@@ -62,7 +61,10 @@ pub fn retry<T, E: Error>(
 
 /// Runs an `operation` on `path` that is worth neither a wait nor a failure. Warns once until it
 /// succeeds again.
-pub fn optional<T, E: Error>(path: &Path, operation: impl FnOnce() -> Result<T, E>) -> Option<T> {
+pub fn optional<T, E: Error + 'static>(
+    path: &Path,
+    operation: impl FnOnce() -> Result<T, E>,
+) -> Option<T> {
     let outcome = without_retries(operation);
     note_optional(path, outcome.as_ref().err().map(|error| error as &dyn Error));
     outcome.ok()
@@ -82,7 +84,7 @@ pub fn without_retries<T>(operation: impl FnOnce() -> T) -> T {
 }
 
 /// Whether the file operation that caused `error` may succeed later without a change to the job.
-pub fn is_transient(error: &dyn Error) -> bool {
+pub fn is_transient(error: &(dyn Error + 'static)) -> bool {
     has_errno(error, &TRANSIENT)
 }
 
@@ -116,7 +118,7 @@ struct Failures {
 
 impl Failures {
     /// Returns whether another attempt should follow `error`, once it is time for it.
-    fn prepare_retry(&mut self, path: &Path, error: &dyn Error) -> bool {
+    fn prepare_retry(&mut self, path: &Path, error: &(dyn Error + 'static)) -> bool {
         if has_errno(error, &[Errno::NOENT]) {
             self.not_found += 1;
             return self.not_found <= MAX_PURGES && kept::restore_above(path);
@@ -150,7 +152,7 @@ fn is_recent(time: Option<Instant>) -> bool {
     time.is_some_and(|time| time.elapsed() < 2 * MAX_PAUSE)
 }
 
-fn note_optional(path: &Path, error: Option<&dyn Error>) {
+fn note_optional(path: &Path, error: Option<&(dyn Error + 'static)>) {
     match error {
         Some(error) if locked(&FAILING).insert(path.to_owned()) => {
             tracing::warn!("{}; continuing without it for now", describe(path, error));
@@ -160,21 +162,15 @@ fn note_optional(path: &Path, error: Option<&dyn Error>) {
     }
 }
 
-/// Errors cross ranks and libraries as text, so their types cannot be matched.
-fn has_errno(error: &dyn Error, errnos: &[Errno]) -> bool {
-    let text = one_line(error);
-    errnos.iter().any(|errno| text.contains(&format!("(os error {})", errno.raw_os_error())))
+fn has_errno(error: &(dyn Error + 'static), errnos: &[Errno]) -> bool {
+    Diagnostic::from_error(error).errno().is_some_and(|errno| errnos.contains(&errno))
 }
 
-fn describe(path: &Path, error: &dyn Error) -> String {
-    let mut text = one_line(error);
-    if !text.contains(&*path.to_string_lossy()) {
-        text = format!("{}: {text}", path.display());
-    }
-    match limits::remedy(&text) {
-        Some(remedy) => format!("{text}; {remedy}"),
-        None => text,
-    }
+fn describe(path: &Path, error: &(dyn Error + 'static)) -> String {
+    let diagnostic = Diagnostic::from_error(error);
+    // Every other error names its file.
+    let is_bare = error.is::<io::Error>();
+    if is_bare { diagnostic.at(path.display()) } else { diagnostic }.summary_for_retry()
 }
 
 thread_local! {

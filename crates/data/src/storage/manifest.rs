@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher, PeerId, PeerSignature, SigningKey, merkle};
+use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
 use serde::{Deserialize, Serialize};
@@ -93,12 +94,8 @@ impl Manifest {
         // Check the version first: other versions have other fields.
         let Version { version } =
             serde_json::from_slice(bytes).map_err(|e| fail(format!("not a manifest: {e}")))?;
-        if version != Self::VERSION {
-            return Err(fail(format!(
-                "version {version}, but this program reads version {}; prepare the data again",
-                Self::VERSION
-            )));
-        }
+        OtherVersion::check(version, Self::VERSION)
+            .map_err(|versions| DataError::Version { path: path.to_owned(), versions })?;
         let manifest: Self = serde_json::from_slice(bytes).map_err(|e| fail(e.to_string()))?;
         manifest.check().map_err(|e| fail(e.to_string()))?;
         Ok(manifest)

@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use neuroshard_base::crypto::{ByteTree, Domain, Hash, merkle};
+use neuroshard_base::diagnostic::Diagnose;
 
 use super::documents::{mark_documents, separator_bytes};
 use super::facts::{Facts, shard_leaf};
@@ -41,6 +42,8 @@ pub struct ProvenSequence {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a proof of a sequence: {0}")]
 pub struct InvalidProof(String);
+
+impl Diagnose for InvalidProof {}
 
 /// The largest proof in bytes: for the longest sequence, with four-byte tokens.
 pub const MAX_PROOF_BYTES: u64 = 80 << 20;

@@ -3,6 +3,7 @@
 use std::io;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::OsError;
 use thiserror::Error;
 
 use super::{MAX_EXPONENT, MIN_EXPONENT};
@@ -42,13 +43,13 @@ pub enum Error {
     /// A value to encode is infinite or NaN.
     #[error("the update has a value that is not finite, at element {element}")]
     NonFinite { element: usize },
-    #[error("the update cannot be read: {why}")]
-    Io { kind: io::ErrorKind, why: String },
+    #[error("the update cannot be read: {source}")]
+    Io { kind: io::ErrorKind, source: OsError },
 }
 
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
-        Self::Io { kind: error.kind(), why: error.to_string() }
+        Self::Io { kind: error.kind(), source: error.into() }
     }
 }
 

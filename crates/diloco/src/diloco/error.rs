@@ -1,5 +1,6 @@
 //! Why a round of the outer loop failed.
 
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_train::train;
 
 use crate::aggregate;
@@ -31,4 +32,13 @@ pub enum Error {
         /// The assignment, as text.
         assignment: String,
     },
+}
+
+impl Diagnose for Error {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Train(error) => error.diagnose(),
+            _ => Diagnostic::from_error(self),
+        }
+    }
 }

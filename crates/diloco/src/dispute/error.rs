@@ -1,5 +1,6 @@
 //! Dispute errors.
 
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::DataError;
@@ -39,6 +40,17 @@ pub enum Error {
     /// The scratch directory cannot be used.
     #[error(transparent)]
     File(#[from] files::Error),
+}
+
+impl Diagnose for Error {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Op(error) => error.diagnose(),
+            Self::History(error) => error.diagnose(),
+            Self::Data(error) => error.diagnose(),
+            _ => Diagnostic::from_error(self),
+        }
+    }
 }
 
 impl Error {

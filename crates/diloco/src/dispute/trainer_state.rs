@@ -2,26 +2,16 @@
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_train::checkpoint::TensorGroup;
-use neuroshard_train::collective::{
-    Communicator, Error as CommError, RankFailure, merge_outcomes, run_on_rank_zero,
-};
+use neuroshard_train::collective::{Communicator, SharedError, merge_outcomes, run_on_rank_zero};
 use neuroshard_train::parallel::allocatable_bytes;
 use neuroshard_train::train::{self, Trainer};
 
 use super::{Error, Slot, SpanProgress, TraceProgram, TraceState};
 
 /// The error type of a caller that replays on several ranks.
-pub trait ReplayError:
-    std::error::Error + From<Error> + From<train::Error> + From<CommError> + From<RankFailure>
-{
-}
+pub trait ReplayError: SharedError + From<Error> + From<train::Error> {}
 
-impl<E> ReplayError for E
-where
-    E: std::error::Error + From<Error> + From<train::Error>,
-    E: From<CommError> + From<RankFailure>,
-{
-}
+impl<E: SharedError + From<Error> + From<train::Error>> ReplayError for E {}
 
 /// A whole tensor, on one rank only.
 type Gathered = Option<Vec<f32>>;

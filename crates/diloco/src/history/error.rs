@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::validation::ValidationErrors;
 
@@ -10,34 +11,21 @@ use crate::codec;
 
 /// A failure to read the history, or to advance the outer state.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.diagnose())]
 pub enum Error {
     /// The genesis file has an adapter, but no weights.
-    #[error("LoRA needs a trained model; name one with `federation create --from MODEL`")]
     NoBaseModel,
     /// The genesis file is not valid.
-    #[error("the genesis file is not valid\n  {0:#}")]
     Genesis(ValidationErrors),
     /// A file of the history has not arrived yet, or has been pruned.
-    #[error(
-        "{} is missing; a node keeps old history only if it runs with `--archive`",
-        .path.display()
-    )]
     Missing { path: PathBuf },
     /// A file of the history has the wrong contents.
-    #[error(
-        "{} is damaged: {what}; restart the node, which fetches it again, or in an archive replace \
-         it with another member's copy",
-        .path.display()
-    )]
     Damaged { path: PathBuf, what: &'static str },
     /// A counted update cannot be decoded.
-    #[error("{} is not a valid update", .path.display())]
     InvalidUpdate { path: PathBuf, source: codec::Error },
     /// A snapshot belongs to another federation.
-    #[error("{} belongs to another federation than the genesis file", .path.display())]
     OtherFederation { path: PathBuf },
     /// A round does not continue the outer state.
-    #[error("round {round} does not follow from the outer state before round {next}")]
     OutOfOrder {
         /// The round that was given.
         round: u64,
@@ -45,32 +33,22 @@ pub enum Error {
         next: u64,
     },
     /// A volunteer's history has a round whose outer step follows only from its updates.
-    #[error("the outer step of round {round} is not coded; a volunteer needs a later snapshot")]
     Uncoded {
         /// The round, from 0.
         round: u64,
     },
     /// The steps in a volunteer's history do not lead to the weights that the members have named.
-    #[error(
-        "the weights before round {round} are not those that the members have agreed on; join the \
-         run again to repair them, or use an invited member's directory"
-    )]
     NotAgreed {
         /// The round, from 0.
         round: u64,
     },
     /// The model has no such tensor, or the tensor is shorter.
-    #[error("the model has no elements {range:?} in tensor {tensor}")]
     NoSuchWeights {
         /// Its index in the canonical order.
         tensor: usize,
         range: std::ops::Range<usize>,
     },
     /// A rank's slice of the outer state does not fit in memory.
-    #[error(
-        "the outer state of {parameters} parameters needs {needed_mib} MiB here, but {free_mib} \
-         MiB are free; stop other programs, or use more hosts"
-    )]
     LittleMemory {
         /// Weights of the model.
         parameters: u64,
@@ -80,24 +58,73 @@ pub enum Error {
         free_mib: u64,
     },
     /// A bundle is not in the history.
-    #[error(
-        "{} is not here yet ({}); the node fetches it from the other members while it runs, and \
-         an archive must include it with its hidden files",
-        .0.display(), .1
-    )]
     NotFetched(PathBuf, super::BundleState),
     /// The index of a bundle is malformed or too long.
-    #[error("its list of files is malformed, or has more than about 60,000 entries")]
     InvalidIndex,
     /// This file cannot be part of a bundle.
-    #[error(
-        "the file {0:?} cannot be shared: its name is not plain, or it is above 64 MiB (1 TiB for \
-         shards and weights)"
-    )]
     InvalidBundleFile(String),
     /// A file cannot be read or written.
-    #[error(transparent)]
     Files(#[from] files::Error),
+}
+
+impl Diagnose for Error {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::NoBaseModel => Diagnostic::new("LoRA needs a trained model")
+                .with_remedy("name one with `federation create --from MODEL`"),
+            Self::Genesis(errors) => {
+                Diagnostic::new(format!("the genesis file is not valid\n  {errors:#}"))
+            }
+            Self::Missing { path } => Diagnostic::new(format!("{} is missing", path.display()))
+                .with_remedy("a node keeps old history only if it runs with `--archive`"),
+            Self::Damaged { path, what } => {
+                Diagnostic::new(format!("{} is damaged: {what}", path.display())).with_remedy(
+                    "restart the node, which fetches it again, or in an archive replace it with \
+                     another member's copy",
+                )
+            }
+            Self::InvalidUpdate { path, source } => Diagnostic::from_error(source)
+                .context(format!("{} is not a valid update", path.display())),
+            Self::OtherFederation { path } => Diagnostic::new(format!(
+                "{} belongs to another federation than the genesis file",
+                path.display()
+            )),
+            Self::OutOfOrder { round, next } => Diagnostic::new(format!(
+                "round {round} does not follow from the outer state before round {next}"
+            )),
+            Self::Uncoded { round } => {
+                Diagnostic::new(format!("the outer step of round {round} is not coded"))
+                    .with_remedy("a volunteer needs a later snapshot")
+            }
+            Self::NotAgreed { round } => Diagnostic::new(format!(
+                "the weights before round {round} are not those that the members have agreed on"
+            ))
+            .with_remedy("join the run again to repair them, or use an invited member's directory"),
+            Self::NoSuchWeights { tensor, range } => {
+                Diagnostic::new(format!("the model has no elements {range:?} in tensor {tensor}"))
+            }
+            Self::LittleMemory { parameters, needed_mib, free_mib } => Diagnostic::new(format!(
+                "the outer state of {parameters} parameters needs {needed_mib} MiB here, but \
+                 {free_mib} MiB are free"
+            ))
+            .with_remedy("stop other programs, or use more hosts"),
+            Self::NotFetched(path, state) => {
+                Diagnostic::new(format!("{} is not here yet ({state})", path.display()))
+                    .with_remedy(
+                        "the node fetches it from the other members while it runs, and an archive \
+                         must include it with its hidden files",
+                    )
+            }
+            Self::InvalidIndex => Diagnostic::new(
+                "its list of files is malformed, or has more than about 60,000 entries",
+            ),
+            Self::InvalidBundleFile(name) => Diagnostic::new(format!(
+                "the file {name:?} cannot be shared: its name is not plain, or it is above 64 MiB \
+                 (1 TiB for shards and weights)"
+            )),
+            Self::Files(error) => error.diagnose(),
+        }
+    }
 }
 
 impl Error {
@@ -130,7 +157,7 @@ impl Error {
 
     pub(super) fn from_update(path: &Path, error: codec::Error) -> Self {
         match error {
-            codec::Error::Io { kind, why } => Self::from_io(path, io::Error::new(kind, why)),
+            codec::Error::Io { kind, source } => Self::from_io(path, io::Error::new(kind, source)),
             source => Self::InvalidUpdate { path: path.to_owned(), source },
         }
     }

@@ -260,7 +260,7 @@ fn is_same_task(one: &AuditOrder, other: &AuditOrder) -> bool {
 fn retry_after(error: Error, warn: impl Fn(&str)) -> Result<Duration, Error> {
     match error {
         Error::History { is_missing: true, cause, .. } => {
-            warn(&cause);
+            warn(&cause.to_string());
             Ok(SHORT_RETRY)
         }
         Error::History { .. } | Error::Job(_) | Error::NoSuchSpan { .. } => {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::error_chain;
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_train::collective::Communicator;
 use neuroshard_train::train::StopSignal;
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ type CaughtUp = (Option<OuterModel>, Result<bool, history::Error>);
 #[derive(Serialize, Deserialize)]
 pub(super) struct HistoryFailure {
     is_missing: bool,
-    cause: String,
+    cause: Diagnostic,
 }
 
 impl ShardedOuterState {
@@ -140,7 +140,7 @@ fn merge(first: RankOutcome, second: RankOutcome) -> RankOutcome {
 
 impl HistoryFailure {
     pub fn new(error: history::Error) -> Self {
-        Self { is_missing: error.is_missing(), cause: error_chain::one_line(&error) }
+        Self { is_missing: error.is_missing(), cause: error.into() }
     }
 
     pub fn into_error(self, round: u64) -> Error {

@@ -1,6 +1,9 @@
 //! Decisions that rank 0 makes for all ranks, and results that it collects from them.
 
-use neuroshard_train::collective::{Communicator, Wire, merge_outcomes, run_on_rank_zero};
+use std::io;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_train::collective::{Communicator, merge_outcomes, run_on_rank_zero};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -56,14 +59,17 @@ pub(super) fn concatenate(
 const MESSAGE_BYTES: usize = 1 << 24;
 const TAG: u32 = 3_991;
 
+/// A value that ranks exchange in the form that it has in the spool.
 struct Json<T>(T);
 
-impl<T: Serialize + DeserializeOwned> Wire for Json<T> {
-    fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(&self.0).unwrap_or_default()
+impl<T: Serialize> BorshSerialize for Json<T> {
+    fn serialize<W: io::Write>(&self, writer: &mut W) -> io::Result<()> {
+        BorshSerialize::serialize(&serde_json::to_vec(&self.0)?, writer)
     }
+}
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        serde_json::from_slice(bytes).ok().map(Self)
+impl<T: DeserializeOwned> BorshDeserialize for Json<T> {
+    fn deserialize_reader<R: io::Read>(reader: &mut R) -> io::Result<Self> {
+        Ok(Self(serde_json::from_slice(&Vec::<u8>::deserialize_reader(reader)?)?))
     }
 }

@@ -84,7 +84,7 @@ impl MemberTrainer<'_> {
         }
         match self.engine.prepare(spec, &work.plan) {
             Err(Error::History { is_missing: true, cause, .. }) => {
-                self.await_dataset(&cause);
+                self.await_dataset(&cause.to_string());
                 return Ok(None);
             }
             prepared => prepared?,

@@ -1,5 +1,6 @@
 //! Simulation errors.
 
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::DataError;
 use neuroshard_train::train;
@@ -33,4 +34,14 @@ pub enum Error {
          federation.byzantine_fraction"
     )]
     NoQuorum(u64),
+}
+
+impl Diagnose for Error {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Outer(error) => error.diagnose(),
+            Self::Train(error) => error.diagnose(),
+            _ => Diagnostic::from_error(self),
+        }
+    }
 }

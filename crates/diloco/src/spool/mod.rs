@@ -28,6 +28,7 @@ pub(crate) use heartbeat::Heartbeat;
 pub use heartbeat::TrainerMonitor;
 pub use incident::{IncidentKind, TrainerIncident};
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_base::files;
 use neuroshard_base::files::{DirLock, Storage};
 use neuroshard_base::metrics::MetricsRecord;
@@ -110,7 +111,7 @@ impl Spool {
     pub fn write_member(&self, member: PeerId) -> Result<(), Error> {
         // It may have been a member before.
         files::remove_file(&self.dir.join(NO_MEMBER))?;
-        for (name, text) in [(VERSION_FILE, VERSION), (MEMBER, &member.to_string())] {
+        for (name, text) in [(VERSION_FILE, VERSION.to_string()), (MEMBER, member.to_string())] {
             let path = self.dir.join(name);
             files::replace(&path, text.as_bytes())?;
             files::keep(&path);
@@ -189,11 +190,9 @@ impl Spool {
 fn check_version(dir: &Path) -> Result<(), Error> {
     let path = dir.join(VERSION_FILE);
     let bytes = files::read_start(&path, MAX_VERSION_BYTES)?.unwrap_or_default();
-    match String::from_utf8_lossy(&bytes).trim() {
-        // No node has started yet, or it will replace the damaged file.
-        "" | VERSION => Ok(()),
-        found => Err(Error::Version { path, found: found.to_owned() }),
-    }
+    // Without a number, no node has started yet, or it will replace the damaged file.
+    let found = String::from_utf8_lossy(&bytes).trim().parse().unwrap_or(VERSION);
+    OtherVersion::check(found, VERSION).map_err(|versions| Error::Version { path, versions })
 }
 
 /// Modifies a directory, if it exists, by renaming a marker file in it.
@@ -223,7 +222,7 @@ fn read_limited_json<T: DeserializeOwned>(path: &Path, max_bytes: u64) -> Result
 }
 
 /// The format version of the spool's files.
-const VERSION: &str = "2";
+const VERSION: u64 = 2;
 const MAX_VERSION_BYTES: u64 = 32;
 const VERSION_FILE: &str = "version";
 /// Holds a directory for each audit and each dispute, with its lock and its result.
@@ -316,14 +315,17 @@ mod tests {
         let spool = Spool::open(dir.path()).unwrap();
         spool.write_member(PeerId([7; 32])).unwrap();
         Spool::open(dir.path()).unwrap();
-        fs::write(dir.path().join(VERSION_FILE), "1.1").unwrap();
+        fs::write(dir.path().join(VERSION_FILE), "1").unwrap();
         let errors = [
             Spool::open(dir.path()).unwrap_err(),
             spool.training_order().unwrap_err(),
             spool.pending_audits().unwrap_err(),
         ];
         for error in errors {
-            assert!(matches!(&error, Error::Version { found, .. } if found == "1.1"), "{error}");
+            assert!(
+                matches!(&error, Error::Version { versions, .. } if versions.found == 1),
+                "{error}"
+            );
         }
     }
 

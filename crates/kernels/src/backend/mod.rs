@@ -16,6 +16,7 @@ use std::sync::Arc;
 use cuda::device::CudaError;
 use cuda::driver::{Gpu, GpuInfo, detect_gpus, is_gpu_present, usable_gpu};
 use cuda::graphs::GraphDevice;
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic, Section};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tuning::{Launches, Tuning};
@@ -122,6 +123,16 @@ pub struct Unavailable {
     pub key: &'static str,
     /// The cause and the remedy.
     pub reason: String,
+}
+
+impl Diagnose for Unavailable {
+    fn diagnose(&self) -> Diagnostic {
+        let diagnostic = Diagnostic::new(self);
+        match self.key {
+            "device.kind" | "device.self_test" => diagnostic.see(Section::Gpu),
+            _ => diagnostic,
+        }
+    }
 }
 
 impl Unavailable {

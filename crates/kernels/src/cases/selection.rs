@@ -1,5 +1,7 @@
 //! Selects cases by operation, profile and shape. Shapes come from models or from the user.
 
+use neuroshard_base::diagnostic::Diagnose;
+
 use crate::ops::Precision;
 use crate::tensor::DType;
 
@@ -69,6 +71,8 @@ pub enum SelectionError {
     #[error("no operation has such a shape; choose from {}", operation_names())]
     NoCases,
 }
+
+impl Diagnose for SelectionError {}
 
 fn operation_names() -> String {
     OPERATIONS.map(|(name, extents, _)| format!("{name} ({extents})")).join(", ")

@@ -27,6 +27,8 @@ use std::any::Any;
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic, Section};
+
 use crate::tensor::{DType, Element, Mem, Tensor, View, ViewMut};
 
 /// All operations of the model, on one device.
@@ -233,6 +235,15 @@ pub enum OpError {
         /// The driver's error message.
         cause: String,
     },
+}
+
+impl Diagnose for OpError {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Memory { .. } => Diagnostic::new(self).see(Section::Memory),
+            _ => Diagnostic::new(self),
+        }
+    }
 }
 
 /// Checks one argument's shape.

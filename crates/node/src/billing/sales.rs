@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use hyper::StatusCode;
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::files::DirLock;
@@ -71,6 +72,8 @@ pub enum SalesError {
     #[error(transparent)]
     Ledger(LedgerError),
 }
+
+impl Diagnose for SalesError {}
 
 /// The price and the customer accounts of a server.
 pub struct Sales {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_protocol::{Block, Ledger, MAX_BLOCK_BYTES, SnapshotError};
 
@@ -37,6 +38,17 @@ pub enum ChainFileError {
     /// Its first ledger is damaged.
     #[error(transparent)]
     Ledger(#[from] SnapshotError),
+}
+
+impl Diagnose for ChainFileError {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Ledger(SnapshotError::Version(versions)) => {
+                versions.diagnose().at("the chain's ledger")
+            }
+            _ => Diagnostic::from_error(self),
+        }
+    }
 }
 
 /// Writes all blocks that a node has.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use borsh::BorshDeserialize;
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_protocol::{Block, CertifiedLedger, Ledger};
 use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 
@@ -61,9 +62,9 @@ impl Store {
         })?;
         let store =
             Self { database: Arc::new(database), log: Vec::new(), kept_blocks: KEPT_BLOCKS };
-        if let Some(found) = store.schema_version()?.filter(|found| *found != SCHEMA_VERSION) {
-            return Err(Error::UnknownSchema { path: path.to_owned(), found });
-        }
+        let found = store.schema_version()?.unwrap_or(SCHEMA_VERSION);
+        OtherVersion::check(found, SCHEMA_VERSION)
+            .map_err(|versions| Error::UnknownSchema { path: path.to_owned(), versions })?;
         // Readers expect that every table exists.
         store.write(|transaction| {
             transaction.open_table(SCHEMA)?.insert((), SCHEMA_VERSION)?;
@@ -369,8 +370,14 @@ mod tests {
         });
         written.unwrap();
         drop(store);
-        assert!(matches!(Store::load(&path, &first()), Err(Error::UnknownSchema { found: 2, .. })));
-        assert!(matches!(Store::open(&path), Err(Error::UnknownSchema { found: 2, .. })));
+        assert!(matches!(
+            Store::load(&path, &first()),
+            Err(Error::UnknownSchema { versions: OtherVersion { found: 2, .. }, .. })
+        ));
+        assert!(matches!(
+            Store::open(&path),
+            Err(Error::UnknownSchema { versions: OtherVersion { found: 2, .. }, .. })
+        ));
     }
 
     #[test]

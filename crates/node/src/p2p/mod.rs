@@ -65,6 +65,7 @@ use message_queue::Origin;
 use messages::{MessageHandler, Messages};
 pub use meter::TrafficMeter;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::error_chain::one_line;
 use peer::Peer;
 pub use peer::{PeerInfo, Route};
@@ -103,12 +104,11 @@ pub struct Network {
 
 /// The network could not be started.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.diagnose())]
 pub enum StartError {
     /// No tokio runtime is running here.
-    #[error("the network needs a tokio runtime")]
     Runtime,
     /// The port cannot be opened.
-    #[error("cannot listen on {protocol} {address}: {reason}; {}", listen_remedy(.reason))]
     Listen {
         /// UDP or TCP.
         protocol: &'static str,
@@ -116,8 +116,20 @@ pub enum StartError {
         reason: String,
     },
     /// The TLS library rejects the settings.
-    #[error("cannot set up TLS")]
     Tls(#[from] tokio_rustls::rustls::Error),
+}
+
+impl Diagnose for StartError {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Runtime => Diagnostic::new("the network needs a tokio runtime"),
+            Self::Listen { protocol, address, reason } => {
+                Diagnostic::new(format!("cannot listen on {protocol} {address}: {reason}"))
+                    .with_remedy(listen_remedy(reason))
+            }
+            Self::Tls(error) => Diagnostic::from_error(error).context("cannot set up TLS"),
+        }
+    }
 }
 
 impl StartError {

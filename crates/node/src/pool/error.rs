@@ -3,6 +3,7 @@
 use std::io;
 
 use neuroshard_base::crypto::KeyError;
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_train::collective;
 
@@ -53,4 +54,15 @@ pub enum Error {
     /// The operating system has refused threads or random numbers.
     #[error("cannot start the pool's network")]
     System(#[source] io::Error),
+}
+
+impl Diagnose for Error {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Collective(error) => error.diagnose(),
+            Self::Start(error) => error.diagnose(),
+            Self::Key(error) => error.diagnose(),
+            _ => Diagnostic::from_error(self),
+        }
+    }
 }

@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use neuroshard_base::diagnostic::{Blame, Diagnostic, OsError};
 use neuroshard_base::files::{self, RemoteFiles};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -56,21 +57,7 @@ pub enum FileFailure {
     /// The range ends after the file.
     TooShort,
     /// Any other error.
-    Other(String),
-}
-
-/// The leader's answer that it cannot read or write a file.
-#[derive(Debug, thiserror::Error)]
-#[error("on the pool's leader: {0}")]
-pub(super) struct LeaderFileError(String);
-
-impl LeaderFileError {
-    /// Whether one is among the causes of `error`.
-    pub fn is_cause_of(error: &(dyn std::error::Error + 'static)) -> bool {
-        let causes = std::iter::successors(Some(error), |error| error.source());
-        let mut inner = causes.filter_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref());
-        inner.any(|inner| inner.is::<Self>())
-    }
+    Other(OsError),
 }
 
 impl FileAccess {
@@ -166,7 +153,7 @@ impl From<io::Error> for FileFailure {
         match error.kind() {
             io::ErrorKind::NotFound => Self::NotFound,
             io::ErrorKind::UnexpectedEof => Self::TooShort,
-            _ => Self::Other(error.to_string()),
+            _ => Self::Other(error.into()),
         }
     }
 }
@@ -225,11 +212,15 @@ async fn ask(channel: Channel, request: FileRequest, sent: Vec<u8>) -> io::Resul
     let answer: Answer = wire::receive(&mut stream, MAX_BYTES).await?;
     let size = answer.map_err(|failure| {
         let (kind, reason) = match failure {
-            FileFailure::NotFound => (io::ErrorKind::NotFound, "no such file".into()),
-            FileFailure::TooShort => (io::ErrorKind::UnexpectedEof, "the file is too short".into()),
-            FileFailure::Other(why) => (io::ErrorKind::Other, wire::printable(&why, MAX_BYTES)),
+            FileFailure::NotFound => (io::ErrorKind::NotFound, Diagnostic::new("no such file")),
+            FileFailure::TooShort => {
+                (io::ErrorKind::UnexpectedEof, Diagnostic::new("the file is too short"))
+            }
+            FileFailure::Other(why) => {
+                (io::ErrorKind::Other, why.map_text(|text| wire::printable(text, MAX_BYTES)).into())
+            }
         };
-        io::Error::new(kind, LeaderFileError(reason))
+        io::Error::new(kind, reason.at("on the pool's leader").blaming(Blame::Peer))
     })?;
     let mut bytes = vec![0; request.wanted];
     stream.read_exact(&mut bytes).await.map(|_| (size, bytes))

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_base::error_chain::one_line;
+use neuroshard_base::diagnostic::{Blame, Diagnostic};
 use neuroshard_base::files::Storage;
 use neuroshard_train::collective::{
     self, Communicator, Completer, Link, Mailbox, Request, StallWatch,
@@ -23,7 +23,6 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::file_service::LeaderFileError;
 use super::port::Port;
 use super::probe::Prober;
 use super::wire::{self, Assignment, Close, MAX_BYTES, Opening};
@@ -93,15 +92,11 @@ impl Formation {
 
     /// Classifies this rank's `error`, which `is_from_other_rank` if that is known. Call it at
     /// once: the leader ends a formation soon after any failure.
-    pub fn failure(
-        &self,
-        error: &(dyn std::error::Error + 'static),
-        is_from_other_rank: bool,
-    ) -> StageFailure {
+    pub fn failure(&self, error: &Diagnostic, is_from_other_rank: bool) -> StageFailure {
         let link = &self.0;
         let flags = [&link.has_broken, &link.stalls.has_fired];
         let origin = if flags.iter().any(|flag| flag.load(Ordering::Relaxed))
-            || LeaderFileError::is_cause_of(error)
+            || *error.blame() == Blame::Peer
         {
             FailureOrigin::Network
         } else if is_from_other_rank || link.is_closed() {
@@ -109,7 +104,7 @@ impl Formation {
         } else {
             FailureOrigin::Own
         };
-        StageFailure { origin, message: wire::printable(&one_line(error), MAX_BYTES / 8) }
+        StageFailure { origin, message: wire::printable(&error.summary(), MAX_BYTES / 8) }
     }
 }
 

@@ -180,7 +180,7 @@ fn messages_of_any_length_arrive_in_order_and_an_oversized_one_ends_the_formatio
             assert!(world.receive(0, 5, length).wait(TIMEOUT).unwrap() == message(length));
         }
         world.barrier().unwrap();
-        Some(formation.failure(&world.receive(0, 5, 1).wait(TIMEOUT).unwrap_err(), false))
+        Some(formation.failure(&world.receive(0, 5, 1).wait(TIMEOUT).unwrap_err().into(), false))
     });
     assert_eq!(failure.unwrap().origin, FailureOrigin::Network);
 }

@@ -4,6 +4,7 @@ use std::{fmt, io};
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::error_chain::abbreviate;
 use neuroshard_train::checkpoint::ARITHMETIC;
 use neuroshard_train::parallel::{MachineProfile, MemoryBudget};
 use serde::de::DeserializeOwned;
@@ -193,9 +194,14 @@ pub(super) fn invalid(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
-/// Text from another machine, without control characters and cut to `max_chars`.
+/// Text from another machine, without control characters and shortened to `max_chars`. A message
+/// keeps its end, which has the cause and the remedy.
 pub(super) fn printable(text: &str, max_chars: usize) -> String {
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(max_chars).collect()
+    let text = match text.chars().nth(max_chars) {
+        Some(_) => abbreviate(text, max_chars.saturating_sub("...".len())),
+        None => text.to_owned(),
+    };
+    text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 /// The version of these messages.

@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::diagnostic::Diagnose;
 use thiserror::Error;
 
 use crate::{
@@ -63,6 +64,8 @@ pub enum Refusal {
         reason: RefusalReason,
     },
 }
+
+impl Diagnose for Refusal {}
 
 impl Refusal {
     pub(super) fn new(transaction: &Transaction, reason: RefusalReason) -> Self {

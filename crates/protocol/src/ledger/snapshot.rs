@@ -2,6 +2,7 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_base::diagnostic::OtherVersion;
 use thiserror::Error;
 
 use super::Ledger;
@@ -13,8 +14,8 @@ const VERSION: u32 = 21;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SnapshotError {
     /// Another version wrote it.
-    #[error("the snapshot has version {found}; this program reads version {VERSION}")]
-    Version { found: u32 },
+    #[error("the snapshot has {0}")]
+    Version(OtherVersion),
     /// It is damaged.
     #[error("the snapshot is corrupt: {0}")]
     Malformed(String),
@@ -102,9 +103,7 @@ impl Ledger {
         let malformed = |error: std::io::Error| SnapshotError::Malformed(error.to_string());
         let mut rest = bytes;
         let found = u32::deserialize(&mut rest).map_err(malformed)?;
-        if found != VERSION {
-            return Err(SnapshotError::Version { found });
-        }
+        OtherVersion::check(found, VERSION).map_err(SnapshotError::Version)?;
         let ledger: Self = borsh::from_slice(rest).map_err(malformed)?;
         match ledger.root() {
             found if found == root => Ok(ledger),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_kernels::cases::Case;
 use neuroshard_kernels::ops::{Kernels, OpError};
 
@@ -31,6 +32,8 @@ pub enum SweepError {
     #[error(transparent)]
     Op(#[from] OpError),
 }
+
+impl Diagnose for SweepError {}
 
 /// Measures `values` of a parameter on `cases`. `kernels_of` creates the kernels with a value.
 pub fn sweep(

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::{Diagnose, Section};
 use neuroshard_base::files;
 
 use super::{Error, SavedCheckpoint};
@@ -44,7 +45,11 @@ pub fn find_latest(checkpoints: &Path, comm: &dyn Communicator) -> Result<Latest
             Err(error) => broken.push(error),
         }
     }
-    Ok(Latest { found: None, broken })
+    // One from another release is intact, and must not be taken for damage and removed.
+    match broken.iter().position(|error| error.diagnose().section() == Some(Section::Upgrade)) {
+        Some(other) => Err(broken.swap_remove(other)),
+        None => Ok(Latest { found: None, broken }),
+    }
 }
 
 /// Removes the leftovers of killed writers. Call it on one rank.

@@ -3,24 +3,21 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, OtherVersion, Section};
 use neuroshard_base::files;
 use neuroshard_kernels::ops::OpError;
 
-use super::VERSION;
 use crate::collective;
-use crate::collective::RankFailure;
 
 /// Why a checkpoint could not be written or read.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.diagnose())]
 pub enum Error {
     /// The staging copy of a checkpoint has another checksum than the training state.
-    #[error("the state changed in the memory of ranks {ranks:?} while it was saved")]
     CorruptedCopy { ranks: Vec<usize> },
     /// A copy from or to the device failed.
-    #[error("cannot copy the state between a device and its host")]
     Device(#[from] OpError),
     /// An I/O operation failed.
-    #[error("cannot {doing} {}{}", .path.display(), remedy(.source))]
     Io {
         doing: &'static str,
         path: PathBuf,
@@ -28,63 +25,95 @@ pub enum Error {
         source: io::Error,
     },
     /// A directory is not a checkpoint.
-    #[error(
-        "{} is not a checkpoint: it has no manifest.json; name a directory such as \
-         runs/NAME/checkpoints/00000100",
-        .path.display()
-    )]
     NotACheckpoint { path: PathBuf },
     /// The manifest is malformed.
-    #[error("{}: {why}; {DAMAGED}", .path.display())]
     Malformed { path: PathBuf, why: String },
     /// The checkpoint was written by a program with a different format version.
-    #[error(
-        "{}: version {found} of the checkpoint format, but this program reads version {VERSION}; \
-         use the program that wrote it",
-        .path.display()
-    )]
-    Version { path: PathBuf, found: u64 },
+    Version {
+        path: PathBuf,
+        /// What has the version: the files or the arithmetic.
+        format: &'static str,
+        versions: OtherVersion,
+    },
     /// A file's length differs from the manifest.
-    #[error(
-        "{}: {got} bytes, should be {want}: truncated or overwritten; {DAMAGED}",
-        .path.display()
-    )]
     WrongSize { path: PathBuf, want: u64, got: u64 },
     /// Bytes differ from what was written.
-    #[error("{}: {what} does not match its hash: bytes have changed; {DAMAGED}", .path.display())]
     Corrupt { path: PathBuf, what: String },
     /// The checkpoint belongs to a different model.
-    #[error(
-        "{}: checkpoint of another model: {what}; use the configuration it was made with \
-         (config.toml in the run directory)",
-        .path.display()
-    )]
     Mismatch {
         path: PathBuf,
         /// The first difference.
         what: String,
     },
     /// This rank does not see the same directory as rank 0.
-    #[error(
-        "{}: not what rank 0 sees there: run.dir is not on a file system that all ranks share",
-        .path.display()
-    )]
     NotShared { path: PathBuf },
-    /// Another rank failed.
-    #[error(transparent)]
-    RankFailed(#[from] RankFailure),
+    /// A rank has failed, and all ranks have this error.
+    RankFailed(#[from] Diagnostic),
     /// Communication between the ranks failed.
-    #[error("communication failed during a checkpoint; earlier checkpoints are untouched")]
     Collective(#[from] collective::Error),
     /// The slices do not cover the tensor exactly.
-    #[error("tensor {name}: {why}: this is a bug")]
     InvalidSlices { name: String, why: &'static str },
     /// A tensor cannot be saved as it is.
-    #[error("tensor {name} is not f32 in host memory")]
     NotHostF32 { name: String },
 }
 
-impl collective::RankError for Error {}
+impl Diagnose for Error {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::CorruptedCopy { ranks } => Diagnostic::new(format!(
+                "the state changed in the memory of ranks {ranks:?} while it was saved"
+            ))
+            .blaming(Blame::Machine),
+            Self::Device(error) => {
+                error.diagnose().context("cannot copy the state between a device and its host")
+            }
+            Self::Io { doing, path, source } => source.diagnose().context(format!(
+                "cannot {doing} {}{}",
+                path.display(),
+                note(source)
+            )),
+            Self::NotACheckpoint { path } => Diagnostic::new(format!(
+                "{} is not a checkpoint: it has no manifest.json",
+                path.display()
+            ))
+            .with_remedy("name a directory such as runs/NAME/checkpoints/00000100")
+            .blaming(Blame::Machine),
+            Self::Malformed { path, why } => damaged(path, why),
+            Self::Version { path, format, versions } => {
+                versions.diagnose().at(format!("{}: {format}", path.display()))
+            }
+            Self::WrongSize { path, want, got } => {
+                damaged(path, &format!("{got} bytes, should be {want}: truncated or overwritten"))
+            }
+            Self::Corrupt { path, what } => {
+                damaged(path, &format!("{what} does not match its hash: bytes have changed"))
+            }
+            Self::Mismatch { path, what } => {
+                Diagnostic::new(format!("{}: checkpoint of another model: {what}", path.display()))
+                    .with_remedy(
+                        "use the configuration it was made with (config.toml in the run directory)",
+                    )
+                    .see(Section::Resume)
+            }
+            Self::NotShared { path } => Diagnostic::new(format!(
+                "{}: not what rank 0 sees there: run.dir is not on a file system that all ranks \
+                 share",
+                path.display()
+            ))
+            .blaming(Blame::Machine),
+            Self::RankFailed(failure) => failure.clone(),
+            Self::Collective(error) => error.diagnose().context(
+                "communication failed during a checkpoint; earlier checkpoints are untouched",
+            ),
+            Self::InvalidSlices { name, why } => {
+                Diagnostic::new(format!("tensor {name}: {why}: this is a bug"))
+            }
+            Self::NotHostF32 { name } => {
+                Diagnostic::new(format!("tensor {name} is not f32 in host memory"))
+            }
+        }
+    }
+}
 
 impl Error {
     /// Whether a write has failed because of its files, so that the ranks can try another.
@@ -109,12 +138,17 @@ impl From<files::Error> for Error {
     }
 }
 
-/// The remedy for corruption.
-const DAMAGED: &str =
-    "restore the directory from a backup, or remove it and resume from the one before";
+fn damaged(path: &Path, why: &str) -> Diagnostic {
+    Diagnostic::new(why)
+        .at(path.display())
+        .with_remedy(
+            "restore the directory from a backup, or remove it and resume from the one before",
+        )
+        .blaming(Blame::Machine)
+}
 
-/// The remedy for an I/O error.
-fn remedy(source: &io::Error) -> &'static str {
+/// What an I/O error means for a checkpoint.
+fn note(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             " (earlier checkpoints are untouched)"

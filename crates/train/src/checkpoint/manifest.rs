@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_base::files::{Storage, StoredFile};
 use serde::{Deserialize, Serialize};
 
@@ -123,20 +124,15 @@ impl Manifest {
         if head.format != FORMAT {
             return Err(malformed(format!("format is {:?}, not {FORMAT:?}", head.format)));
         }
-        if head.version != VERSION {
-            return Err(Error::Version { path, found: head.version });
-        }
+        let other = |format, versions| Error::Version { path: path.clone(), format, versions };
+        OtherVersion::check(head.version, VERSION).map_err(|it| other("its format", it))?;
         if !is_seal_valid(&text, &head.seal) {
             return Err(Error::Corrupt { path, what: "the manifest".into() });
         }
         let manifest: Self =
             serde_json::from_slice(&text).map_err(|e| malformed(format!("not a manifest: {e}")))?;
-        if manifest.arithmetic != ARITHMETIC {
-            return Err(malformed(format!(
-                "made by version {} of the arithmetic; this program has version {ARITHMETIC}",
-                manifest.arithmetic
-            )));
-        }
+        OtherVersion::check(manifest.arithmetic, ARITHMETIC)
+            .map_err(|it| other("its arithmetic", it))?;
         Ok((manifest, file))
     }
 

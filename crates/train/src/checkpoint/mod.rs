@@ -30,7 +30,6 @@ mod slice;
 mod stream;
 mod subtree;
 mod verify;
-mod wire;
 mod write;
 
 pub use background::BackgroundWriter;

@@ -8,13 +8,14 @@ use std::io;
 use std::ops::Range;
 
 use blake3::hazmat::left_subtree_len;
+use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{ByteTree, Domain, Hash};
 use rayon::prelude::*;
 
 use super::byte_range::ByteRange;
 
 /// A subtree over a byte range of a tensor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) struct HashPiece {
     /// Which tensor of the table.
     pub tensor: u32,

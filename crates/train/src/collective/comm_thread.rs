@@ -29,9 +29,8 @@ impl CommThread {
     pub fn new(comm: Arc<dyn Communicator>) -> Result<Self, Error> {
         let (tasks, queue) = sync_channel::<CommTask>(QUEUE);
         let body = move || queue.into_iter().for_each(|task| task(comm.as_ref()));
-        let thread = std::thread::Builder::new().name("comm".into()).spawn(body).map_err(|e| {
-            Error::Transport { what: "starting a thread".into(), cause: e.to_string() }
-        })?;
+        let thread = std::thread::Builder::new().name("comm".into()).spawn(body);
+        let thread = thread.map_err(Error::system("starting a thread"))?;
         Ok(Self { tasks: Some(tasks), thread: Some(thread) })
     }
 

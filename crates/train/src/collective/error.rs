@@ -1,7 +1,11 @@
 //! Errors of the communication between ranks.
 
+use std::fmt::Display;
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
+
+use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, OsError, Section};
 
 /// A failure of communication. The job cannot continue after it, but can resume from a checkpoint.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -42,7 +46,14 @@ pub enum Error {
         /// The cause and the remedy.
         what: String,
     },
-    /// The library or the operating system reported a failure.
+    /// The operating system has refused something.
+    #[error("{what}: {source}")]
+    System {
+        /// What was done.
+        what: String,
+        source: OsError,
+    },
+    /// A library or a connection has failed.
     #[error("{what}: {cause}")]
     Transport {
         /// What was done, and with which rank.
@@ -60,13 +71,25 @@ pub enum Error {
 }
 
 impl Error {
-    /// The ranks that the error names.
-    pub fn ranks(&self) -> Vec<usize> {
-        match self {
-            Self::Silent { ranks, .. } => ranks.clone(),
-            Self::Lost { rank } | Self::OutOfStep { rank, .. } => vec![*rank],
-            _ => Vec::new(),
-        }
+    /// An [`Error::System`]; for `map_err`.
+    pub(super) fn system(what: impl Display) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::System { what: what.to_string(), source: source.into() }
+    }
+}
+
+impl Diagnose for Error {
+    fn diagnose(&self) -> Diagnostic {
+        let (section, blame) = match self {
+            Self::Silent { ranks, .. } => (Section::Ranks, Blame::Ranks(ranks.clone())),
+            Self::Lost { rank } | Self::OutOfStep { rank, .. } => {
+                (Section::Ranks, Blame::Ranks(vec![*rank]))
+            }
+            Self::Contributors { .. } => (Section::Ranks, Blame::Ranks(Vec::new())),
+            // The number of ranks does not fit the stages or the shards of the batch.
+            Self::Group { .. } => (Section::Start, Blame::Settings),
+            _ => (Section::Start, Blame::Ranks(Vec::new())),
+        };
+        Diagnostic::from_error(self).see(section).blaming(blame)
     }
 }
 

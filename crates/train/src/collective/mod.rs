@@ -21,7 +21,6 @@ mod channels;
 mod comm_thread;
 mod device;
 mod error;
-mod failure;
 mod frame;
 mod group;
 mod group_link;
@@ -59,15 +58,13 @@ pub use device::{
     SendRecv, connect_devices, new_device_group,
 };
 pub use error::Error;
-pub(crate) use failure::agree_after_io;
-use failure::first_failure;
-pub use failure::{RankError, RankFailure, agree};
 pub use group::new_group;
 pub use hosts::host_name;
 pub use mailbox::Mailbox;
 use neuroshard_base::files::Storage;
 pub use open_mpi::open_mpi_kill_timeout;
-pub use outcome::{Wire, merge_outcomes, run_on_rank_zero};
+pub(crate) use outcome::agree_after_io;
+pub use outcome::{SharedError, agree, merge_outcomes, run_on_rank_zero};
 pub use parts::Partition;
 pub use request::{Completer, Request, StallWatch};
 pub use start::{ConnectedRanks, StartOptions, is_rank_zero, launched_processes, start};

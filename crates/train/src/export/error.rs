@@ -3,13 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::{error, io};
 
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion};
 use neuroshard_base::files;
 
 /// Why a directory could not be written or read.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.diagnose())]
 pub enum Error {
     /// The operating system reported an error.
-    #[error("cannot {doing} {}{}", .path.display(), remedy(.source))]
     Io {
         /// The operation that failed.
         doing: &'static str,
@@ -18,19 +19,41 @@ pub enum Error {
         source: io::Error,
     },
     /// The output directory is not empty.
-    #[error("{path} exists and is not an empty directory; choose another path, or remove it")]
     Occupied { path: PathBuf },
     /// Something in a directory cannot be used.
-    #[error("{}: {what}; {remedy}", .path.display())]
     Rejected {
         path: PathBuf,
         /// The field or tensor, its value, and what is wrong with it.
         what: String,
         remedy: String,
     },
+    /// Another release has written the manifest of an export.
+    Version { path: PathBuf, versions: OtherVersion },
     /// The weights for the directory are not available.
-    #[error("cannot get the weights")]
     Weights(#[source] Box<dyn error::Error + Send + Sync>),
+}
+
+impl Diagnose for Error {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Io { doing, path, source } => source.diagnose().context(format!(
+                "cannot {doing} {}{}",
+                path.display(),
+                note(source)
+            )),
+            Self::Occupied { path } => {
+                Diagnostic::new(format!("{} exists and is not an empty directory", path.display()))
+                    .with_remedy("choose another path, or remove it")
+            }
+            Self::Rejected { path, what, remedy } => {
+                Diagnostic::new(what).at(path.display()).with_remedy(remedy)
+            }
+            Self::Version { path, versions } => versions.diagnose().at(path.display()),
+            Self::Weights(error) => {
+                Diagnostic::from_error(&**error).context("cannot get the weights")
+            }
+        }
+    }
 }
 
 impl Error {
@@ -56,7 +79,8 @@ impl From<files::Error> for Error {
     }
 }
 
-fn remedy(source: &io::Error) -> &'static str {
+/// What an I/O error means for an export.
+fn note(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => " (no partial output)",
         io::ErrorKind::PermissionDenied => ": no permission",

@@ -49,6 +49,7 @@ pub use lora::{
 };
 pub use memory::{ActivationSizes, WeightSizes};
 pub use neurollm::{Gradients, MicroBatch, NeuroLlm};
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_kernels::ops::OpError;
 pub use packed::{PackedModel, RowReader, UnpackedWeight, WeightOpener};
 pub(crate) use params::is_embedding;
@@ -105,6 +106,15 @@ pub enum ModelError {
     /// A pipeline stage has received a batch that does not fit its model.
     #[error("the previous stage has sent a malformed batch")]
     MalformedBatch,
+}
+
+impl Diagnose for ModelError {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Op { place, source } => source.diagnose().at(place),
+            _ => Diagnostic::from_error(self),
+        }
+    }
 }
 
 /// Adds the part of the model to an error of an operation.

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_kernels::ops::{Kernels, OpError};
 use neuroshard_kernels::tensor::DType;
 
@@ -205,6 +206,8 @@ pub enum MeshError {
         fitting: usize,
     },
 }
+
+impl Diagnose for MeshError {}
 
 /// The data-parallel size of `ranks` ranks in `stages` pipeline stages with `shards` batch shards.
 pub fn data_parallel_size(ranks: usize, stages: usize, shards: usize) -> Result<usize, MeshError> {

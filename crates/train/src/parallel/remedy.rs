@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic, Section};
 use neuroshard_base::plot::format_bytes;
 use neuroshard_kernels::ops::Precision;
 
@@ -34,6 +35,12 @@ pub struct Remedy {
 }
 
 impl std::error::Error for DoesNotFit {}
+
+impl Diagnose for DoesNotFit {
+    fn diagnose(&self) -> Diagnostic {
+        Diagnostic::new(self).see(Section::Memory)
+    }
+}
 
 impl fmt::Display for DoesNotFit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

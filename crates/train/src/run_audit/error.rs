@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 
 use crate::train;
@@ -41,4 +42,13 @@ pub enum Error {
     File(#[from] files::Error),
     #[error(transparent)]
     Train(#[from] train::Error),
+}
+
+impl Diagnose for Error {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Train(error) => error.diagnose(),
+            _ => Diagnostic::from_error(self),
+        }
+    }
 }

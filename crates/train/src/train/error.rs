@@ -3,24 +3,20 @@
 use std::io;
 use std::path::PathBuf;
 
+use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, OtherVersion, Section};
 use neuroshard_base::files;
 use neuroshard_data::DataError;
 use neuroshard_kernels::ops::OpError;
 
 use super::{HardwareFault, StopReasons};
-use crate::collective::RankFailure;
 use crate::model::ModelError;
 use crate::{checkpoint, collective, export};
 
 /// A failure of training. Existing checkpoints stay intact.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.diagnose())]
 pub enum Error {
     /// A loss or gradient is infinite or NaN.
-    #[error(
-        "step {step}: {place}: the first value that is not finite. Repeating it gave the same \
-         bits, so the cause is the data or the optimizer; start a new run with a \
-         lower optim.lr or optim.clip. If this one has checkpoints, they are intact: use --from"
-    )]
     NonFinite {
         /// The step that was being computed; the weights are those after the step before it.
         step: u64,
@@ -28,27 +24,15 @@ pub enum Error {
         place: String,
     },
     /// A machine has corrupted data. All ranks have this error.
-    #[error("{0}; resume without that hardware, and have it tested")]
     Hardware(HardwareFault),
     /// A signal came during a step, which has changed nothing. All ranks have this error.
-    #[error("the step was abandoned after {0}")]
     Interrupted(StopReasons),
-    #[error("the model failed")]
     Model(#[from] ModelError),
     /// An operation failed in the optimizer, or in a copy from or to the device.
-    #[error("a trainer operation failed")]
     Optimizer(#[from] OpError),
-    #[error("the data cannot be read")]
     Data(#[from] DataError),
-    #[error("checkpoint")]
     Checkpoint(#[from] checkpoint::Error),
     /// The base model of a LoRA adapter is missing, or is another model.
-    #[error(
-        "{}: the adapter's base model is not here ({why}); find its run, and copy its checkpoint \
-         directory to this path. For a Hugging Face model, start another LoRA run from it, and \
-         copy the lora-base of that run",
-        .path.display()
-    )]
     NoBaseModel {
         /// Where it should be.
         path: PathBuf,
@@ -56,55 +40,32 @@ pub enum Error {
         why: String,
     },
     /// A private run has lost its secret.
-    #[error(
-        "{} is missing or damaged: without it, repeated steps would reveal more than was promised; \
-         restore it, or start a new run",
-        .path.display()
-    )]
-    NoPrivacySecret { path: PathBuf },
+    NoPrivacySecret {
+        path: PathBuf,
+    },
     /// The run directory already holds a run.
-    #[error(
-        "{0} holds a run already; continue it with --resume {0}, or name a new run with --out",
-        .path.display()
-    )]
-    RunExists { path: PathBuf },
+    RunExists {
+        path: PathBuf,
+    },
     /// Another process trains the run.
-    #[error(
-        "{} is being trained by {owner}; stop that process or wait for it; `neuroshard status` \
-         shows its progress",
-        .path.display()
-    )]
     RunBusy {
         path: PathBuf,
         /// Which process, and where.
         owner: String,
     },
     /// The run directory contains unrelated files.
-    #[error(
-        "{} has {name} and no run; choose a directory that is empty or does not exist",
-        .path.display()
-    )]
     DirInUse {
         path: PathBuf,
         /// One of its files.
         name: String,
     },
     /// The checkpoint belongs to a different plan.
-    #[error(
-        "{} belongs to another plan and cannot be resumed with this one: {}; undo the change, \
-         or start a new run from it with --from",
-        .path.display(), .differences.join("; ")
-    )]
     PlanMismatch {
         path: PathBuf,
         /// For each difference: the key, its saved value and its current value.
         differences: Vec<String>,
     },
     /// No checkpoint of the run can be read, though there are some.
-    #[error(
-        "none of the checkpoints in {} is complete; restore one, or remove them all to start over",
-        .path.display()
-    )]
     NoValidCheckpoint {
         /// The directory of checkpoints.
         path: PathBuf,
@@ -112,57 +73,150 @@ pub enum Error {
         source: checkpoint::Error,
     },
     /// Communication between ranks failed.
-    #[error("step {step}: {source}; the checkpoints are intact: start again with --resume")]
     Exchange {
         /// The step in flight, or the last one, if the failure came between steps.
         step: u64,
         source: collective::Error,
     },
     /// Communication between ranks failed outside of a step.
-    #[error(transparent)]
     Collective(#[from] collective::Error),
-    /// This rank's own failure, which all other ranks have been told about.
-    #[error(transparent)]
-    ThisRankFailed(Box<Error>),
-    /// Another rank failed (the first, if several did); it reports its own error.
-    #[error(transparent)]
-    OtherRankFailed(#[from] RankFailure),
+    /// A rank has failed, and all ranks have this error.
+    RankFailed(#[from] Diagnostic),
     /// The ranks of a job disagree on something that must be equal.
-    #[error("{}", differs(what, ranks, *alike))]
     RanksDiffer {
-        /// The difference, and the remedy.
+        /// The difference, such as `other settings`.
         what: &'static str,
+        remedy: &'static str,
         /// The ranks that differ.
         ranks: Vec<usize>,
         /// How many others agree among themselves; 0 if no majority does.
         alike: usize,
     },
     /// The state of a larger model does not fit into this machine.
-    #[error(
-        "the larger model needs {} MiB of memory, and {} are free; choose a smaller one, or a \
-         machine with more memory",
-        .needed.div_ceil(1 << 20), .free >> 20
-    )]
     TooLittleMemory {
         /// Bytes of its weights and moments.
         needed: u64,
         /// Bytes that are free.
         free: u64,
     },
-    /// The receipts of a run are damaged, or from another version.
-    #[error("{}, line {line}: {why}", .path.display())]
+    /// The receipts of a run are damaged.
     Receipts {
         path: PathBuf,
         /// The line, from 1.
         line: usize,
         why: String,
     },
+    /// Another release has written a file of the run.
+    Version {
+        path: PathBuf,
+        versions: OtherVersion,
+    },
     /// A Hugging Face directory could not be written.
-    #[error(transparent)]
     Export(#[from] export::Error),
     /// A file of the run directory cannot be used.
-    #[error("cannot {doing} {}", .path.display())]
-    File { doing: &'static str, path: PathBuf, source: io::Error },
+    File {
+        doing: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
+}
+
+impl Diagnose for Error {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::NonFinite { step, place } => Diagnostic::new(format!(
+                "step {step}: {place}: the first value that is not finite. Repeating it gave the \
+                 same bits, so the cause is the data or the optimizer"
+            ))
+            .with_remedy(
+                "start a new run with a lower optim.lr or optim.clip. If this one has \
+                 checkpoints, they are intact: use --from",
+            )
+            .see(Section::Nan),
+            Self::Hardware(fault) => Diagnostic::new(fault)
+                .with_remedy("resume without that hardware, and have it tested")
+                .see(Section::Hardware)
+                .blaming(Blame::Machine),
+            Self::Interrupted(reasons) => {
+                Diagnostic::new(format!("the step was abandoned after {reasons}"))
+            }
+            Self::Model(error) => error.diagnose().context("the model failed"),
+            Self::Optimizer(error) => error.diagnose().context("a trainer operation failed"),
+            Self::Data(error) => error.diagnose().context("the data cannot be read"),
+            Self::Checkpoint(error) => error.diagnose().context("checkpoint"),
+            Self::NoBaseModel { path, why } => Diagnostic::new(format!(
+                "{}: the adapter's base model is not here ({why})",
+                path.display()
+            ))
+            .with_remedy(
+                "find its run, and copy its checkpoint directory to this path. For a Hugging Face \
+                 model, start another LoRA run from it, and copy the lora-base of that run",
+            ),
+            Self::NoPrivacySecret { path } => Diagnostic::new(format!(
+                "{} is missing or damaged: without it, repeated steps would reveal more than was \
+                 promised",
+                path.display()
+            ))
+            .with_remedy("restore it, or start a new run"),
+            Self::RunExists { path } => {
+                Diagnostic::new(format!("{} holds a run already", path.display()))
+                    .with_remedy(format!(
+                        "continue it with --resume {}, or name a new run with --out",
+                        path.display()
+                    ))
+                    .see(Section::Resume)
+            }
+            Self::RunBusy { path, owner } => {
+                Diagnostic::new(format!("{} is being trained by {owner}", path.display()))
+                    .with_remedy(
+                        "stop that process or wait for it; `neuroshard status` shows its progress",
+                    )
+                    .see(Section::Resume)
+            }
+            Self::DirInUse { path, name } => {
+                Diagnostic::new(format!("{} has {name} and no run", path.display()))
+                    .with_remedy("choose a directory that is empty or does not exist")
+                    .see(Section::Resume)
+            }
+            Self::PlanMismatch { path, differences } => Diagnostic::new(format!(
+                "{} belongs to another plan and cannot be resumed with this one: {}",
+                path.display(),
+                differences.join("; ")
+            ))
+            .with_remedy("undo the change, or start a new run from it with --from")
+            .see(Section::Resume),
+            Self::NoValidCheckpoint { path, source } => source
+                .diagnose()
+                .context(format!("none of the checkpoints in {} is complete", path.display()))
+                .with_remedy("restore one, or remove them all to start over")
+                .see(Section::Resume),
+            Self::Exchange { step, source } => source
+                .diagnose()
+                .at(format!("step {step}"))
+                .with_remedy("the checkpoints are intact: start again with --resume"),
+            Self::Collective(error) => error.diagnose(),
+            Self::RankFailed(failure) => failure.clone(),
+            Self::RanksDiffer { what, remedy, ranks, alike } => {
+                Diagnostic::new(differs(what, ranks, *alike))
+                    .with_remedy(remedy)
+                    .blaming(Blame::Ranks(ranks.clone()))
+            }
+            Self::TooLittleMemory { needed, free } => Diagnostic::new(format!(
+                "the larger model needs {} MiB of memory, and {} are free",
+                needed.div_ceil(1 << 20),
+                free >> 20
+            ))
+            .with_remedy("choose a smaller one, or a machine with more memory"),
+            Self::Receipts { path, line, why } => {
+                Diagnostic::new(format!("{}, line {line}: {why}", path.display()))
+            }
+            Self::Version { path, versions } => versions.diagnose().at(path.display()),
+            Self::Export(error) => error.diagnose(),
+            Self::File { doing, path, source } => {
+                source.diagnose().context(format!("cannot {doing} {}", path.display()))
+            }
+        }
+    }
 }
 
 impl Error {
@@ -176,21 +230,15 @@ impl Error {
     }
 }
 
-impl collective::RankError for Error {
-    fn once_agreed(self, is_first: bool, first: RankFailure) -> Self {
-        if is_first { Self::ThisRankFailed(Box::new(self)) } else { first.into() }
-    }
-}
-
 fn differs(what: &str, ranks: &[usize], alike: usize) -> String {
     let list = ranks.iter().map(usize::to_string).collect::<Vec<_>>().join(", ");
     let (noun, verb) = if ranks.len() == 1 { ("rank", "has") } else { ("ranks", "have") };
     let others = match alike {
-        0 => "the others, which are not a majority,".to_owned(),
-        1 => "the one other rank".to_owned(),
+        0 => "the others".to_owned(),
         n => format!("the {n} others"),
     };
-    format!("{noun} {list} {verb} {what} than {others}")
+    let doubt = if alike == 0 { " (no majority shows which is right)" } else { "" };
+    format!("{noun} {list} {verb} {what} than {others}{doubt}")
 }
 
 impl From<HardwareFault> for Error {

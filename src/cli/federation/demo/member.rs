@@ -171,14 +171,16 @@ impl Process {
     /// Spawns this program, with its output redirected to a file.
     pub fn start(log: PathBuf, arguments: Vec<String>) -> Result<Self, Failure> {
         let file = File::options().create(true).append(true).open(&log);
-        let file = file.map_err(|e| format!("cannot write {}: {e}", log.display()))?;
+        let file =
+            file.map_err(|e| Failure::from(e).at(format!("cannot write {}", log.display())))?;
         let program = std::env::current_exe()?;
         let mut command = Command::new(&program);
         command.args(&arguments).arg("--with-parent").stdin(Stdio::null());
         // Ctrl-C reaches only this process, which stops the others in order.
         command.process_group(0).stdout(file.try_clone()?).stderr(file);
         let child = command.spawn();
-        let child = child.map_err(|e| format!("cannot start {}: {e}", program.display()))?;
+        let child = child
+            .map_err(|e| Failure::from(e).at(format!("cannot start {}", program.display())))?;
         Ok(Self { child, log, arguments, restart_at: None })
     }
 

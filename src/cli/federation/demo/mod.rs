@@ -20,7 +20,6 @@ use disk::DiskWatch;
 use live::LiveDemo;
 use member::LocalMember;
 use neuroshard_base::crypto::PeerId;
-use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::plot::{format_bytes, format_duration};
 use neuroshard_base::shell::quote;
@@ -111,9 +110,7 @@ fn save_page(member: &Path, dir: &Path) -> Option<PathBuf> {
     };
     // A demo that is stopped at once has nothing to show.
     NodeStatus::read(member)?;
-    save()
-        .inspect_err(|error| tracing::warn!("the page was not saved: {}", one_line(&**error)))
-        .ok()?;
+    save().inspect_err(|error| tracing::warn!("the page was not saved: {error}")).ok()?;
     Some(path)
 }
 

@@ -248,7 +248,7 @@ pub fn customer_key(args: &CustomerKeyArgs, out: &mut Stdout) -> Result<CommandS
 
 pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let shown = args.file.display();
-    let bytes = fs::read(&args.file).map_err(|error| format!("{shown}: {error}"))?;
+    let bytes = fs::read(&args.file).map_err(|error| Failure::from(error).at(&shown))?;
     let transaction = bytes.strip_prefix(MAGIC).and_then(|bytes| borsh::from_slice(bytes).ok());
     let transaction: Transaction = transaction
         .ok_or_else(|| format!("{shown} is not a transaction signed by `neuroshard ledger`"))?;

@@ -46,7 +46,7 @@ impl InitialModel {
         let dims = model.dims().without_lora();
         let Model { checkpoint: saved, config, .. } = &model;
         if config.privacy.is_on() || PrivacyStatement::is_in(saved.manifest()) {
-            return Err(Error::PrivateParent(saved.path().to_owned()));
+            return Err(Error::private_parent(saved.path()));
         }
         model.check_has_tokenizer()?;
         let tokenizer = match &model.pretrained {

@@ -106,7 +106,7 @@ impl GenesisConfig {
     /// # Errors
     /// [`Error::Config`] or [`Error::InvalidSettings`] for invalid settings or grants;
     /// [`FederationError::GenesisExists`]; [`FederationError::OtherFederation`] if the founder's
-    /// directory is in use; [`FederationError::NoSnapshot`]; others if
+    /// directory is in use; others if
     /// the data or the model cannot be read.
     pub fn create(
         &self,

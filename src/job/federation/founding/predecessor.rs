@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::{OuterSetup, verify_blob};
 use neuroshard_node::node::MemberList;
@@ -14,7 +15,6 @@ use crate::job::Error;
 use crate::job::federation::agreed::{
     FrozenWeights, InitialModel, model_files, node_history, with_local_data,
 };
-use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::{LedgerView, Names};
 use crate::job::federation::node_dir::NodeDir;
 
@@ -38,7 +38,7 @@ impl Predecessor {
     /// Reads the state of the node in `dir`, which may be running.
     ///
     /// # Errors
-    /// [`FederationError::NoNode`], or [`FederationError::Node`] if the node has never run.
+    /// If `dir` has no node, or the node has never run.
     pub fn open(dir: &NodeDir) -> Result<Self, Error> {
         let LedgerView { genesis, ledger, names, .. } = LedgerView::open(dir)?;
         let snapshot = ledger.restore_points().last_key_value().map(|(round, it)| (*round, *it));
@@ -76,7 +76,7 @@ impl Predecessor {
     /// The member with this name or key, with its last grant and its addresses in the genesis file.
     ///
     /// # Errors
-    /// [`FederationError::UnknownMember`] or [`FederationError::AmbiguousName`].
+    /// If a name belongs to no member, or to two.
     pub fn member(&self, name: &str) -> Result<GenesisMember, Error> {
         Ok(self.describe(self.names.member(&self.ledger, name)?))
     }
@@ -132,7 +132,16 @@ impl Predecessor {
         let history = node_history(self.dir.path());
         let round = self.round();
         if let Some((_, point)) = self.snapshot {
-            let missing = |_| FederationError::NoSnapshot { dir: self.dir.path().into(), round };
+            let missing = |_| {
+                Diagnostic::new(format!(
+                    "{} has no intact copy of the last agreed snapshot, before round {round}",
+                    self.dir.path().display()
+                ))
+                .with_remedy(
+                    "run its node until it has caught up, or continue from another member's \
+                     directory",
+                )
+            };
             verify_blob(&history.snapshot_path(round), point.snapshot.blob).map_err(missing)?;
         }
         let plan = self.genesis.member_plan(0)?;

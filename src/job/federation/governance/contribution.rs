@@ -5,6 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_data::{self as data, Manifest, Options, PrepareProgress};
 use neuroshard_diloco::history::BundleState;
@@ -144,7 +145,11 @@ impl MixtureFiles<'_> {
             // The node has these without having checked them as datasets.
             if [federation.initial_weights, federation.model_files].contains(&Some(bundle)) {
                 let reason = "the proposal names the initial model as a dataset".to_owned();
-                return Err(FederationError::UnusableDataset(bundle.hash, reason).into());
+                return Err(Diagnostic::new(format!(
+                    "this member cannot use dataset {:.16}: {reason}",
+                    bundle.hash.to_string()
+                ))
+                .into());
             }
             self.fetch(bundle)?;
         }
@@ -162,7 +167,11 @@ impl MixtureFiles<'_> {
         while !history.has_bundle(bundle) {
             let state = history.bundle_state(bundle);
             if let BundleState::Failed(reason) = state {
-                return Err(FederationError::UnusableDataset(bundle.hash, reason).into());
+                return Err(Diagnostic::new(format!(
+                    "this member cannot use dataset {:.16}: {reason}",
+                    bundle.hash.to_string()
+                ))
+                .into());
             }
             if self.stop.is_requested() {
                 return Err(FederationError::Stopped.into());

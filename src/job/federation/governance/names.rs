@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_diloco::genesis::{Genesis, is_plain_name};
 use neuroshard_node::node::{MemberList, short_id};
 use neuroshard_protocol::{Ledger, Member, Seat};
@@ -73,7 +74,9 @@ impl Names {
         let mut named = self.0.iter().filter(|(key, name)| name == text && counts(key));
         match (named.next(), named.next()) {
             (Some((key, _)), None) => Ok(*key),
-            (Some(_), Some(_)) => Err(FederationError::AmbiguousName(text.to_owned()).into()),
+            (Some(_), Some(_)) => Err(Diagnostic::new(format!("two members have the name {text}"))
+                .with_remedy("write a key, or seat:N")
+                .into()),
             (None, _) => Err(FederationError::UnknownMember(text.to_owned()).into()),
         }
     }

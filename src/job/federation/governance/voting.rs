@@ -3,6 +3,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_diloco::aggregate::Clip;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
@@ -106,7 +107,7 @@ impl NodeDir {
     /// it adds a dataset, the node first downloads and verifies that; `stop` ends the wait.
     ///
     /// # Errors
-    /// [`FederationError::UnknownProposal`], [`FederationError::UnusableDataset`], and those of
+    /// [`FederationError::UnknownProposal`], an unusable dataset, and those of
     /// [`Self::draft_proposal`].
     pub fn draft_vote(
         &self,
@@ -149,7 +150,7 @@ impl NodeDir {
     ///
     /// # Errors
     /// [`FederationError::NotBacked`] if there is neither a vote nor a download;
-    /// [`FederationError::BackedByPolicy`]; [`FederationError::Node`] if the node is not running.
+    /// if nodes back it by policy; [`FederationError::Node`] if the node is not running.
     pub fn withdraw_vote(&self, id: &str) -> Result<Withdrawal, Error> {
         node::access::deny_writes_by_others();
         let view = LedgerView::open(self)?;
@@ -161,7 +162,11 @@ impl NodeDir {
             _ => return Err(FederationError::NotBacked(id.to_owned()).into()),
         };
         if Policy::default().wanted(&view.ledger).contains(amendment) {
-            return Err(FederationError::BackedByPolicy.into());
+            return Err(Diagnostic::new(
+                "nodes back requests to leave, and the reinstatement or removal of a slashed \
+                 member, without their operators; such a vote cannot be withdrawn",
+            )
+            .into());
         }
         let payload = |height| Payload::Back {
             amendment: Box::new(amendment.clone()),

@@ -6,6 +6,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_node::node::{
@@ -73,7 +74,12 @@ impl Joiner<'_> {
         let key = Arc::new(load_or_create_key(dir)?);
         let id = key.public_key();
         if id == inviter {
-            return Err(FederationError::OwnInvitation(dir.to_owned()).into());
+            return Err(Diagnostic::new(format!(
+                "the member in {} has written this invitation",
+                dir.display()
+            ))
+            .with_remedy("name a new --dir for the invitee")
+            .into());
         }
         (self.observer)(NodeEvent::Joining(&dir.join(KEY_FILE)));
         let invitee =
@@ -91,7 +97,12 @@ impl Joiner<'_> {
         let failed = checks.iter().filter(|(_, check)| matches!(check, Readiness::Bad(..)));
         let failed: Vec<_> = failed.map(|(name, _)| *name).collect();
         if !failed.is_empty() {
-            return Err(FederationError::NotReady(failed).into());
+            return Err(Diagnostic::new(format!(
+                "this machine cannot run a node yet: {}",
+                failed.join(", ")
+            ))
+            .with_remedy("see above. An invitation stays valid")
+            .into());
         }
         self.wait_for_admission(&invitee, id)?;
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
@@ -141,7 +152,12 @@ pub(crate) fn received_genesis(
     let file = GenesisFile::from_text("the genesis file of the federation", &welcome.genesis);
     let mut genesis = load_genesis(&file, &[])?;
     if genesis.hash() != federation {
-        return Err(FederationError::OtherGenesis.into());
+        return Err(Diagnostic::new(
+            "the inviting member sent the genesis file of another federation, or runs another \
+             version of this program",
+        )
+        .with_remedy("ask for a new invitation")
+        .into());
     }
     // A path in the file refers to another machine.
     genesis.data.dir = data;

@@ -8,6 +8,7 @@ use std::thread::{self, JoinHandle};
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::OuterSetup;
@@ -362,8 +363,8 @@ impl NodeConfig {
                 && previous.signing_key()?.public_key() != key
             {
                 let reason = format!(
-                    "{} has another key already, which the genesis file does not list; name a \
-                     new --dir",
+                    "{} has another key already, which the genesis file does not list; name a new \
+                     --dir",
                     self.dir.path().display()
                 );
                 return Err(Error::invalid("--continue", reason));
@@ -402,7 +403,12 @@ impl NodeConfig {
         let dir = self.dir.path();
         let key = Arc::new(node::load_or_create_key(dir)?);
         if self.vote_at_once {
-            NodeStatus::read(dir).ok_or(FederationError::NotSynced)?;
+            NodeStatus::read(dir).ok_or_else(|| {
+                Diagnostic::new("--vote-at-once would vote again on old blocks").with_remedy(
+                    "first run without it, until `status` shows the same block as the other \
+                     members",
+                )
+            })?;
             node::vote_at_once(dir)?;
         }
         if let Some(publishing) = &self.publish {

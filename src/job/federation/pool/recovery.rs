@@ -1,18 +1,16 @@
 //! What follows the failure of a formation: who is to blame, and whether to try again.
 
 use std::sync::atomic::Ordering;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{io, iter, thread};
 
-use neuroshard_base::error_chain::one_line;
-use neuroshard_diloco::{diloco, member};
+use neuroshard_base::diagnostic::{Blame, Diagnose};
 use neuroshard_node::pool::{Candidate, FailureOrigin, Formation, StageFailure};
 use neuroshard_train::train::{self, FaultKind, HardwareFault};
 
 use super::leader::{POLL_PERIOD, PoolLeader};
 use super::sizes::ids;
-use crate::job::federation::error::FederationError;
-use crate::job::{Blame, Error};
+use crate::job::Error;
 
 impl PoolLeader {
     /// Assigns the blame for a formation of `placed`, in which the leader had `error`. Its own is
@@ -26,7 +24,7 @@ impl PoolLeader {
         if let Some(fault) = hardware_fault(&error) {
             return if self.blame_hardware(placed, fault) { Ok(()) } else { Err(error) };
         }
-        if matches!(training_error(&error), Some(train::Error::NonFinite { .. })) {
+        if matches!(error, Error::Train(train::Error::NonFinite { .. })) {
             return Err(error);
         }
         let present = ids(&self.leader.machines(&[]));
@@ -71,11 +69,14 @@ impl PoolLeader {
     /// Pauses after an `error` of the leader that may pass. Returns any other, and one that lasts.
     pub(super) fn retry_after(&self, error: Error) -> Result<(), Error> {
         let retries = self.retries.fetch_add(1, Ordering::Relaxed);
-        if retries >= MAX_RETRIES || !may_pass(&error) || self.stop.is_requested() {
+        let failure = error.diagnose();
+        if retries >= MAX_RETRIES || *failure.blame() != Blame::Machine || self.stop.is_requested()
+        {
             return Err(error);
         }
         let pause = FIRST_PAUSE * (1 << retries.min(MAX_DOUBLINGS));
-        let message = without_advice(&one_line(&error));
+        // Without the advice to resume by hand, since a pool does that by itself.
+        let message = failure.summary();
         self.leader.announce(&format!("warning: {message}; the leader tries again in {pause:?}"));
         self.pause(pause);
         Ok(())
@@ -98,61 +99,17 @@ impl PoolLeader {
 /// Classifies a rank's error for the leader.
 pub(super) fn failure(formation: &Formation, error: &Error) -> StageFailure {
     // All ranks have these, so they say nothing about this one.
-    let is_common = matches!(
-        training_error(error),
-        Some(train::Error::Hardware(_) | train::Error::NonFinite { .. })
-    );
-    let failure = formation.failure(error, is_common || error.blame() == Blame::OtherRank);
-    StageFailure { message: without_advice(&failure.message), ..failure }
-}
-
-/// Cuts off the advice to resume by hand, since a pool does that by itself.
-fn without_advice(message: &str) -> String {
-    let starts = ["; the checkpoints are intact", "; resume without"];
-    let end = starts.iter().filter_map(|start| message.find(start)).min();
-    message[..end.unwrap_or(message.len())].to_owned()
+    let is_common =
+        matches!(error, Error::Train(train::Error::Hardware(_) | train::Error::NonFinite { .. }));
+    let failure = error.diagnose();
+    let is_of_other_rank = failure.origin().is_some_and(|origin| !origin.is_this_rank);
+    formation.failure(&failure, is_common || is_of_other_rank)
 }
 
 fn hardware_fault(error: &Error) -> Option<&HardwareFault> {
-    match training_error(error)? {
-        train::Error::Hardware(fault) => Some(fault),
-        _ => None,
-    }
-}
-
-/// The trainer's error within `error`. Transparent wrappers hide it from the chain of sources.
-fn training_error(error: &Error) -> Option<&train::Error> {
-    let mut found = match error {
-        Error::Shared(error) => training_error(error)?,
-        Error::Train(error) => error,
-        Error::Federation(FederationError::Member(error)) => match error {
-            member::Error::Outer(diloco::Error::Train(error)) => error,
-            member::Error::Job(error) => training_error(error.downcast_ref()?)?,
-            _ => return None,
-        },
-        _ => return None,
-    };
-    while let train::Error::ThisRankFailed(inner) = found {
-        found = inner;
-    }
-    Some(found)
-}
-
-/// Whether the file system or the hardware may have caused `error`, as opposed to the job.
-fn may_pass(error: &Error) -> bool {
-    let first: &(dyn std::error::Error + 'static) = error;
-    let mut causes = iter::successors(Some(first), |&cause| cause.source());
-    if let Some(cause) = causes.find_map(|cause| cause.downcast_ref::<io::Error>()) {
-        return cause.kind() != io::ErrorKind::PermissionDenied;
-    }
     match error {
-        Error::Shared(error) => may_pass(error),
-        Error::Checkpoint(_) | Error::Data(_) | Error::FirstStateLost(..) => true,
-        Error::Federation(FederationError::Member(member::Error::History { .. })) => true,
-        _ => matches!(
-            training_error(error),
-            Some(train::Error::Hardware(_) | train::Error::Checkpoint(_) | train::Error::Data(_))
-        ),
+        Error::Train(train::Error::Hardware(fault)) => Some(fault),
+        _ => None,
     }
 }
 

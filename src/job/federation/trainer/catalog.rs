@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Loader;
@@ -74,7 +75,8 @@ impl<'a> JobCatalog<'a> {
         let config = &config;
         let world = rank.world.as_ref();
         let device = rank.open_device(config)?;
-        train::check_equal(world, "another genesis file", genesis.hash().as_bytes())?;
+        let remedy = "give all ranks the same directory";
+        train::check_equal(world, "another genesis file", remedy, genesis.hash().as_bytes())?;
         let public = rank.agree(FederatedJob::with_settings(genesis, config))?;
         rank.check_same_job(config, &public.dataset, public.plan())?;
         let ranks = rank.connect_mesh(public.plan(), &device)?;
@@ -256,7 +258,12 @@ impl JobSource for JobCatalog<'_> {
     fn check_memory(&self, spec: JobSpec, batches: u16) -> Result<(), JobFailure> {
         let (_, placement) = self.place(spec)?;
         if batches > 1 && !placement.fits_accumulation() {
-            return Err(FederationError::CannotAccumulate(batches).into());
+            return Err(Diagnostic::new(format!(
+                "its steps have {batches} batches, and these ranks lack the memory for a second \
+                 copy of the gradients"
+            ))
+            .with_remedy("run `federation start DIR --only auditor` with more memory or ranks")
+            .into());
         }
         Ok(())
     }
@@ -277,7 +284,14 @@ impl JobSource for JobCatalog<'_> {
 fn make_secret(member: PrivateMember<'_>, file: &Path) -> Result<(), Error> {
     // With other noise, a second update for the same round would exceed the privacy budget.
     if member.has_published {
-        return Err(FederationError::LostSecret(file.to_owned()).into());
+        return Err(Diagnostic::new(format!("{} is lost", file.display()))
+            .with_remedy(format!(
+                "restore it from a backup, but no other file privacy-*, since those copies are \
+                 outdated. Without a backup, remove the other files privacy-*, and create a new \
+                 secret (head -c 32 /dev/urandom > {})",
+                file.display()
+            ))
+            .into());
     }
     files::create_dir(member.dir, OWNER_ONLY)?;
     PrivacySecret::read_or_make(file)?;
@@ -304,8 +318,8 @@ mod tests {
     fn a_member_reports_only_sizes_that_it_can_also_replay() {
         let key = SigningKey::from_secret(&[1; 32]).public_key();
         let text = format!(
-            "federation = {{ max_growths = 2, round_s = 8 }}\nmodel.preset = 'nano'\n\
-             optim.schedule = 'constant'\n[[members]]\nname = 'a'\nkey = '{key}'\n"
+            "federation = {{ max_growths = 2, round_s = 8 }}\nmodel.preset = \
+             'nano'\noptim.schedule = 'constant'\n[[members]]\nname = 'a'\nkey = '{key}'\n"
         );
         let genesis = load_genesis(&GenesisFile::from_text("test", &text), &[]).unwrap();
         let config = federation_settings(&genesis, Path::new("test"));

@@ -5,6 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::event::Notice;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{BundleState, History};
@@ -20,7 +21,6 @@ use neuroshard_train::train::{StopSignal, Timeouts};
 use super::catalog::{JobCatalog, PrivateMember};
 use crate::config::RunConfig;
 use crate::job::federation::agreed::missing_dataset;
-use crate::job::federation::error::FederationError;
 use crate::job::{Error, Rank, RankMesh, deadline};
 
 /// One invocation of a member's trainer or auditor job.
@@ -178,7 +178,15 @@ impl MemberRun {
         let is_trainer = *role == TrainerRole::Trainer;
         // Otherwise a rank would wait forever for its slice of the history.
         let is_shared = rank.is_in_pool() || spool.member() == Some(peer);
-        let unshared = || Error::from(FederationError::NotShared(self.dir.clone()));
+        let unshared = || {
+            Error::from(
+                Diagnostic::new(format!(
+                    "{} is not the node's directory on this host",
+                    self.dir.display()
+                ))
+                .with_remedy("every rank reads from it, so put it on a shared file system"),
+            )
+        };
         rank.agree(is_shared.then_some(()).ok_or_else(unshared))?;
         let mut catalog = JobCatalog::new(genesis, spool.history(), config, rank)?;
         report(MemberEvent::Connected(&catalog.ranks));
@@ -221,7 +229,9 @@ impl MemberRun {
         rank: &Rank,
     ) -> Result<(), Error> {
         let Some(text) = &self.private_text else {
-            let missing = FederationError::NoPrivateText(self.genesis.member_name(&peer));
+            let missing =
+                Diagnostic::new(format!("{} is a private member", self.genesis.member_name(&peer)))
+                    .with_remedy("pass its dataset with `federation start --private-text DIR`");
             return rank.agree(if grant.is_private { Err(Error::from(missing)) } else { Ok(()) });
         };
         let receipt = rank.agree(rank.is_rank_zero().then(|| spool.receipt()).transpose())?;

@@ -114,7 +114,7 @@ impl<'a> ArchiveAudit<'a> {
         let outcome = match engine.replay(&order, &mut || true) {
             // Withholding one file must not hide the verdicts on other spans.
             Err(neuroshard_diloco::member::Error::History { cause, .. }) => {
-                return Ok(SpanVerdict::NotChecked(cause));
+                return Ok(SpanVerdict::NotChecked(cause.to_string()));
             }
             outcome => outcome?,
         };

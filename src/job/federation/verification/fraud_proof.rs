@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
 use neuroshard_diloco::dispute::{self, Fraud, FraudProof};
 use neuroshard_diloco::genesis::Genesis;
@@ -36,6 +37,8 @@ pub enum FraudProofError {
     #[error(transparent)]
     Invalid(#[from] dispute::Error),
 }
+
+impl Diagnose for FraudProofError {}
 
 impl FraudProofError {
     /// Whether the proof is at fault. If not, it could not be checked.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{ChainFile, ChainFileError};
@@ -26,6 +27,8 @@ pub enum SlashingError {
     )]
     MissingProof(String, Hash),
 }
+
+impl Diagnose for SlashingError {}
 
 /// The slashings of a chain.
 #[derive(Default)]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::ScratchDir;
 use neuroshard_node::node::{BindAddress, HostLink, HostReply, JoinAddress, NetworkOptions, Payee};
 use neuroshard_protocol::Amount;
@@ -10,7 +11,6 @@ use neuroshard_train::train::StopSignal;
 
 use super::VolunteerDir;
 use crate::job::Error;
-use crate::job::federation::error::FederationError;
 
 /// A key's account, as a volunteer's host reports it. It takes no position in the host's line, and
 /// changes nothing in the volunteer's directory.
@@ -24,16 +24,21 @@ impl HostedAccount {
     /// Asks the host of the volunteer in `dir` about `key`.
     ///
     /// # Errors
-    /// [`FederationError::NoHost`], or [`FederationError::Join`] if the host does not answer.
+    /// If `dir` names no host, or the host does not answer.
     pub fn open(dir: &VolunteerDir, key: SigningKey) -> Result<Self, Error> {
-        let (address, _) = dir.settings().ok_or(FederationError::NoHost(dir.path().into()))?;
+        let (address, _) = dir.settings().ok_or_else(|| {
+            Diagnostic::new(format!("{} names no host", dir.path().display())).with_remedy(format!(
+                "run `neuroshard join ADDRESS --dir {}`",
+                neuroshard_base::shell::quote(dir.path())
+            ))
+        })?;
         Self::at(address, key)
     }
 
     /// Asks the host at `address` about `key`.
     ///
     /// # Errors
-    /// [`FederationError::Join`] if the host does not answer, or does not know the address.
+    /// If the host does not answer, or does not know the address.
     pub fn at(address: JoinAddress, key: SigningKey) -> Result<Self, Error> {
         let scratch = ScratchDir::create()?;
         let options = NetworkOptions { listen: Some(BindAddress::ANY_PORT), ..Default::default() };

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_diloco::history::{OuterSetup, StepInputs};
@@ -303,7 +304,11 @@ fn check_final_weights(dir: &Path, genesis: &Genesis, ledger: &Ledger) -> Result
         StepInputs { first, snapshot: &snapshot, rounds: &[], locate: &|_| PathBuf::new() };
     let found = outer.follow_steps(inputs, None)?.hashes.pop();
     if found != ledger.rounds().agreed_snapshot(first).map(|agreed| agreed.state) {
-        return Err(FederationError::DamagedWeights(snapshot).into());
+        return Err(Diagnostic::new(format!(
+            "{} does not have the agreed weights",
+            snapshot.display()
+        ))
+        .into());
     }
     Ok(())
 }

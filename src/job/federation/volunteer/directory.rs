@@ -18,6 +18,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::{KeyError, SigningKey};
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_diloco::history::OuterSource;
 use neuroshard_node::node::{self, JoinAddress, KEY_FILE, SPOOL, WORK_FILE};
@@ -30,7 +31,6 @@ use walkdir::WalkDir;
 use super::limits::VolunteerLimits;
 use crate::job::Error;
 use crate::job::federation::agreed::node_history;
-use crate::job::federation::error::FederationError;
 use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir};
 
 /// The owner's handle on a volunteer, which may be running in another process.
@@ -77,19 +77,36 @@ impl VolunteerDir {
     /// Locks the directory, and creates it and its key if they are missing.
     ///
     /// # Errors
-    /// [`FederationError::NotAVolunteer`] if it has other contents,
-    /// [`FederationError::AlreadyVolunteering`], or [`FederationError::DamagedKey`].
+    /// If it has other contents, is in use, or has a damaged key.
     pub fn claim(&self) -> Result<DirLock, Error> {
         if Self::open(self.path()).is_none() && !self.can_adopt()? {
-            return Err(FederationError::NotAVolunteer(self.path().into()).into());
+            return Err(Diagnostic::new(format!(
+                "{} has files that are not a volunteer's",
+                self.path().display()
+            ))
+            .with_remedy(
+                "name a new or an empty --dir. To restore a volunteer, put only the backup of its \
+                 `key` into an empty one",
+            )
+            .into());
         }
         node::access::deny_writes_by_others();
         let own = self.path().join(OWN);
         make_writable(self.path(), 0);
         make_writable(&own, usize::MAX);
         files::create_dir(&own, 0o700)?;
-        let lock = DirLock::take(&own)?
-            .map_err(|held| FederationError::AlreadyVolunteering(self.path().into(), held.owner))?;
+        let lock = DirLock::take(&own)?.map_err(|held| {
+            Diagnostic::new(format!(
+                "a volunteer already runs in {}, as {}",
+                self.path().display(),
+                held.owner
+            ))
+            .with_remedy(format!(
+                "`neuroshard status {0}` shows it, and `neuroshard federation leave {0}` stops \
+                 it. A second one needs another --dir",
+                neuroshard_base::shell::quote(self.path())
+            ))
+        })?;
         files::remove_file(&self.own_file(LEAVE))?;
         self.prepare_key()?;
         self.cached().for_each(|path| make_writable(&path, usize::MAX));
@@ -123,9 +140,9 @@ impl VolunteerDir {
                 tracing::warn!("other users could read {}; now they cannot", path.display());
                 fs::set_permissions(&path, Permissions::from_mode(0o600))
                     .map_err(files::Error::new("protect", &path))?;
-                SigningKey::load(&path).map_err(|_| FederationError::DamagedKey(path))?;
+                SigningKey::load(&path).map_err(|_| damaged_key(&path))?;
             }
-            Err(KeyError::Invalid { .. }) => return Err(FederationError::DamagedKey(path).into()),
+            Err(KeyError::Invalid { .. }) => return Err(damaged_key(&path).into()),
             loaded => _ = loaded.map_err(node::Error::Key)?,
         }
         Ok(())
@@ -191,12 +208,17 @@ impl VolunteerDir {
     /// Asks a running volunteer to give up its place and to exit, and waits for that.
     ///
     /// # Errors
-    /// [`FederationError::StillVolunteering`] after a minute.
+    /// If it is still busy after a minute.
     pub fn stop(&self) -> Result<(), Error> {
         let begun = Instant::now();
         while self.is_running() {
             if begun.elapsed() > STOP_TIMEOUT {
-                return Err(FederationError::StillVolunteering(self.path().into()).into());
+                return Err(Diagnostic::new(format!(
+                    "the volunteer in {} is still busy, and stops as soon as it can",
+                    self.path().display()
+                ))
+                .with_remedy("try again")
+                .into());
             }
             self.touch(LEAVE)?;
             sleep(STOP_PERIOD);
@@ -316,6 +338,14 @@ fn make_writable(path: &Path, depth: usize) {
             make_writable(&entry.path(), depth - 1);
         }
     }
+}
+
+fn damaged_key(path: &Path) -> Diagnostic {
+    Diagnostic::new(format!("{} is damaged, and has been left as it is", path.display()))
+        .with_remedy(
+            "restore it from your backup. Without one, name a new --dir: that gets a new key, \
+             without the old pay",
+        )
 }
 
 /// All that a volunteer's node and trainer create. The genesis file comes first: the rest is not

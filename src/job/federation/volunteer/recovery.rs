@@ -4,6 +4,7 @@
 use std::panic::{self, AssertUnwindSafe};
 use std::time::Duration;
 
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_node::node::{self, JoinError};
@@ -69,7 +70,6 @@ fn remedy(error: &Error) -> Remedy {
         return Remedy::WaitForMachine;
     }
     match error {
-        Error::Shared(error) => remedy(error),
         Error::Device(_) | Error::OutOfMemory(_) => Remedy::WaitForMachine,
         Error::Federation(FederationError::Join(error)) => match &**error {
             JoinError::Stopped | JoinError::OtherRun(_) => Remedy::StartOver,
@@ -107,16 +107,19 @@ fn node_remedy(error: &node::Error) -> Remedy {
     }
 }
 
-/// The messages of a node and a trainer end with remedies for an invited member's operator.
+/// The remedies of a node and a trainer are for an invited member's operator.
 fn explain(error: &Error) -> String {
-    let text = one_line(error);
+    let failure = error.diagnose();
+    let text = failure.to_string();
+    // Further lines are tables and lists.
+    let summary = failure.summary().lines().next().unwrap_or_default().to_owned();
     match error {
         Error::Federation(FederationError::Join(error)) => match &**error {
             JoinError::Unreachable { source, .. } => {
                 format!("the host does not answer, or this machine is offline ({source})")
             }
             JoinError::NoLedger => "seated, but the host has not sent the ledger yet".into(),
-            JoinError::Node(_) => first_clause(&text),
+            JoinError::Node(_) => summary,
             _ => text,
         },
         Error::Federation(FederationError::Node(error))
@@ -125,17 +128,14 @@ fn explain(error: &Error) -> String {
             "another volunteer works with a copy of this key; give each machine its own".into()
         }
         Error::Federation(FederationError::UnusableRun(_) | FederationError::Revoked) => text,
-        _ => first_clause(&text),
+        _ => summary,
     }
-}
-
-fn first_clause(text: &str) -> String {
-    text.split([';', '\n']).next().unwrap_or(text).to_owned()
 }
 
 /// The database library panics on some damaged files. Nothing that a panic has left is used again.
 pub(super) fn catch_panic(run: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
-    panic::catch_unwind(AssertUnwindSafe(run)).unwrap_or(Err(FederationError::Panicked.into()))
+    panic::catch_unwind(AssertUnwindSafe(run))
+        .unwrap_or_else(|_| Err(Diagnostic::new("the node or the trainer has crashed").into()))
 }
 
 impl Backoff {

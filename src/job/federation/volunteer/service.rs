@@ -4,11 +4,11 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_page::escape_html;
 
 use crate::job::Error;
-use crate::job::federation::error::FederationError;
 
 /// The service of the volunteer in one directory. It need not be installed.
 pub struct Service {
@@ -52,7 +52,7 @@ impl Service {
     /// Installs it to run `command`, and starts it. It replaces an earlier one.
     ///
     /// # Errors
-    /// [`FederationError::Service`] if the user has no service manager.
+    /// If the user has no service manager.
     pub fn install(&self, command: &[String]) -> Result<ServiceStart, Error> {
         let variables = VARIABLES.iter().filter_map(|name| Some((*name, env::var(name).ok()?)));
         let variables = Vec::from_iter(variables);
@@ -93,14 +93,21 @@ impl Service {
         Ok(())
     }
 
-    fn manage(&self, program: &str, arguments: &[&str]) -> Result<(), FederationError> {
+    fn manage(&self, program: &str, arguments: &[&str]) -> Result<(), Diagnostic> {
         let why = match Command::new(program).args(arguments).stdin(Stdio::null()).output() {
             Ok(output) if output.status.success() => return Ok(()),
             Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
             Err(error) => error.to_string(),
         };
         let command = format!("{program} {}", arguments.join(" "));
-        Err(FederationError::Service { file: self.file.clone(), command, why })
+        Err(Diagnostic::new(format!(
+            "{} is written, but `{command}` has failed: {why}",
+            self.file.display()
+        ))
+        .with_remedy(
+            "try again in a session of your own, not under su or sudo, or run the volunteer \
+             without --service",
+        ))
     }
 }
 
@@ -115,21 +122,12 @@ fn systemd_unit(command: &[String], variables: &[(&str, String)]) -> String {
             format!("Environment={}\n", unit_word(&format!("{name}={value}")))
         }));
     format!(
-        "# Written by `neuroshard join --service`. `neuroshard federation leave` removes it.\n\
-         [Unit]\n\
-         Description=NeuroShard volunteer\n\
-         \n\
-         [Service]\n\
-         ExecStart={command}\n\
-         {environment}\
-         # It retries by itself, so an error is permanent. Only a crash is worth a restart.\n\
-         Restart=on-failure\n\
-         RestartPreventExitStatus=1 2\n\
-         RestartSec=60\n\
-         NoNewPrivileges=yes\n\
-         \n\
-         [Install]\n\
-         WantedBy=default.target\n"
+        "# Written by `neuroshard join --service`. `neuroshard federation leave` removes \
+         it.\n[Unit]\nDescription=NeuroShard \
+         volunteer\n\n[Service]\nExecStart={command}\n{environment}# It retries by itself, so an \
+         error is permanent. Only a crash is worth a \
+         restart.\nRestart=on-failure\nRestartPreventExitStatus=1 \
+         2\nRestartSec=60\nNoNewPrivileges=yes\n\n[Install]\nWantedBy=default.target\n"
     )
 }
 
@@ -152,15 +150,11 @@ fn launchd_agent(name: &str, command: &[String], variables: &[(&str, String)]) -
     let environment = variables.iter().map(|(name, it)| format!("<key>{name}</key>{}", string(it)));
     let environment = String::from_iter(environment);
     format!(
-        "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
-         <plist version=\"1.0\"><dict>\n\
-         <key>Label</key>{}\n\
-         <key>ProgramArguments</key><array>{arguments}</array>\n\
-         <key>EnvironmentVariables</key><dict>{environment}</dict>\n\
-         <key>RunAtLoad</key><true/>\n\
-         <key>KeepAlive</key><dict><key>SuccessfulExit</key><false/></dict>\n\
-         <key>ThrottleInterval</key><integer>600</integer>\n\
-         </dict></plist>\n",
+        "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<plist \
+         version=\"1.0\"><dict>\n<key>Label</key>{}\n<key>ProgramArguments</\
+         key><array>{arguments}</array>\n<key>EnvironmentVariables</key><dict>{environment}</\
+         dict>\n<key>RunAtLoad</key><true/>\n<key>KeepAlive</key><dict><key>SuccessfulExit</\
+         key><false/></dict>\n<key>ThrottleInterval</key><integer>600</integer>\n</dict></plist>\n",
         string(name)
     )
 }

@@ -5,6 +5,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::plot::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::BundleState;
@@ -129,7 +130,11 @@ impl Volunteer<'_> {
             watch.disk_checked_at = Instant::now();
             let used = self.config.dir.used_bytes();
             if used > usable_disk_bytes(self.config) {
-                return Err(FederationError::DiskLimit(format_si(used as f64, "B")).into());
+                return Err(Diagnostic::new(format!(
+                    "the directory has reached {}, close to --disk or to half of its disk's room",
+                    format_si(used as f64, "B")
+                ))
+                .into());
             }
         }
         if self.config.limits.memory_bytes.is_some_and(|limit| own_memory_bytes() > Some(limit)) {

@@ -76,7 +76,7 @@ pub enum CpuError {
     /// The thread count is implausible.
     #[error("{0} threads are too many; the maximum is {MAX_THREADS}")]
     TooManyThreads(usize),
-    #[error("cannot start {0} threads: {1}")]
+    #[error("cannot start {0} threads: {1}; {remedy}", remedy = limits::THREAD_REMEDY)]
     Spawn(usize, rayon::ThreadPoolBuildError),
 }
 

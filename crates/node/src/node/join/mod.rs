@@ -32,6 +32,7 @@ use host_messages::CodeRefusal;
 use invitation::Invitation;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::quorum::has_two_thirds;
@@ -223,6 +224,16 @@ pub enum JoinError {
     /// A file cannot be written.
     #[error(transparent)]
     Node(#[from] Error),
+}
+
+impl Diagnose for JoinError {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Network(error) => error.diagnose(),
+            Self::Node(error) => error.diagnose(),
+            _ => Diagnostic::from_error(self),
+        }
+    }
 }
 
 impl Invitee {

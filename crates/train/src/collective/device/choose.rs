@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::ops::Kernels;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{DeviceCommunicator, new_device_group};
-use crate::collective::{Communicator, Error, RankFailure, first_failure, nccl};
+use crate::collective::{Communicator, Error, merge_outcomes, nccl};
 
 /// How ranks exchange tensors that are in device memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -53,9 +54,15 @@ pub fn connect_devices(
         }
         _ => None,
     };
-    let reason = reason.map(|reason| RankFailure::new(name, reason));
-    let why = match (first_failure(comm, reason)?, cuda) {
-        (None, Some(cuda)) => match nccl::connect(comm, cuda.device(), name) {
+    // The tree of outcomes would wait far longer for a rank that hangs.
+    comm.barrier()?;
+    let first = |a: Option<String>, b| Ok(a.or(b));
+    let why = match (merge_outcomes::<_, Diagnostic>(comm, Ok(reason), first), cuda) {
+        (Err(lost), _) => {
+            let what = "choosing the link between devices".into();
+            return Err(Error::Transport { what, cause: lost.to_string() });
+        }
+        (Ok(None), Some(cuda)) => match nccl::connect(comm, cuda.device(), name) {
             Ok(link) => {
                 let group = new_device_group(comm, cuda, link, name)?;
                 let description = format!("{} from device to device", group.describe());
@@ -63,7 +70,7 @@ pub fn connect_devices(
             }
             Err(error) => error.to_string(),
         },
-        (failure, _) => failure.map(|failure| failure.cause).unwrap_or_default(),
+        (Ok(reason), _) => reason.unwrap_or_default(),
     };
     if transport == DeviceTransport::Nccl {
         let what = format!("parallel.device_link = \"nccl\" is not possible: {why}");

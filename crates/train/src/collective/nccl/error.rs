@@ -1,5 +1,7 @@
 //! NCCL errors.
 
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
+
 use super::library::{FILE_NAME, OLDEST, Version};
 use crate::collective;
 use crate::collective::error::list;
@@ -78,7 +80,7 @@ pub enum Error {
     Device(String),
     /// Another rank failed.
     #[error(transparent)]
-    OtherRank(#[from] collective::RankFailure),
+    OtherRank(#[from] Diagnostic),
     /// Communication on the host failed.
     #[error("{0}")]
     Ranks(String),
@@ -98,8 +100,4 @@ impl From<collective::Error> for Error {
     }
 }
 
-impl collective::RankError for Error {
-    fn once_agreed(self, _: bool, _: collective::RankFailure) -> Self {
-        self
-    }
-}
+impl Diagnose for Error {}

@@ -8,6 +8,8 @@
 //! (2.32.3, no driver), only loading, the version, the unique id and the failure to initialize have
 //! been exercised.
 
+use neuroshard_base::diagnostic::Diagnose;
+
 mod calls;
 mod communicator;
 mod error;
@@ -32,7 +34,7 @@ use neuroshard_kernels::backend::cuda::device::CudaDevice;
 
 use super::Communicator;
 use super::device::{DeviceLink, SendRecv};
-use super::failure::agree_as;
+use super::outcome::{agree, of_rank};
 
 /// The NCCL that would be used here, or why there is none. Needs no GPU.
 pub fn probe() -> Result<Library, Error> {
@@ -75,6 +77,15 @@ fn link_with_loader(
     // A rank that failed has aborted its communicator; the others abort theirs on drop.
     let communicator = agree_as(comm, name, started)?;
     Ok(Arc::new(Nccl { communicator, rank, size, name, version: library.version(), timeout }))
+}
+
+/// [`agree`] in a subgroup. A rank that has failed keeps its own error, and the others know it by
+/// its rank in the job, `name`.
+fn agree_as<T>(comm: &dyn Communicator, name: usize, mine: Result<T, Error>) -> Result<T, Error> {
+    let failure = mine.as_ref().map(drop).map_err(|error| of_rank(name, error.diagnose()));
+    let agreed = agree(comm, failure);
+    let value = mine?;
+    Ok(agreed.map(|()| value)?)
 }
 
 fn locate_gpu(

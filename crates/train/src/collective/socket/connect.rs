@@ -93,7 +93,7 @@ impl JoiningRank {
         let mut missing = self.ranks - self.rank - 1;
         let mut refused = Vec::new();
         let (sender, hellos) = channel();
-        listener.set_nonblocking(true).map_err(|e| transport("listening", &e))?;
+        listener.set_nonblocking(true).map_err(Error::system("listening"))?;
         while missing > 0 {
             accept(listener, &sender)?;
             let Ok((hello, mut stream, ip)) = hellos.recv_timeout(LOOK) else {
@@ -314,7 +314,7 @@ fn accept(
             }
         };
         let spawned = thread::Builder::new().name("greeting".into()).spawn(greet);
-        spawned.map_err(|e| transport("starting a thread", &e))?;
+        spawned.map_err(Error::system("starting a thread"))?;
     }
 }
 
@@ -337,27 +337,25 @@ fn listen_at(address: &str) -> Result<TcpListener, Error> {
         Ok(ip) if ip.is_loopback() => TcpListener::bind((ip, port)),
         _ => addresses::listen(port),
     };
-    listener.map_err(|e| Error::Start { what: format!("rank 0 cannot listen at {address}: {e}") })
+    listener.map_err(Error::system(format!(
+        "cannot start the ranks: rank 0 cannot listen at {address}"
+    )))
 }
 
 fn listen() -> Result<TcpListener, Error> {
-    addresses::listen(0).map_err(|e| transport("listening", &e))
+    addresses::listen(0).map_err(Error::system("listening"))
 }
 
 fn port_of(listener: &TcpListener) -> Result<u16, Error> {
-    listener.local_addr().map(|a| a.port()).map_err(|e| transport("listening", &e))
+    listener.local_addr().map(|a| a.port()).map_err(Error::system("listening"))
 }
 
 fn random_token() -> Result<Token, Error> {
     let mut token = [0; 16];
     let read = std::fs::File::open("/dev/urandom")
         .and_then(|mut random| io::Read::read_exact(&mut random, &mut token));
-    read.map_err(|e| transport("reading /dev/urandom", &e))?;
+    read.map_err(Error::system("reading /dev/urandom"))?;
     Ok(token)
-}
-
-fn transport(what: &str, cause: &io::Error) -> Error {
-    Error::Transport { what: what.into(), cause: cause.to_string() }
 }
 
 fn ranks(which: &[usize]) -> String {

@@ -42,10 +42,8 @@ impl Socket {
         for (other, stream) in connections.into_iter().enumerate() {
             let started =
                 stream.map(|stream| PeerConnection::start(other, stream, &token)).transpose();
-            peers.push(started.map_err(|e| Error::Transport {
-                what: format!("the connection to rank {other}"),
-                cause: e.to_string(),
-            })?);
+            let failed = Error::system(format!("the connection to rank {other}"));
+            peers.push(started.map_err(failed)?);
         }
         let description = match &rendezvous.endpoint {
             Endpoint::Address(address) => format!("sockets (met at {address})"),

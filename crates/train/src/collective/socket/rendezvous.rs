@@ -102,10 +102,10 @@ impl Rendezvous {
         let text = serde_json::to_string_pretty(&contents).map_err(|e| fail(e.to_string()))?;
         if let Some(parent) = path.parent() {
             files::retry(parent, || fs::create_dir_all(parent))
-                .map_err(|e| fail(format!("cannot create its directory: {e}")))?;
+                .map_err(file_error(path, "cannot create its directory"))?;
         }
         let written = files::replace_private(path, text.as_bytes());
-        written.map_err(|e| fail(format!("cannot be written: {}", e.source)))
+        written.map_err(|error| file_error(path, "cannot be written")(error.source))
     }
 
     /// Reads what rank 0 has written, if the file exists.
@@ -160,10 +160,10 @@ fn read_once(path: &Path) -> Result<Option<RendezvousFile>, Error> {
     let file = match fs::File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(fail(format!("cannot be opened: {error}"))),
+        Err(error) => return Err(file_error(path, "cannot be opened")(error)),
     };
     let mut text = String::new();
-    file.take(MAX_BYTES).read_to_string(&mut text).map_err(|e| fail(format!("unreadable: {e}")))?;
+    file.take(MAX_BYTES).read_to_string(&mut text).map_err(file_error(path, "unreadable"))?;
     let version = serde_json::from_str::<serde_json::Value>(&text)
         .map_err(|e| fail(format!("it is not a rendezvous file ({e}); {REMOVE}")))?;
     match version.get("version").and_then(serde_json::Value::as_u64) {
@@ -175,6 +175,10 @@ fn read_once(path: &Path) -> Result<Option<RendezvousFile>, Error> {
     }
     let contents = serde_json::from_str(&text);
     contents.map(Some).map_err(|e| fail(format!("it is not a rendezvous file ({e}); {REMOVE}")))
+}
+
+fn file_error(path: &Path, what: &str) -> impl FnOnce(std::io::Error) -> Error {
+    Error::system(format!("{}: {what}", path.display()))
 }
 
 fn parse_token(text: &str) -> Option<Token> {

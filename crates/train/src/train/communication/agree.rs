@@ -15,6 +15,7 @@ pub fn all_reduce_or(comm: &dyn Communicator, mine: u64) -> Result<u64, Error> {
 pub fn check_equal(
     comm: &dyn Communicator,
     what: &'static str,
+    remedy: &'static str,
     mine: &[u8; 32],
 ) -> Result<(), Error> {
     let mut all = vec![0; mine.len() * comm.size()];
@@ -29,5 +30,5 @@ pub fn check_equal(
     }
     let alike = values.len() - odd.len();
     let alike = if alike > odd.len() { alike } else { 0 };
-    Err(Error::RanksDiffer { what, ranks: odd, alike })
+    Err(Error::RanksDiffer { what, remedy, ranks: odd, alike })
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_base::files;
 use neuroshard_base::json_lines::JsonLines;
 use neuroshard_base::metrics::StepLog;
@@ -129,9 +130,9 @@ impl SegmentReceiptLog {
         if head.format != FORMAT {
             return Err(wrong(1, format!("format is {:?}, not {FORMAT:?}", head.format)));
         }
-        if (head.version, head.arithmetic) != (VERSION, ARITHMETIC) {
-            return Err(wrong(1, "made by another version of neuroshard; use that one".into()));
-        }
+        OtherVersion::check(head.version, VERSION)
+            .and(OtherVersion::check(head.arithmetic, ARITHMETIC))
+            .map_err(|versions| Error::Version { path: path.to_owned(), versions })?;
         let mut log = Self { head, segments: Vec::new() };
         while log.before(log.segments.len()).0 < step
             && let Some(segment) =

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use neuroshard_base::error_chain::one_line;
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files::{self, FileBackoff};
-use neuroshard_base::limits;
 
 use super::hugging_face::Exporter;
 use crate::checkpoint::{self, BackgroundWriter, WrittenCheckpoint};
@@ -237,9 +236,8 @@ impl Saver {
         let first_at = earlier.map_or(now, |it| it.first_at);
         let warned_at = earlier.map(|it| it.warned_at).filter(|at| now - *at < WARNING_INTERVAL);
         if warned_at.is_none() {
-            let why = one_line(&error);
-            let remedy = limits::remedy(&why).map_or(String::new(), |it| format!("; {it}"));
-            let warning = format!("step {step} was not saved: {why}{remedy}; trying again");
+            let why = error.diagnose().summary_for_retry();
+            let warning = format!("step {step} was not saved: {why}; trying again");
             observer.observe(&TrainEvent::Warning(&warning));
         }
         let warned_at = warned_at.unwrap_or(now);

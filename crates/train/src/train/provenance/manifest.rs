@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
 use serde::{Deserialize, Serialize};
@@ -201,6 +202,13 @@ impl ExportManifest {
         let reject = |what: &str| Error::rejected(path, abbreviate(what, 300), "get it again");
         files::check_link(path).map_err(Error::io("read", path))?;
         let json = files::read_regular(path, MAX_BYTES).map_err(Error::io("read", path))?;
+        // Check the version first: other versions have other fields.
+        if let Ok(Head { format, version }) = serde_json::from_slice(&json)
+            && format == FORMAT
+        {
+            let other = |versions| Error::Version { path: path.to_owned(), versions };
+            OtherVersion::check(version, VERSION).map_err(other)?;
+        }
         let manifest: Self = serde_json::from_slice(&json)
             .map_err(|error| reject(&format!("not the manifest of an export: {error}")))?;
         match manifest.find_problem() {
@@ -215,8 +223,8 @@ impl ExportManifest {
             ExportFormat::Gguf(_) => self.gguf_name.as_ref().is_some_and(is_plain),
             _ => self.gguf_name.is_none(),
         };
-        if self.format != FORMAT || self.version != VERSION {
-            Some(format!("not version {VERSION} of the format {FORMAT:?}"))
+        if self.format != FORMAT {
+            Some(format!("not the format {FORMAT:?}"))
         } else if !has_fitting_name {
             Some("gguf_name is not the name of a GGUF file".to_owned())
         } else if self.origin.parent().is_some_and(|name| public_name(name).is_none()) {
@@ -301,6 +309,13 @@ impl std::fmt::Display for TokenCounts {
             self.total
         )
     }
+}
+
+/// What every version of a manifest has.
+#[derive(Deserialize)]
+struct Head {
+    format: String,
+    version: u64,
 }
 
 const FORMAT: &str = "neuroshard export";
