@@ -111,6 +111,7 @@ fn fraud(row: &PictureRow) -> Option<FraudBanner> {
             row.name
         ),
         detail: "anna replayed that round and proved it wrong.".into(),
+        narrowing: Vec::new(),
         command: Some(format!("neuroshard verify {file_name}")),
         proof: Some(PageLink::Embedded {
             text: "Download the proof".into(),
@@ -163,7 +164,13 @@ pub fn hostile() -> Page {
     let evil = hostile_text;
     let mut page = Page { title: evil(), summary: evil(), ..federation(4, 22) };
     let link = |path: &str| PageLink::Relative { text: evil(), path: path.into() };
-    let fraud = FraudBanner { headline: evil(), detail: evil(), proof: None, command: None };
+    let fraud = FraudBanner {
+        headline: evil(),
+        detail: evil(),
+        narrowing: vec![evil()],
+        proof: None,
+        command: None,
+    };
     page.frauds = vec![fraud; 40];
     page.frauds[0].command = Some(evil());
     page.frauds[0].proof =

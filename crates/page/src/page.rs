@@ -60,6 +60,8 @@ pub struct FraudBanner {
     pub headline: String,
     /// Who caught them, and how.
     pub detail: String,
+    /// The steps by which the dispute has narrowed down to the fraud.
+    pub narrowing: Vec<String>,
     /// The fraud proof, if the conviction rests on one and the page can offer it.
     pub proof: Option<PageLink>,
     /// The command that checks the proof.

@@ -9,6 +9,7 @@ use neuroshard_base::shell::quote;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, RoundTimes};
 
 use super::datasets::DatasetPrinter;
+use super::narrator::Listener;
 use super::start::{publishing, refuse_launcher};
 use super::tolerance::change_lines;
 use super::train::TrainerLaunch;
@@ -208,7 +209,8 @@ fn start(
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
     let stop = StopSignal::with_signal_handlers()?;
-    let Some(node) = node_report::start_node(&NodeConfig::new(dir), &stop)? else {
+    let Some(node) = node_report::start_node(&NodeConfig::new(dir), Listener::Member, &stop)?
+    else {
         return Ok(CommandStatus::Stopped);
     };
     match write_invitation(dir, out) {

@@ -10,6 +10,7 @@ use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::invitation::{InvitationError, InvitationKind};
 use neuroshard_node::pool::{MIN_MACHINE_BYTES, MachineEnding, PoolInvitation};
 
+use super::narrator::Listener;
 use super::start::{is_local_dataset, local_dataset, refuse_launcher};
 use super::train::TrainerLaunch;
 use super::{MEMBER_DIR, node_report, pool, volunteer};
@@ -144,7 +145,7 @@ fn role(invitation: &AnyInvitation) -> JoinRole {
             name: "a member of a federation",
             trust: "\
 * You trust your inviter to name the right federation and its validators, the members who vote.
-* You trust the validators with the settings, the data, the membership and your NEURO.
+* You trust the validators with the settings, the data and the membership.
 * Other members see your address and your updates, but not your key or your files.",
             flags: "--dir --name --set --trust --advertise --no-start --continue --cheat",
         },
@@ -152,7 +153,7 @@ fn role(invitation: &AnyInvitation) -> JoinRole {
             name: "a founder of a federation",
             trust: "\
 * You trust the author of the genesis file with all that it says; `neuroshard status FILE` shows it.
-* You trust its validators, the members who vote, with the settings, the data and your NEURO.
+* You trust its validators, the members who vote, with the settings, the data and the membership.
 * Other members see your address and your updates, but not your key or your files.",
             flags: "--dir --set --advertise --no-start --continue --cheat",
         },
@@ -198,7 +199,7 @@ fn join_member(
         return Ok(CommandStatus::Done);
     }
     refuse_launcher(dir)?;
-    let Some(node) = node_report::start_node(&config, &stop)? else {
+    let Some(node) = node_report::start_node(&config, Listener::Member, &stop)? else {
         return Ok(CommandStatus::Stopped);
     };
     let trainer = TrainerConfig { overrides: args.settings(), ..TrainerConfig::new(dir) };

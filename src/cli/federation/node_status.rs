@@ -1,62 +1,71 @@
-//! The text of a member's status, and the lines of a node's log.
+//! The text of a member's status.
 
 use neuroshard_base::plot::format_duration;
 use neuroshard_node::node::validator_fingerprint;
 use neuroshard_protocol::Validator;
 
-use super::narrator::show_log_line;
-use crate::cli::events::utc_time;
-use crate::cli::output::{Stdout, printable};
-use crate::cli::{Failure, terminal};
+use crate::cli::terminal::ScreenLine;
 use crate::job::federation::NodeDir;
 use crate::job::federation::status::{NodeStatus, Severity};
-
-/// Prints a line of the node's log. A closed terminal must not stop the node, and text from a peer
-/// must not forge a line.
-pub fn log_line(text: &str) {
-    if terminal::is_live() {
-        return show_log_line(text);
-    }
-    _ = Stdout::new().line(format_args!("{} {}", utc_time(), printable(text).replace('\n', " ")));
-}
 
 /// A federation's name after the label `federation`, which the default name would only repeat.
 pub fn shown_name(name: &str) -> &str {
     if name == "federation" { "unnamed" } else { name }
 }
 
-/// Prints the status that the node in `dir` has written, as of the Unix time `now`.
-pub fn print(
-    status: &NodeStatus,
-    dir: &NodeDir,
-    now: u64,
-    out: &mut Stdout,
-) -> Result<(), Failure> {
-    out.line(format_args!("{}: {}", status.federation_name, status.model))?;
-    out.line(format_args!("member: {} ({})", status.name(&status.member), status.member))?;
+/// The status that the node in `dir` has written, as of the Unix time `now`. Anybody may have made
+/// that file, so nothing of it is printed but as a [`ScreenLine`].
+pub fn lines(status: &NodeStatus, dir: &NodeDir, now: u64) -> Vec<ScreenLine> {
     let validators = status.members.iter().filter(|member| member.votes > 0);
     let validators = validators.map(|it| Validator { id: it.id, votes: it.votes.into() });
-    let fingerprint = validator_fingerprint(&Vec::from_iter(validators));
-    out.line(format_args!("validators' fingerprint: {fingerprint}"))?;
+    let mut lines = vec![
+        format!("{}: {}", status.federation_name, status.model),
+        format!("member: {} ({})", status.name(&status.member), status.member),
+        format!("validators' fingerprint: {}", validator_fingerprint(&Vec::from_iter(validators))),
+    ];
     if let Some(page) = status.page.filter(|_| status.is_alive(now)) {
-        out.line(format_args!("dashboard: http://{page}"))?;
+        lines.push(format!("dashboard: http://{page}"));
     }
     for topic in status.topics(&dir.start_commands(), now) {
-        out.line(format_args!("\n{}", topic.title))?;
-        let width = topic.facts.iter().map(|fact| fact.name.chars().count()).max().unwrap_or(0);
+        let Some(width) = topic.facts.iter().map(|it| it.name.chars().count()).max() else {
+            continue;
+        };
+        // A wider column would make `format!` panic.
+        let width = width.min(MAX_NAME_COLUMNS);
+        lines.extend([String::new(), topic.title.to_owned()]);
         for fact in topic.facts {
             let mark = if fact.severity >= Severity::Warning { '!' } else { ' ' };
             let age = fact.time.map(|time| format_duration(now.saturating_sub(time) as f64));
             let age = age.map_or(String::new(), |age| format!(", {age} ago"));
-            out.line(format_args!("{mark} {:width$}  {}{age}", fact.name, fact.text()))?;
-            if let Some(command) = fact.command {
-                out.line(format_args!("  {:width$}  {command}", ""))?;
-            }
+            lines.push(format!("{mark} {:width$}  {}{age}", fact.name, fact.text()));
+            lines.extend(fact.command.map(|command| format!("  {:width$}  {command}", "")));
         }
     }
-    out.line("\nRecent rounds")?;
+    lines.extend([String::new(), "Recent rounds".to_owned()]);
     let recent = &status.rounds[status.rounds.len().saturating_sub(SHOWN_ROUNDS)..];
-    recent.iter().try_for_each(|round| out.line(round.line(|id| status.name(id))))
+    lines.extend(recent.iter().map(|round| round.line(|id| status.name(id))));
+    lines.into_iter().map(ScreenLine::Text).collect()
 }
 
+const MAX_NAME_COLUMNS: usize = 80;
 const SHOWN_ROUNDS: usize = 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::terminal::Appearance;
+
+    #[test]
+    fn a_forged_status_cannot_control_the_terminal() {
+        let mut status = NodeStatus::example();
+        let hostile = "\x1b[2J\u{9b}\nphase";
+        status.federation_name = hostile.into();
+        status.model = hostile.into();
+        status.members[0].name = hostile.into();
+        status.members[1].name = "x".repeat(100_000);
+        let lines = lines(&status, &NodeDir::new("member"), status.time);
+        let text = String::from_iter(lines.iter().map(|line| line.render(&Appearance::PLAIN)));
+        assert!(!text.contains(['\x1b', '\u{9b}']) && !text.contains("\nphase"));
+        assert!(text.contains("\n  phase    training"));
+    }
+}

@@ -13,7 +13,7 @@ use super::{LeaderArgs, MEMBER_DIR, node_report};
 use crate::cli::next::command_line;
 use crate::cli::output::Stdout;
 use crate::cli::settings::key_of;
-use crate::cli::{CommandStatus, Failure, terminal};
+use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
     AutoBack, IdleLimit, NodeConfig, NodeDir, Publishing, TrainerConfig, TrainerRole,
@@ -127,16 +127,17 @@ pub fn run(
     if args.only.is_none() {
         job.config.checked_settings()?;
     }
-    let Some(node) = node_report::start_node(&args.node_config(&dir), &stop)? else {
+    let listener = if args.only.is_none() { Listener::Member } else { Listener::Node };
+    let Some(node) = node_report::start_node(&args.node_config(&dir), listener, &stop)? else {
         return Ok(CommandStatus::Stopped);
     };
     if args.only.is_none() {
         return job.run_beside(node, &stop, out);
     }
-    let narration = Narration::start(&dir, Listener::Node, &stop);
+    let narration = Narration::start(&dir, listener, &stop);
     node.wait()?;
     drop(narration);
-    if terminal::is_live() && stop.is_requested() {
+    if stop.is_requested() {
         let path = args.dir.display().to_string();
         let start = command_line(["federation", "start", &path, "--only", "node"]);
         print_stop(&dir, stop.reasons(), start, out);

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{genesis, node_status, volunteer_report};
 use crate::cli::next::next_commands;
-use crate::cli::output::Stdout;
+use crate::cli::output::{Stdout, printable};
 use crate::cli::status::{StatusView, pool_view};
 use crate::cli::{CommandStatus, Failure};
 use crate::job::federation::status::{NodeHealth, unix_time};
@@ -92,11 +92,13 @@ pub fn member_summary(dir: &Path) -> Result<String, Failure> {
         NodeHealth::Unhealthy => "UNHEALTHY",
         NodeHealth::Down => "not running",
     };
-    let measured = status.heldout.as_ref().and_then(|it| Some((it.loss?, it.rounds)));
-    let loss = measured.map_or(String::new(), |(loss, rounds)| {
-        format!(", held-out loss {loss:.4} after {rounds} rounds")
+    // Unlike the held-out loss, this one is the same on all members.
+    let trained = status.rounds.iter().rev().find_map(|it| Some((it.loss?, it.round)));
+    let loss = trained.map_or(String::new(), |(loss, round)| {
+        format!(", training loss {loss:.4} in round {round}")
     });
-    Ok(format!("a member of {}: {health}, round {}{loss}", status.federation_name, status.round))
+    let name = printable(&status.federation_name).replace('\n', " ");
+    Ok(format!("a member of {name}: {health}, round {}{loss}", status.round))
 }
 
 fn member_view(dir: &Path) -> Result<StatusView, Failure> {
@@ -110,7 +112,7 @@ fn member_view(dir: &Path) -> Result<StatusView, Failure> {
     json["health"] = serde_json::to_value(health)?;
     json["pool_leader"] = json!(pool.as_ref().map(|pool| &pool.json));
     let view = StatusView::new(json, move |out| {
-        node_status::print(&status, &node, now, out)?;
+        out.show(&node_status::lines(&status, &node, now))?;
         let Some(pool) = pool else { return Ok(()) };
         out.line("\nThe pool's machines")?;
         (pool.print)(out)

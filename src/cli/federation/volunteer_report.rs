@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::event::Notice;
 use neuroshard_base::plot::{format_duration, format_si};
-use neuroshard_node::node::{NodeStatus, StartCommands, round_amount};
+use neuroshard_node::node::{NodeStatus, round_amount};
 use neuroshard_protocol::CodeKind;
 use serde_json::json;
 
@@ -101,12 +101,11 @@ impl Printer {
     fn follow_node(&mut self) -> Vec<StatusPart> {
         let Some(status) = NodeStatus::read(&self.dir) else { return Vec::new() };
         self.narrator.take_if(|(federation, _)| *federation != status.federation);
-        let (_, narrator) = self.narrator.get_or_insert_with(|| {
-            let commands = StartCommands::default();
-            (status.federation, Narrator::new(&status, Listener::Onlooker, commands))
-        });
+        let (_, narrator) = self
+            .narrator
+            .get_or_insert_with(|| (status.federation, Narrator::new(&status, Listener::Onlooker)));
         terminal::show(&self.samples.at_start(&self.dir));
-        terminal::show(&narrator.follow(&status, status.time));
+        narrator.follow(&status);
         narrator.status_parts(&status, status.time)
     }
 

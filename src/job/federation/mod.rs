@@ -60,9 +60,8 @@ pub use neuroshard_protocol::{
     Offence, Seat, SpanId, WorkResult,
 };
 pub use node::{Dashboard, Node, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
-pub(crate) use node_dir::GENESIS_FILE;
 pub use node_dir::NodeDir;
-pub(crate) use node_dir::read_genesis;
+pub(crate) use node_dir::{GENESIS_FILE, read_genesis};
 #[doc(hidden)]
 pub use pool::Task;
 pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader, ServingPool};
@@ -110,17 +109,18 @@ pub mod errors {
 /// What [`NodeDir::status`] returns: the contents of `neuroshard status --json`.
 pub mod status {
     pub use neuroshard_diloco::dispute::{DisputedPart, TraceLevel};
+    pub use neuroshard_diloco::history::BundleState;
     pub use neuroshard_diloco::spool::{
         IncidentKind, NextSize, PoolMachine, PoolStatus, TrainerIncident,
     };
     pub use neuroshard_node::node::{
-        AuditEvent, AuditLogEntry, AuditSequence, AuditsStatus, ChecksStatus, CodeStatus,
-        ConvictionStatus, Fact, FundsStatus, HeldoutLoss, HostStatus, KeptProof, LossDivergence,
-        LossStatus, MarginStatus, MemberStatus, NodeHealth, NodePhase, NodeProcess, NodeStatus,
-        OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus, RestorePointStatus,
-        RoundStatus, RoundWait, Severity, Standing, StartCommands, ToleranceStatus, Topic,
-        VolunteerEntry, WorkTotals, unix_time,
+        AuditsStatus, AwaitedPart, ChecksStatus, CodeStatus, ConvictionStatus, EventRecord, Fact,
+        FederationEvent, FundsStatus, HeldoutLoss, HostStatus, KeptProof, LocalEvent,
+        LossDivergence, LossStatus, MarginStatus, MemberStatus, NodeHealth, NodePhase, NodeProcess,
+        NodeStatus, OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus,
+        RestorePointStatus, RoundStatus, RoundWait, Severity, Standing, StartCommands, StateChange,
+        StateSubject, ToleranceStatus, Topic, VolunteerEntry, WorkTotals, unix_time,
     };
     pub use neuroshard_protocol::VolunteerTotals;
-    pub use neuroshard_protocol::participant::CheckCounts;
+    pub use neuroshard_protocol::participant::{CheckCounts, CheckOutcome};
 }

@@ -39,7 +39,7 @@ fn the_demo_narrows_a_dispute_down_and_a_member_continues_from_it() {
         " cells)",
         " operations)",
         " tiles)",
-        "✗ Fraud proven: ben",
+        "✗ ben was caught cheating",
         "The demo has ended",
         "saved as demo/index.html",
         "check the fraud proof",
@@ -61,8 +61,8 @@ fn the_demo_narrows_a_dispute_down_and_a_member_continues_from_it() {
     let text = member.text();
     assert_in_order(
         &text,
-        &["anna (key ", "parameters", "Stopped by Ctrl-C", "federation start demo/anna"],
+        &["anna ", "parameters", "Stopped by Ctrl-C", "federation start demo/anna"],
     );
     assert!(!member.written().contains("\x1b[0m"));
-    assert!(!text.contains("Fraud proven") && !text.contains("phase:"), "{text}");
+    assert!(!text.contains("caught cheating") && !text.contains("phase: training"), "{text}");
 }

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use neuroshard_base::metrics::MetricsRecord;
-use neuroshard_node::node::{NodePhase, NodeStatus};
+use neuroshard_node::node::{EventRecord, FederationEvent, LocalEvent, NodePhase, NodeStatus};
 use serde_json::{Value, json};
 
 use super::Federation;
@@ -97,7 +97,11 @@ fn divergence_is_unhealthy_until_the_suggested_rollback() {
     federation.wait_for_status(0, "before round 8 ");
     federation.wait_for_log("trainer.log", 0, "training for m0 from");
     federation.pass_amendment(&[0], &["--set", "optim.lr=3"]);
-    federation.wait_for_log("node.log", 0, "warning: phase: diverged");
+    let is_told = |record: &EventRecord| match &record.event {
+        FederationEvent::Local(LocalEvent::State(change)) => change.state == "diverged",
+        _ => false,
+    };
+    federation.wait("the event", |this| this.shows(0, |it| it.events.iter().any(is_told)));
     federation.trainers[0] = None;
     federation.wait_for_status(4, "--rollback ");
     assert!(federation.get("/").contains("--rollback "));

@@ -7,6 +7,7 @@
 //!
 //! * [`Invitation`], [`Invitee`]: joining a running federation. [`HostLink`]: as a volunteer.
 //! * `store`: the chain on disk. [`ChainFile`]: its export.
+//! * [`FederationEvent`]: what the node reports.
 //! * [`NodeStatus`]: the node's status. [`FederationRecord`]: its page. [`PageServer`]: serves it.
 
 pub mod access;
@@ -48,12 +49,15 @@ pub use member_list::{ListedMember, MemberList};
 pub use network_options::{BindAddress, BindAddressError, NetworkOptions};
 pub use request::NodeRequest;
 pub use runtime::{
-    AutoBack, BLOBS, HostRecord, NodeSetup, Report, SPOOL, database, invite, run, vote_at_once,
+    AutoBack, BLOBS, HostRecord, NodeSetup, SPOOL, database, invite, run, vote_at_once,
 };
-pub use status::audit_log::{AuditEvent, AuditLogEntry, AuditSequence};
 pub use status::audits::{AuditsStatus, ConvictionStatus, KeptProof, OpenAudit, OpenDispute};
 pub use status::checks::{ChecksStatus, VolunteerEntry};
 pub use status::curves::HeldoutLoss;
+pub use status::events::local::LocalEvent;
+pub use status::events::log::EventRecord;
+pub use status::events::states::{StateChange, StateSubject};
+pub use status::events::{FederationEvent, Report, describe_rounds};
 pub use status::health::{NodeHealth, NodeProcess};
 pub use status::hosting::{CodeStatus, HostStatus};
 pub use status::losses::{LossDivergence, LossStatus, RestorePointStatus};
@@ -64,6 +68,6 @@ pub use status::page::{
 };
 pub use status::work::{WORK_FILE, WorkTotals};
 pub use status::{
-    NodePhase, NodeStatus, OwnContribution, OwnWork, ProposalStatus, RoundStatus, RoundWait,
-    describe_batches, short_id, unix_time,
+    AwaitedPart, NodePhase, NodeStatus, OwnContribution, OwnWork, ProposalStatus, RoundStatus,
+    RoundWait, describe_batches, short_id, unix_time,
 };

@@ -118,10 +118,15 @@ fn write_frauds(out: &mut String, frauds: &[FraudBanner], links: &mut LinkWriter
 fn write_fraud(out: &mut String, fraud: &FraudBanner, links: &mut LinkWriter) {
     _ = write!(
         out,
-        "<div class=\"fraud\"><p><b>{}</b> {}</p><div class=\"proof\">",
+        "<div class=\"fraud\"><p><b>{}</b> {}</p>",
         text::line(&fraud.headline, MEDIUM),
         text::line(&fraud.detail, MEDIUM)
     );
+    if !fraud.narrowing.is_empty() {
+        let steps = text::line(&fraud.narrowing.join(" "), MEDIUM);
+        _ = write!(out, "<p>The dispute narrowed down {steps}</p>");
+    }
+    out.push_str("<div class=\"proof\">");
     if let Some(proof) = &fraud.proof {
         _ = write!(out, "<span>{}</span>", links.render(proof));
     }

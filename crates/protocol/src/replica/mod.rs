@@ -27,6 +27,7 @@ mod message;
 mod rotations;
 mod ticks;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -128,6 +129,8 @@ pub struct Replica<O> {
     chain: Chain,
     /// Whether the consensus engine works on the next block.
     is_deciding: bool,
+    /// The validators that have sent a vote of their own on that block.
+    voters: BTreeSet<PeerId>,
     /// Height of the last block that the consensus engine has worked on.
     ordered_height: u64,
     /// A height that another validator has started while this one was a block behind.
@@ -166,6 +169,7 @@ impl<O: Consensus> Replica<O> {
             held_ticks: HeldTicks::default(),
             chain: Chain::new(ledger),
             is_deciding: false,
+            voters: BTreeSet::new(),
             ordered_height: 0,
             wanted_height: 0,
             decided_at: Duration::ZERO,
@@ -300,6 +304,11 @@ impl<O: Consensus> Replica<O> {
         self.is_deciding
     }
 
+    /// Whether another validator has sent its vote on the block that is being decided.
+    pub fn has_vote_from(&self, validator: &PeerId) -> bool {
+        self.voters.contains(validator)
+    }
+
     pub fn id(&self) -> PeerId {
         self.key.public_key()
     }
@@ -323,6 +332,7 @@ impl<O: Consensus> Replica<O> {
 
     fn start_height(&mut self, now: Duration, log: &[Vec<u8>]) -> Outcome {
         self.is_deciding = true;
+        self.voters.clear();
         let ledger = &self.chain.ledger;
         let height = ledger.height().saturating_add(1);
         let validators = ledger.members().validators();
@@ -360,6 +370,12 @@ impl<O: Consensus> Replica<O> {
                 effects = self.start_height(now, &[])?;
             } else if height == next.saturating_add(1) {
                 self.wanted_height = height;
+            }
+            if height == next
+                && !self.voters.contains(&from)
+                && consensus::vote_of(message).is_some_and(|vote| vote.signature.signer == from)
+            {
+                self.voters.insert(from);
             }
         }
         let received = self.consensus.receive(from, message, &mut self.chain)?;

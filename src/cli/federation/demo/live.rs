@@ -6,7 +6,7 @@ use neuroshard_base::files;
 use neuroshard_base::plot::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
-use neuroshard_node::node::{NodeStatus, StartCommands, unix_time};
+use neuroshard_node::node::{FederationEvent, NodeStatus, unix_time};
 use neuroshard_page::Sample;
 
 use super::{describe_dispute, tolerated_cheaters};
@@ -59,10 +59,10 @@ impl LiveDemo {
         }
         let narrator = self.narrator.get_or_insert_with(|| narrator_after(&status));
         let now = unix_time();
-        lines.extend(narrator.follow(&status, now));
+        terminal::show(&lines);
+        narrator.follow(&status);
         self.line.set(narrator.status_parts(&status, now));
         self.losses = narrator.losses(&status);
-        terminal::show(&lines);
     }
 
     /// Replaces the status line with what the demo is busy with.
@@ -72,7 +72,7 @@ impl LiveDemo {
 }
 
 fn narrator_after(past: &NodeStatus) -> Narrator {
-    Narrator::new(past, Listener::Onlooker, StartCommands::default())
+    Narrator::new(past, Listener::Onlooker)
 }
 
 /// What the model writes now.
@@ -87,7 +87,11 @@ pub fn sample(model: &AgreedModel) -> Result<ScreenLine, Failure> {
 /// Gives each fraud proof a copy in the demo's directory, with a name that is short enough to type.
 /// A proof that cannot be copied keeps its path.
 pub fn copy_proofs(status: &mut NodeStatus, dir: &Path) {
-    for conviction in &mut status.convictions {
+    let told = status.events.iter_mut().filter_map(|record| match &mut record.event {
+        FederationEvent::Slashed(it) | FederationEvent::ProofArrived(it) => Some(&mut **it),
+        _ => None,
+    });
+    for conviction in status.convictions.iter_mut().chain(told) {
         let Some(proof) = &mut conviction.proof else { continue };
         let name = conviction.name.replace(|c: char| !c.is_alphanumeric(), "-");
         let copy = dir.join(format!("{name}-round-{}.proof", conviction.round));

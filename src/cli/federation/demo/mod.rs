@@ -63,7 +63,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         start_member(args, &genesis, index, &dirs[index], attacks[index], limit_bytes)
     };
     let mut members = present.into_iter().map(start).collect::<Result<Vec<_>, _>>()?;
-    let display = DemoDisplay::new(&dir, earlier, &model, started, &stop, out)?;
+    let display = DemoDisplay::new(&dir, earlier, &model, &stop, out)?;
     let mut cheaters = detectable_cheaters(&genesis, &attacks);
     cheaters.retain(|key| members.iter().any(|member| member.id == *key));
     let schedule = DemoSchedule::new(begun, args.minutes, cheaters.len());
@@ -166,12 +166,11 @@ enum DemoDisplay {
 }
 
 impl DemoDisplay {
-    /// Begins after the status of an `earlier` run, with a sample. `started` is Unix time.
+    /// Begins after the status of an `earlier` run, with a sample.
     fn new(
         dir: &Path,
         earlier: Option<NodeStatus>,
         model: &AgreedModel,
-        started: u64,
         stop: &StopSignal,
         out: &mut Stdout,
     ) -> Result<Self, Failure> {
@@ -180,7 +179,7 @@ impl DemoDisplay {
         }
         let label = if model.rounds() == 0 { "sample before training" } else { "sample" };
         print_sample(label, model, out)?;
-        Ok(Self::Log(RoundPrinter::new(earlier, started)))
+        Ok(Self::Log(RoundPrinter::new(earlier)))
     }
 
     fn show_stopping(&self, out: &mut Stdout) -> Result<(), Failure> {

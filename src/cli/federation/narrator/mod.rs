@@ -1,25 +1,21 @@
-//! Tells people what happens in a federation, from the successive statuses of a node.
+//! Shows a federation to people: the events of a node, its status line, and its results.
 //!
-//! `demo`, `federation start` and `join` share it. The [`Narrator`] is pure: statuses go in, and
-//! lines come out. A [`Narration`] runs it beside a member.
+//! `demo`, `federation start` and `join` share it. An [`EventView`] prints events, which a
+//! [`Narrator`] takes from the status of a node in another process. A [`Narration`] keeps the
+//! status line beside a running member.
 
-mod disputes;
-mod members;
 mod narration;
-mod routine;
 mod samples;
-mod states;
 mod status_parts;
 #[cfg(test)]
 mod tests;
+mod view;
 
-use disputes::DisputeStory;
-use members::MemberWatch;
-pub use narration::{Narration, show_log_line};
-use neuroshard_node::node::{AuditEvent, AuditSequence, NodeStatus, StartCommands};
-use routine::Routine;
+pub use narration::Narration;
+use neuroshard_base::crypto::PeerId;
+use neuroshard_node::node::{EventRecord, NodeStatus, describe_rounds};
 pub use samples::ShownSamples;
-use states::StateWatch;
+pub use view::EventView;
 
 use crate::cli::terminal::{ScreenLine, count};
 
@@ -36,77 +32,72 @@ pub enum Listener {
     Onlooker,
 }
 
-/// Remembers what has been told. The statuses may come from different nodes of one federation.
+/// Follows a node's status. The statuses may come from different nodes of one federation.
 pub struct Narrator {
-    /// The last event of the audit log that it has dealt with.
-    sequence: AuditSequence,
+    cursor: EventCursor,
+    view: EventView,
     /// The first training loss that it has seen.
     first_loss: Option<f64>,
-    routine: Routine,
-    disputes: DisputeStory,
-    members: MemberWatch,
-    states: StateWatch,
+}
+
+/// How far the events in a status have been read.
+struct EventCursor {
+    /// The node, its last event, and the height of its ledger.
+    member: PeerId,
+    sequence: u64,
+    height: u64,
+    /// The events before this block have come from another node.
+    first_block: u64,
+}
+
+impl EventCursor {
+    fn after(status: &NodeStatus) -> Self {
+        let sequence = status.events.last().map_or(0, |last| last.sequence);
+        Self { member: status.member, sequence, height: status.height, first_block: 0 }
+    }
+
+    /// The events that are new.
+    fn take<'a>(&mut self, status: &'a NodeStatus) -> Vec<&'a EventRecord> {
+        let mut next = Self { first_block: self.first_block, ..Self::after(status) };
+        // A node that has lost its status numbers its events anew, as another node does.
+        if next.member != self.member || next.sequence < self.sequence {
+            next.first_block = next.first_block.max(self.height.saturating_add(1));
+            self.sequence = 0;
+        }
+        let is_new =
+            |it: &&EventRecord| it.sequence > self.sequence && it.block >= next.first_block;
+        let new = status.events.iter().filter(is_new).collect();
+        *self = next;
+        new
+    }
 }
 
 impl Narrator {
     /// Begins after all that has happened by the status `past`.
-    pub fn new(past: &NodeStatus, listener: Listener, commands: StartCommands) -> Self {
-        Self {
-            sequence: past.audits.log.last().map(|entry| entry.sequence).unwrap_or_default(),
-            first_loss: first_loss(past),
-            routine: Routine::new(past),
-            disputes: DisputeStory::new(past),
-            members: MemberWatch::new(past),
-            states: StateWatch::new(listener, commands),
+    pub fn new(past: &NodeStatus, listener: Listener) -> Self {
+        let cursor = EventCursor::after(past);
+        Self { cursor, view: EventView::new(listener), first_loss: first_loss(past) }
+    }
+
+    /// Prints the events that are new in `status`.
+    pub fn follow(&mut self, status: &NodeStatus) {
+        self.note_losses(status);
+        for record in self.cursor.take(status) {
+            self.view.tell(&record.event);
         }
     }
 
-    /// The lines for what is new in `status`. `now` is the Unix time on the node's host.
-    pub fn follow(&mut self, status: &NodeStatus, now: u64) -> Vec<ScreenLine> {
+    fn note_losses(&mut self, status: &NodeStatus) {
         self.first_loss = self.first_loss.or_else(|| first_loss(status));
-        self.routine.note_rounds(status);
-        let mut lines = self.follow_audits(status, now);
-        let mut others = self.states.follow(status, now);
-        others.extend(self.members.follow(status, now));
-        if !self.disputes.is_unfolding(now) {
-            others.extend(self.routine.take_due(now));
-        }
-        if !others.is_empty() {
-            self.disputes.interrupt();
-        }
-        lines.extend(others);
-        lines
-    }
-
-    fn follow_audits(&mut self, status: &NodeStatus, now: u64) -> Vec<ScreenLine> {
-        let mut lines = Vec::new();
-        for entry in &status.audits.log {
-            if entry.sequence <= self.sequence {
-                continue;
-            }
-            if disputes::awaits_proof(entry, status, now) {
-                return lines;
-            }
-            self.sequence = entry.sequence;
-            if entry.event.is_routine() {
-                self.routine.note_audit(&entry.event, status);
-                continue;
-            }
-            // What has led up to a dispute comes before it.
-            if matches!(entry.event, AuditEvent::Challenged { .. }) && self.disputes.is_idle() {
-                lines.extend(self.routine.take_all());
-            }
-            lines.extend(self.disputes.tell(&entry.event, status, now));
-        }
-        lines.extend(self.disputes.catch_up(status));
-        lines
     }
 
     /// How far the run has come.
     pub fn results(&self, status: &NodeStatus) -> Vec<ScreenLine> {
-        let loss = self.losses(status).map(|(first, last)| format!("{first:.2} → {last:.2}"));
-        let progress = ScreenLine::field("progress", status.progress_text());
-        [progress].into_iter().chain(loss.map(|loss| ScreenLine::field("loss", loss))).collect()
+        let mut lines = vec![ScreenLine::field("progress", status.progress_text())];
+        if let Some((first, last)) = self.losses(status) {
+            lines.push(ScreenLine::field("loss", format!("{first:.2} → {last:.2} in training")));
+        }
+        lines
     }
 
     /// The training loss when it began to watch, and now.
@@ -137,11 +128,6 @@ pub fn open_matters(status: &NodeStatus) -> Vec<ScreenLine> {
 
 fn first_loss(status: &NodeStatus) -> Option<f64> {
     status.rounds.iter().find_map(|round| round.loss)
-}
-
-/// Such as `round 2` or `rounds 2-5`.
-fn describe_rounds(first: u64, last: u64) -> String {
-    if first < last { format!("rounds {first}-{last}") } else { format!("round {first}") }
 }
 
 /// Such as `anna, ben and clara`, or `anna, ben, clara and 9 others`.

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use neuroshard_base::plot::format_si;
-use neuroshard_node::node::{NodePhase, NodeStatus, Severity};
+use neuroshard_node::node::{NodePhase, NodeStatus, Severity, StartCommands};
 
 use super::Narrator;
-use super::members::invited;
 use crate::cli::terminal::{StatusPart, Tone, count};
 
 impl Narrator {
@@ -25,7 +24,7 @@ impl Narrator {
             }
             parts.push(part);
         }
-        parts.extend(self.trouble(status, now).or_else(|| dispute(status)));
+        parts.extend(trouble(status, now).or_else(|| dispute(status)));
         parts.push(activities(status));
         let volunteers = status.members.iter().filter(|member| member.is_volunteer).count();
         if volunteers > 0 {
@@ -34,30 +33,29 @@ impl Narrator {
         }
         parts
     }
+}
 
-    /// The node's state, unless it is training.
-    fn trouble(&self, status: &NodeStatus, now: u64) -> Option<StatusPart> {
-        let state = status.state(&self.states.commands, now);
-        let is_starting = now < status.started + STARTUP_SECONDS;
-        let part = match (status.phase, state.severity) {
-            (NodePhase::TooFewMembers, _) if is_starting => StatusPart::new(1, "connecting"),
-            (NodePhase::CatchingUp, Severity::Waiting) if status.missing_snapshot_bytes > 0 => {
-                let missing = format_si(status.missing_snapshot_bytes as f64, "B");
-                StatusPart::new(1, format!("catching up, {missing} to go"))
-                    .or_shorter("catching up")
-            }
-            (NodePhase::Training, Severity::Good) => return None,
-            // The members' activities say it better, and a dispute must not be hidden.
-            (NodePhase::Training | NodePhase::Auditing, Severity::Good | Severity::Waiting)
-                if !status.audits.open.is_empty() =>
-            {
-                return None;
-            }
-            (_, Severity::Good | Severity::Waiting) => StatusPart::new(1, state.value),
-            _ => StatusPart::new(1, state.value).with_tone(Tone::Warning),
-        };
-        Some(part)
-    }
+/// The node's state, unless it is training.
+fn trouble(status: &NodeStatus, now: u64) -> Option<StatusPart> {
+    let state = status.state(&StartCommands::default(), now);
+    let is_starting = now < status.started + STARTUP_SECONDS;
+    let part = match (status.phase, state.severity) {
+        (NodePhase::TooFewMembers, _) if is_starting => StatusPart::new(1, "connecting"),
+        (NodePhase::CatchingUp, Severity::Waiting) if status.missing_snapshot_bytes > 0 => {
+            let missing = format_si(status.missing_snapshot_bytes as f64, "B");
+            StatusPart::new(1, format!("catching up, {missing} to go")).or_shorter("catching up")
+        }
+        (NodePhase::Training, Severity::Good) => return None,
+        // The members' activities say it better, and a dispute must not be hidden.
+        (NodePhase::Training | NodePhase::Auditing, Severity::Good | Severity::Waiting)
+            if !status.audits.open.is_empty() =>
+        {
+            return None;
+        }
+        (_, Severity::Good | Severity::Waiting) => StatusPart::new(1, state.value),
+        _ => StatusPart::new(1, state.value).with_tone(Tone::Warning),
+    };
+    Some(part)
 }
 
 /// Whose move it is in the oldest dispute.
@@ -74,7 +72,7 @@ fn dispute(status: &NodeStatus) -> Option<StatusPart> {
 fn activities(status: &NodeStatus) -> StatusPart {
     let mut each = Vec::new();
     let mut counts = BTreeMap::<String, usize>::new();
-    for member in invited(status) {
+    for member in status.members.iter().filter(|member| !member.is_volunteer) {
         let activity = status.member_activity(member);
         let verb = match activity.split_once(' ') {
             Some((verb, _)) if verb != "not" => verb,

@@ -116,8 +116,8 @@ pub enum NodeEvent<'a> {
     },
     /// The node is about to open its ports.
     Starting(&'a NodeInfo),
-    /// A line of the node's log. It may quote untrusted text from other nodes.
-    Log(&'a str),
+    /// The running node has learned something. It may quote untrusted text from other nodes.
+    Federation(&'a node::FederationEvent),
 }
 
 /// Who a node is, and where it listens.
@@ -181,7 +181,8 @@ impl Node {
             config.enter(&Joiner { config, network: &network, stop, observer: &observer })?;
         let observer = Arc::new(observer);
         let log = observer.clone();
-        let setup = config.setup(genesis, chosen, Arc::new(move |it| log(NodeEvent::Log(it))))?;
+        let report = Arc::new(move |event| log(NodeEvent::Federation(&event)));
+        let setup = config.setup(genesis, chosen, report)?;
         observer(NodeEvent::Starting(&NodeInfo::new(&setup)));
         Self::spawn(setup, lock, stop.clone())
     }

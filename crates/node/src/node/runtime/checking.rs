@@ -1,22 +1,21 @@
 //! A host's checks and payments. The policy is [`Checks`]; this keeps it in a file, and lets no
 //! order or transfer out before the state that it follows from is on disk.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_diloco::history::History;
-use neuroshard_protocol::participant::{CheckOutcome, CheckResult, Checks, Inventory};
-use neuroshard_protocol::{Amount, Ledger, Payload, Recipient};
+use neuroshard_protocol::participant::{CheckResult, Checks, Inventory};
+use neuroshard_protocol::{Ledger, Payload, Recipient};
 
 use super::chain::Chain;
 use super::planner::Planner;
 use super::{NodeSetup, Report};
-use crate::node::Error;
 use crate::node::status::checks::{ChecksStatus, record_name};
 use crate::node::status::work::WorkLog;
+use crate::node::{Error, FederationEvent, LocalEvent};
 
 pub(crate) struct Checking {
     /// `None` until this member has had places.
@@ -84,7 +83,12 @@ impl Checking {
         if let Some(result) = result
             && let Some(prize) = checks.conclude(result)
         {
-            (self.report)(&describe_result(result, prize, &inventory.policy.names));
+            (self.report)(FederationEvent::Checked {
+                volunteer: record_name(&result.span.author, &inventory.policy.names),
+                round: result.end.saturating_sub(1),
+                outcome: result.outcome.clone(),
+                prize,
+            });
             let read = |round| files::optional(self.history.dir(), || self.history.closed(round))?;
             let rounds = Vec::from_iter((result.span.first..result.end).filter_map(read));
             work.add_check(ledger, result, &rounds);
@@ -119,8 +123,8 @@ impl Checking {
         if is_new
             && let Some(Payload::Transfer { to: Recipient::Account(to), amount, .. }) = &transfer
         {
-            let name = record_name(to, &planner.inventory.policy.names);
-            (self.report)(&format!("paying {amount} NEURO to {name}"));
+            let volunteer = record_name(to, &planner.inventory.policy.names);
+            (self.report)(LocalEvent::Paying { volunteer, amount: *amount }.into());
         }
         if !is_new && self.sent.as_ref().is_some_and(|(_, at)| now < *at + RESEND_INTERVAL) {
             return Ok(None);
@@ -161,30 +165,6 @@ impl Checking {
         files::keep(&self.path);
         self.saved = Some(checks.revision());
         Ok(())
-    }
-}
-
-/// The line in the log about a check.
-fn describe_result(
-    result: &CheckResult,
-    prize: Amount,
-    names: &BTreeMap<PeerId, String>,
-) -> String {
-    let name = record_name(&result.span.author, names);
-    let round = result.end.saturating_sub(1);
-    match &result.outcome {
-        CheckOutcome::Passed if prize.0 > 0 => format!(
-            "check: the update of {name} in round {round} is correct, and wins {prize} NEURO"
-        ),
-        CheckOutcome::Passed => format!("check: the update of {name} in round {round} is correct"),
-        CheckOutcome::Failed { round } => format!(
-            "warning: check: the update of {name} for round {round} is FALSE, so this key is \
-             dismissed. What it has published stays in the model"
-        ),
-        CheckOutcome::Void(why) => format!(
-            "warning: check: this host could not replay the update of {name} in round {round}, so \
-             nobody is paid or dismissed for it: {why}"
-        ),
     }
 }
 

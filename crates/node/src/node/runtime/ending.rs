@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{Conviction, Ledger, Member, Offence, Seat};
+use neuroshard_protocol::{Ledger, Member, Offence, Seat};
 
 use super::Report;
 use super::chain::Chain;
 use super::chain::handover::Handover;
-use crate::node::{Error, NodeStatus};
+use crate::node::{Error, LocalEvent, NodeStatus};
 
 pub(crate) struct Ending {
     /// This member's seat, which outlasts its key.
@@ -38,10 +38,8 @@ impl Ending {
         if let Some(successor) = ledger.members().get(self.seat) {
             return Some(Err(Error::KeyReplaced { new_key: successor.key }));
         }
-        match removal_after_slashing(ledger, chain.id()) {
-            Some(removal) => (self.report)(&removal.to_string()),
-            None => (self.report)(HAS_LEFT),
-        }
+        let expelled = |(offence, round)| LocalEvent::Expelled { offence, round };
+        (self.report)(final_slashing(ledger, chain.id()).map_or(LocalEvent::Left, expelled).into());
         Some(Ok(()))
     }
 }
@@ -67,18 +65,17 @@ fn own_record(ledger: &Ledger, id: PeerId, dir: &Path) -> Result<Member, Error> 
     if let Some(successor) = last_run.and_then(|status| ledger.members().get(status.seat)) {
         return Err(Error::KeyReplaced { new_key: successor.key });
     }
-    Err(removal_after_slashing(ledger, id).unwrap_or(Error::NotMember { id }))
+    let removed = |(offence, round)| Error::Removed { offence, round };
+    Err(final_slashing(ledger, id).map_or(Error::NotMember { id }, removed))
 }
 
-/// [`Error::Removed`], if a slashing has ended the membership of the key `id`.
-fn removal_after_slashing(ledger: &Ledger, id: PeerId) -> Option<Error> {
+/// The offence and the round of the slashing that has ended the membership of the key `id`.
+fn final_slashing(ledger: &Ledger, id: PeerId) -> Option<(Offence, u64)> {
     // A member that was reinstated after a concession may have left of its own accord.
     let mut own = ledger.convictions().recent().iter().filter(|it| it.member == id).peekable();
     own.next_if(|first| first.offence == Offence::Conceded);
-    own.last().map(|&Conviction { offence, round, .. }| Error::Removed { offence, round })
+    own.last().map(|conviction| (conviction.offence, conviction.round))
 }
 
 /// Long enough to announce a block, and to answer the requests for it.
 const LINGER_TIME: Duration = Duration::from_secs(3);
-const HAS_LEFT: &str =
-    "this member has left the federation, and the rest of its deposit was paid to its owner";

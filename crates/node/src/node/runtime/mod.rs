@@ -39,7 +39,7 @@ use neuroshard_protocol::replica::Pace;
 use serde::{Deserialize, Serialize};
 
 use super::store::Store;
-use super::{Error, NetworkOptions, PageServer, StartCommands};
+use super::{Error, NetworkOptions, PageServer, Report, StartCommands};
 use crate::p2p;
 
 /// The inputs of [`run`].
@@ -65,9 +65,9 @@ pub struct NodeSetup {
     pub archive: bool,
     /// What the node backs without its operator.
     pub auto_back: AutoBack,
-    /// Receives log lines for the operator.
+    /// Receives its events.
     pub report: Report,
-    /// The commands that those lines suggest.
+    /// The commands that those suggest.
     pub commands: StartCommands,
 }
 
@@ -91,9 +91,6 @@ impl NodeSetup {
         self.network.config(self.genesis.hash(), &listed)
     }
 }
-
-/// See [`NodeSetup::report`].
-pub type Report = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Runs the node on its own async runtime until `stop` returns true. Calls `started` once the node
 /// listens and has published its addresses. Also returns once the record of a removed member is

@@ -8,17 +8,14 @@ use crate::node::{
 impl NodeStatus {
     /// A member's name, with its connection and its activity.
     pub fn member_state(&self, member: &MemberStatus) -> Fact {
-        let (link, error) = match &member.route {
-            _ if member.id == self.member => ("this member", None),
-            Some(route) if route.starts_with("relay") => ("connected through a relay", None),
-            Some(_) => ("connected", None),
-            None => ("no direct connection", member.last_error.clone()),
-        };
+        let link = self.connection(member);
         let mut state = self.activity(member);
-        if !member.is_incompatible() && !self.is_offline(member) {
-            state.value = format!("{link}, {}", state.value);
+        let mut remark = None;
+        if link.severity == Severity::Good {
+            state.value = format!("{}, {}", link.value, state.value);
+            remark = Some(state.detail.clone()).filter(|detail| !detail.is_empty());
         }
-        let remark = Some(state.detail.clone()).filter(|detail| !detail.is_empty());
+        let error = Some(link.detail).filter(|detail| !detail.is_empty());
         let trouble = self.update_trouble(member).map(|(label, why)| {
             state.value += &format!(", {label}");
             state.severity = state.severity.max(Severity::Warning);
@@ -36,18 +33,34 @@ impl NodeStatus {
         self.activity(member).value
     }
 
+    /// A member's name, with its connection.
+    pub(super) fn connection(&self, member: &MemberStatus) -> Fact {
+        let state = |value: &str| Fact::new(&member.name, value);
+        let is_needed = self.wait != RoundWait::Nothing || self.audit_duty(member).is_some();
+        let absence = if is_needed { Severity::Critical } else { Severity::Waiting };
+        let link = match &member.route {
+            _ if member.id == self.member => return state("this member"),
+            Some(_) if member.is_silent => {
+                return state("not responding").detail(SILENT).with_severity(absence);
+            }
+            Some(route) if route.starts_with("relay") => return state("connected through a relay"),
+            Some(_) => return state("connected"),
+            None if member.is_incompatible() => {
+                state("incompatible").with_severity(Severity::Critical)
+            }
+            None if self.is_offline(member) => state("offline").with_severity(absence),
+            None => state("no direct connection"),
+        };
+        link.detail(member.last_error.as_deref().unwrap_or_default())
+    }
+
     fn activity(&self, member: &MemberStatus) -> Fact {
         let state = |value: &str| Fact::new(&member.name, value);
         let is_over = self.wait == RoundWait::Nothing;
         let is_own = member.id == self.member;
-        if member.is_incompatible() {
-            state("incompatible").with_severity(Severity::Critical)
-        } else if self.is_offline(member) {
-            let is_needed = !is_over || self.audit_duty(member).is_some();
-            state("offline").with_severity(match is_needed {
-                true => Severity::Critical,
-                false => Severity::Waiting,
-            })
+        let link = self.connection(member);
+        if link.severity > Severity::Good {
+            link
         } else if member.standing == Standing::Removed {
             state("removed").with_severity(Severity::Waiting)
         } else if member.standing == Standing::Suspended {
@@ -152,6 +165,8 @@ impl NodeStatus {
     }
 }
 
+pub(super) const SILENT: &str = "connected, but its node sends nothing: its disk may be full, or \
+    it hangs";
 /// What it means that an update was down-weighted.
 pub(super) const DOWN_WEIGHTED: &str = "it counted, but was unlike the others, and got at most a \
     quarter of its weight in the outer step";

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::event::{Event, Level, Notice};
 use neuroshard_base::plot::format_duration;
+use neuroshard_base::shell::quote;
 use neuroshard_diloco::dispute::DisputedPart;
 use neuroshard_protocol::participant::Orders;
 use neuroshard_protocol::{
@@ -12,8 +14,7 @@ use neuroshard_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::audit_log::AuditLogEntry;
-use super::overview::round_amount;
+use super::short_id;
 
 /// The state of all audits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,8 +35,6 @@ pub struct AuditsStatus {
     pub settle_seconds: u64,
     /// Replays that have reproduced a span, as far as this node has seen them.
     pub attestations: u64,
-    /// Recent events, newest last.
-    pub log: Vec<AuditLogEntry>,
 }
 
 /// A span with an open draw or a dispute.
@@ -98,9 +97,6 @@ pub struct KeptProof {
     pub narrowing: Vec<DisputedPart>,
 }
 
-/// How the finding of a [`KeptProof`] begins if this node disagrees with the validators.
-pub(crate) const INVALID_PROOF: &str = "THIS NODE FINDS THE PROOF INVALID";
-
 impl ConvictionStatus {
     pub(super) fn new(
         conviction: &Conviction,
@@ -130,10 +126,53 @@ impl ConvictionStatus {
         identity(self) == identity(other)
     }
 
-    /// Describes the conviction and its consequences.
-    pub fn line(&self) -> String {
-        let Self { round, offence, lost, .. } = self;
-        format!("slashed {} NEURO and suspended: {offence}, in round {round}", round_amount(*lost))
+    /// Adds what its proof shows, and the command that checks that.
+    pub(super) fn with_proof(&self, notice: Notice) -> Notice {
+        let Some(proof) = &self.proof else { return notice };
+        let command = format!("neuroshard verify {}", quote(&proof.path));
+        notice.detail(&proof.finding).suggest("check it yourself", command)
+    }
+}
+
+impl Event for ConvictionStatus {
+    fn notice(&self) -> Notice {
+        let Self { name, round, .. } = self;
+        let other = self.caught_by.as_deref().unwrap_or("another member");
+        let (level, text, cause) = match self.offence {
+            Offence::FalseTraining | Offence::FalseUpdate => (
+                Level::Error,
+                format!("{name} was caught cheating in round {round}"),
+                format!("{other} replayed that work, and proved it false"),
+            ),
+            Offence::FalseChallenge => (
+                Level::Error,
+                format!("{name} made an accusation about round {round} that it could not prove"),
+                format!("{name} had challenged the work of {other}, and lost the dispute"),
+            ),
+            Offence::DoubleVote => (
+                Level::Error,
+                format!("{name} signed two conflicting votes during round {round}"),
+                format!("{name} may have run two nodes with one key; this is not about training"),
+            ),
+            // An honest member can do these.
+            Offence::Conceded => (
+                Level::Warning,
+                format!("{name} admitted a wrong result in round {round}"),
+                format!("{other} got a different result, which faulty hardware can cause"),
+            ),
+            Offence::TimedOut => (
+                Level::Warning,
+                format!("{name} ran out of time in a dispute about round {round}"),
+                format!(
+                    "{name} did not answer {other}, which does not show who was right: a trainer \
+                     that is offline misses its moves too"
+                ),
+            ),
+        };
+        // Most members choose their own names, so only the key says who it was.
+        let loss = if self.lost.0 > 0 { ", and lost its deposit" } else { "" };
+        let sanction = format!("{name} (key {}) was suspended{loss}", short_id(&self.id));
+        self.with_proof(Notice::new(level, text).detail(cause)).detail(sanction)
     }
 }
 

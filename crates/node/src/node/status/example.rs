@@ -46,7 +46,7 @@ pub(super) fn example() -> NodeStatus {
         amendments: 0,
         tolerance: ToleranceStatus { consensus: margin.clone(), training: margin },
         round: 3,
-        missing: vec![(id(4), "computing".into())],
+        missing: vec![(id(4), AwaitedPart::Receipt)],
         members: vec![
             member(1, "an\"na\n", None),
             member(2, "<script>alert(1)</script>", Some("10.0.0.2:4919")),
@@ -74,6 +74,7 @@ pub(super) fn example() -> NodeStatus {
             sources: [("books".into(), 1.25)].into(),
         }),
         rounds: (0..3).map(example_round).collect(),
+        events: Vec::new(),
     }
 }
 
@@ -170,6 +171,8 @@ fn member(index: u64, name: &str, route: Option<&str>) -> MemberStatus {
         last_update: Some(if route.is_some() || index == 1 { 2 } else { 0 }),
         epsilon: (index == 2).then_some(0.75),
         route: route.map(str::to_owned),
+        is_silent: false,
+        withholds_vote: false,
         round_trip: route.map(|_| 0.01),
         reached_us: route.map(|_| 1_000_000),
         version: route.map(|_| "1.2.3".into()),

@@ -1,10 +1,11 @@
 //! The parts of a status that follow from the ledger alone.
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::participant::{Inventory, UpdateKey};
 use neuroshard_protocol::{ByzantineFraction, ClosedRound, Ledger, Member, MissingPart, Seat};
 
 use super::members::is_training;
-use super::{ProposalStatus, RoundStatus, RoundWait};
+use super::{AwaitedPart, ProposalStatus, RoundStatus, RoundWait};
 
 impl RoundWait {
     /// What the ledger's open round waits for.
@@ -92,16 +93,26 @@ fn median_loss(closed: &ClosedRound) -> Option<f64> {
     })
 }
 
-/// The members that the open round waits for, and what it lacks from each.
-pub(super) fn missing(ledger: &Ledger) -> Vec<(PeerId, String)> {
+/// The members that the open round waits for, and what it lacks from each. The `inventory` is that
+/// of the member `own`.
+pub(super) fn missing(
+    ledger: &Ledger,
+    own: PeerId,
+    inventory: &Inventory,
+) -> Vec<(PeerId, AwaitedPart)> {
     let missing = ledger.missing().into_iter().filter(|_| !ledger.is_finished());
-    let words = |member: &Member, part| match part {
-        MissingPart::Receipt if !is_training(ledger, member) => "no trainer yet",
-        MissingPart::Receipt => "computing",
-        MissingPart::Bytes => "uploading",
-        MissingPart::OuterState => "reloading its outer state",
+    let is_lost = |member: &Member| {
+        let pending = ledger.pending().get(member.seat).filter(|_| member.key == own);
+        pending.is_some_and(|it| !inventory.updates.contains_key(&UpdateKey::new(own, &it.receipt)))
     };
-    missing.map(|(member, part)| (member.key, words(member, part).to_owned())).collect()
+    let awaited = |member: &Member, part| match part {
+        MissingPart::Receipt if !is_training(ledger, member) => AwaitedPart::Trainer,
+        MissingPart::Receipt => AwaitedPart::Receipt,
+        MissingPart::Bytes if is_lost(member) => AwaitedPart::LostUpdate,
+        MissingPart::Bytes => AwaitedPart::Upload,
+        MissingPart::OuterState => AwaitedPart::OuterState,
+    };
+    missing.map(|(member, part)| (member.key, awaited(member, part))).collect()
 }
 
 /// The tokens that have counted toward the schedule.

@@ -1,18 +1,18 @@
 //! Whether a node is healthy, and what needs its operator's attention.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use neuroshard_base::event::Event;
+use neuroshard_base::files;
 use neuroshard_base::plot::{format_duration, format_si};
-use neuroshard_protocol::quorum::includes_honest;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
-use super::events::explain_own_slashing;
-use super::overview::list;
 use crate::node::{
-    ChecksStatus, Fact, MemberStatus, NodePhase, NodeStatus, RoundWait, Severity, StartCommands,
+    ChecksStatus, Fact, LocalEvent, MemberStatus, NodePhase, NodeStatus, RoundWait, Severity,
+    StartCommands,
 };
 
 /// The verdict of a health check.
@@ -33,22 +33,34 @@ pub struct NodeProcess {
     pid: i32,
     /// The boot and the PID namespace in which `pid` is valid; `None` if unknown.
     namespace: Option<String>,
+    /// Its directory.
+    dir: PathBuf,
 }
 
 impl NodeProcess {
-    pub(super) fn current() -> Self {
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
-        let namespace = boot.zip(fs::read_link("/proc/self/ns/pid").ok());
-        let namespace = namespace.map(|(boot, link)| format!("{} {}", boot.trim(), link.display()));
-        Self { pid: std::process::id().cast_signed(), namespace }
+    pub(super) fn current(dir: &Path) -> Self {
+        // JSON cannot hold a path that is not UTF-8.
+        let dir = std::path::absolute(dir).ok().filter(|dir| dir.to_str().is_some());
+        let pid = std::process::id().cast_signed();
+        Self { pid, namespace: own_namespace(), dir: dir.unwrap_or_default() }
+    }
+
+    /// A node cannot write that into its status.
+    fn has_full_disk(&self) -> bool {
+        files::free_bytes(&self.dir).is_ok_and(|free| free < FULL_DISK_BYTES)
     }
 
     /// Whether it has certainly exited. Other hosts and containers cannot tell.
     fn has_exited(&self) -> bool {
-        let is_visible = self.namespace.is_some() && self.namespace == Self::current().namespace;
+        let is_visible = self.namespace.is_some() && self.namespace == own_namespace();
         let pid = Pid::from_raw(self.pid.max(0)).filter(|_| is_visible);
         pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
     }
+}
+
+fn own_namespace() -> Option<String> {
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(format!("{} {}", boot.trim(), fs::read_link("/proc/self/ns/pid").ok()?.display()))
 }
 
 impl NodeStatus {
@@ -85,6 +97,13 @@ impl NodeStatus {
                 }
                 None => critical("stopped").fix_with(&commands.node),
             },
+            _ if !self.is_alive(now) && self.process.has_full_disk() => {
+                let dir = self.process.dir.display();
+                critical("blocked by a full disk").at(self.time).detail(format!(
+                    "it can neither vote nor train until there is space for {dir}; if it has given \
+                     up by then, start it again"
+                ))
+            }
             _ if !self.is_alive(now) => {
                 critical("crashed or hung").at(self.time).fix_with(&commands.node)
             }
@@ -108,36 +127,24 @@ impl NodeStatus {
             NodePhase::Training | NodePhase::Auditing | NodePhase::Finished => self
                 .divergence(commands)
                 .or_else(|| self.hardware_failure(commands))
-                .unwrap_or_else(|| self.working_state()),
+                .unwrap_or_else(|| self.working_state(commands)),
         }
     }
 
     /// The state of a node that takes part, and whose model and hardware are sound.
-    fn working_state(&self) -> Fact {
+    fn working_state(&self, commands: &StartCommands) -> Fact {
         let state = |value| Fact::new("phase", value);
-        let why = self.explain_wait();
-        match (self.phase, self.stalled_seconds) {
-            (NodePhase::Auditing, _) => state("auditing").detail(format!(
-                "training is complete, but the last rounds can still be checked. Keep this member \
-                 running until the phase is `finished`: about {} after the last round, or until \
-                 the audits are done",
+        match self.phase {
+            NodePhase::Auditing => state("auditing").detail(format!(
+                "training is complete; keep this member running until its last rounds can no \
+                 longer be checked, in about {}",
                 format_duration(self.audits.settle_seconds as f64)
             )),
-            (NodePhase::Finished, _) => state("finished").detail(
-                "no audit or check is left, and you may stop this member; `neuroshard chat` and \
-                 `export` take its directory",
-            ),
-            (_, Some(seconds)) => {
-                let time = format_duration(seconds as f64);
-                let remedy = if self.wait == RoundWait::History { "" } else { STALLED };
-                state("stalled")
-                    .with_severity(Severity::Critical)
-                    .detail(format!("no round for {time}; {why}{remedy}"))
-            }
-            _ if self.lacks_trainers() => {
-                state("waiting for trainers").with_severity(Severity::Waiting).detail(why)
-            }
-            _ => self.wasted_work().unwrap_or_else(|| state("training").detail(why)),
+            NodePhase::Finished => state("finished").detail("you may stop this member"),
+            _ => self
+                .stall(commands)
+                .or_else(|| self.wasted_work())
+                .unwrap_or_else(|| state("training").detail(self.explain_wait())),
         }
     }
 
@@ -158,56 +165,8 @@ impl NodeStatus {
     fn explain_suspension(&self) -> String {
         let own = Vec::from_iter(self.convictions.iter().filter(|it| it.id == self.member));
         let Some(last) = own.last() else { return "until an amendment reinstates it".into() };
-        format!("{}. {}", last.line(), explain_own_slashing(last.offence, own.len()))
-    }
-
-    fn explain_halt(&self, state: Fact) -> Fact {
-        let absent = self.others().filter(|member| member.votes > 0 && member.route.is_none());
-        let absent_votes: u64 = absent.clone().map(|member| u64::from(member.votes)).sum();
-        let all = self.members.iter().map(|member| u64::from(member.votes)).sum();
-        let mut detail = format!(
-            "more than two thirds of the votes must be online; not connected: {}",
-            list(absent.map(|member| member.name.clone()))
-        );
-        if let Some(member) = self.others().find(|it| it.votes > 0 && it.is_incompatible()) {
-            let why = member.last_error.as_deref().unwrap_or_default();
-            return state.detail(format!("{detail}; {}: {why}", member.name));
-        }
-        if !includes_honest(all - absent_votes, all) {
-            detail.push_str(VALIDATORS_GONE);
-        }
-        if self.others().any(|member| member.route.is_some()) {
-            return state.detail(detail);
-        }
-        let hint = format!(
-            "if their nodes run, check that UDP port {} is open; where UDP is blocked, one member \
-             needs --relay",
-            self.port
-        );
-        Fact { command: firewall_command(self.port), ..state.detail(format!("{detail}; {hint}")) }
-    }
-
-    fn explain_wait(&self) -> String {
-        let missing = self.missing.iter().map(|(id, what)| format!("{} ({what})", self.name(id)));
-        let what = match self.wait {
-            RoundWait::History => "a snapshot or the end of a draw window, because the history is \
-                full; nodes with more than a third of the votes must keep up with the outer steps"
-                .to_owned(),
-            RoundWait::Quorum { needed, lacks_trainers: true, .. } => {
-                let mut idle = self.describe_idle_members();
-                if self.round == 0 && self.has_trainer {
-                    idle += "; a founder's trainer shows only with its first update";
-                }
-                match needed > 0.0 {
-                    true => {
-                        format!("more than {:.0}% of the shares; {idle}", 100.0 * needed)
-                    }
-                    false => format!("any member's trainer; {idle}"),
-                }
-            }
-            _ => list(missing),
-        };
-        format!("round {} waits for {what}", self.round)
+        let notice = LocalEvent::Suspended { offence: last.offence, slashings: own.len() }.notice();
+        format!("{}; {}", last.notice().text, notice.details.join("; "))
     }
 
     /// Whether this member has rounds to train or spans to replay.
@@ -247,10 +206,8 @@ impl NodeStatus {
         let time = format_duration(self.audits.answer_seconds? as f64);
         let fact = Fact::new("challenges", "may still come");
         let fact = fact.detail(format!(
-            "the others can check this member's work until about {} after its last round, and \
-             longer if an audit is open. You may stop for good once `neuroshard status` of the \
-             running node no longer shows this notice. If a challenge comes before that, the \
-             member loses its deposit unless a trainer or an auditor job answers within {time}",
+            "for about {} after this member's last round, or while an audit is open; it loses its \
+             deposit unless a trainer or an auditor job answers within {time}",
             format_duration(self.audits.settle_seconds as f64)
         ));
         // A pool's machines wait for its trainer, and an auditor job would need its own.
@@ -263,20 +220,6 @@ impl NodeStatus {
     }
 }
 
-/// The command that opens a port in the firewall of this machine, if it has a known one.
-fn firewall_command(port: u16) -> Option<String> {
-    let has = |program: &str| {
-        ["/usr/sbin", "/sbin", "/usr/bin"].iter().any(|dir| Path::new(dir).join(program).exists())
-    };
-    if has("ufw") {
-        return Some(format!("sudo ufw allow {port}/udp"));
-    }
-    has("firewall-cmd").then(|| {
-        format!("sudo firewall-cmd --permanent --add-port={port}/udp && sudo firewall-cmd --reload")
-    })
-}
-
-const STALLED: &str = "; read the output of those trainers, and restart one that hangs";
 const ABSTAINING: &str = "its files were lost, so it waits until it cannot vote twice; if the \
     chain stays halted, --vote-at-once takes that risk";
 const REMOVED: &str = "keep the node running: it stops by itself once no audit involves this \
@@ -285,7 +228,7 @@ const UNTRUSTED: &str = "the validators have changed too much since this node wa
     third or less of the votes that it trusts has signed the ledger that it is offered. Ask a \
     validator that you trust for an invitation, and several others for the validators' fingerprint \
     (`--trust`); this member keeps its seat";
-const VALIDATORS_GONE: &str = "; if they were replaced while this node was offline, it needs a new \
-    invitation from a validator that you trust (`neuroshard join FILE`)";
+/// With less free space, a node cannot count on storing a block.
+const FULL_DISK_BYTES: u64 = 1 << 20;
 /// A node that has written nothing for this long is considered hung.
 const SILENCE_SECONDS: u64 = 15;

@@ -41,6 +41,10 @@ pub struct MemberStatus {
     pub epsilon: Option<f64>,
     /// The network path, if it is connected.
     pub route: Option<String>,
+    /// Whether it is connected, but its node has long sent nothing.
+    pub is_silent: bool,
+    /// Whether the chain has halted, and this validator has sent no vote on the next block.
+    pub withholds_vote: bool,
     /// Round-trip time in seconds.
     pub round_trip: Option<f64>,
     /// When it last opened a connection to this node.
@@ -140,6 +144,8 @@ impl MemberStatus {
             last_update: receipt.map(|receipt| receipt.round).or_else(|| before?.last_update),
             epsilon: epsilon.map(|millionths| millionths as f64 / 1e6).or_else(|| before?.epsilon),
             route: None,
+            is_silent: false,
+            withholds_vote: false,
             round_trip: None,
             reached_us: None,
             received_bytes: 0,

@@ -1,16 +1,14 @@
 //! A node's status, for `status`, the dashboard and `demo`.
 
 mod activity;
-pub(super) mod audit_log;
 pub(super) mod audits;
 pub(super) mod checks;
 pub(super) mod curves;
-mod events;
+pub(super) mod events;
 mod example;
 mod from_ledger;
 pub(super) mod health;
 pub(super) mod hosting;
-mod log;
 pub(super) mod losses;
 pub(super) mod members;
 pub(super) mod overview;
@@ -18,6 +16,7 @@ pub(super) mod page;
 mod pool;
 pub(super) mod reporter;
 mod round_log;
+mod stalls;
 mod stop_time;
 #[cfg(test)]
 mod tests;
@@ -32,6 +31,7 @@ use std::time::UNIX_EPOCH;
 use audits::{AuditsStatus, ConvictionStatus};
 use checks::ChecksStatus;
 use curves::HeldoutLoss;
+use events::log::EventRecord;
 #[cfg(test)]
 use example::example;
 use health::NodeProcess;
@@ -99,7 +99,7 @@ pub struct NodeStatus {
     /// How long it has been expected to close, once that is far longer than usual.
     pub stalled_seconds: Option<u64>,
     /// The members with a running trainer that it waits for, and what is missing from each.
-    pub missing: Vec<(PeerId, String)>,
+    pub missing: Vec<(PeerId, AwaitedPart)>,
     /// All members, including this one.
     pub members: Vec<MemberStatus>,
     /// Tokens that have counted toward the schedule.
@@ -141,6 +141,24 @@ pub struct NodeStatus {
     pub incident: Option<TrainerIncident>,
     /// The last rounds, the newest last.
     pub rounds: Vec<RoundStatus>,
+    /// The last events of each class, the newest last.
+    pub events: Vec<EventRecord>,
+}
+
+/// What the open round lacks from a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AwaitedPart {
+    /// A founder's trainer has not started.
+    Trainer,
+    /// Its trainer has not finished its update.
+    Receipt,
+    /// Too few validators have received that.
+    Upload,
+    /// Its node no longer has the update that it should upload. Only that node knows this.
+    LostUpdate,
+    /// Its update began at other weights than the others'.
+    OuterState,
 }
 
 /// What the open round waits for.
@@ -351,20 +369,12 @@ impl RoundStatus {
             let batches = describe_batches(own.batches_per_step);
             format!(" (computed {computed:.1}, waited {waited:.1}{batches})")
         });
-        let refused = self.refused.iter();
-        let refused = refused.map(|(id, why)| format!("; {} refused: {why}", name(id)));
-        let down_weighted = self.down_weighted.iter();
-        let down_weighted = down_weighted.map(|id| format!("; {} down-weighted", name(id)));
         let skipped = self.skipped.as_ref().map(|why| format!("; no step: {why}"));
-        let grown =
-            self.grown_to.map(|weights| format!("\nthe model grows to {weights} parameters"));
         format!(
-            "round {:>4}  loss {loss}  {seconds:>5} s{own}  counted {}{}{}{}",
+            "round {:>4}  loss {loss}  {seconds:>5} s{own}  counted {}{}",
             self.round,
             if counted.is_empty() { "nobody".to_owned() } else { counted.join(" ") },
-            down_weighted.chain(refused).collect::<String>(),
-            skipped.unwrap_or_default(),
-            grown.unwrap_or_default()
+            skipped.unwrap_or_default()
         )
     }
 }

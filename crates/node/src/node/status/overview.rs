@@ -1,13 +1,15 @@
 //! The human-readable status, shared by the dashboard and `status`.
 
+use neuroshard_base::event::Event;
 use neuroshard_base::plot::{format_duration, format_si};
 pub use neuroshard_page::{Fact, Severity};
-use neuroshard_protocol::{ATOMS_PER_NEURO, Amount, Offence};
+use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 
 use super::activity::DOWN_WEIGHTED;
+use super::stalls::FRACTION;
 use crate::node::{
-    FundsStatus, HostStatus, MarginStatus, MemberStatus, NodePhase, NodeStatus, ProposalStatus,
-    RoundStatus, RoundWait, Standing,
+    FederationEvent, FundsStatus, HostStatus, MarginStatus, MemberStatus, NodePhase, NodeStatus,
+    OpenAudit, ProposalStatus, RoundStatus, RoundWait, Standing,
 };
 use crate::p2p::SMALL_BLOB_BYTES;
 
@@ -66,37 +68,37 @@ impl NodeStatus {
             self.own_topic(),
             self.reward_topic(),
             self.restore_topic(),
+            self.event_topic(),
         ];
         let volunteers = Some(self.volunteer_topic()).filter(|topic| !topic.facts.is_empty());
         first.chain(self.pool_topic()).chain(volunteers).chain(last).collect()
     }
 
     /// The node's state, then its trainer, and then what awaits a decision of its operator.
-    pub fn node_facts(&self, commands: &StartCommands, now: u64) -> Vec<Fact> {
+    pub(super) fn node_facts(&self, commands: &StartCommands, now: u64) -> Vec<Fact> {
         let mut facts = vec![self.state(commands, now)];
         if self.is_alive(now) {
             facts.push(self.trainer(commands));
         }
-        facts.extend(self.notices(commands));
+        facts.extend(self.rollback_notice(commands));
+        facts.extend(self.proposals.iter().map(|it| self.proposal(it, commands)));
+        facts.extend(self.challenge_notice(commands).filter(|_| !self.has_trainer));
+        facts.extend(self.fault_notice());
         facts
-    }
-
-    /// What awaits a decision of the operator.
-    pub(super) fn notices(&self, commands: &StartCommands) -> Vec<Fact> {
-        let proposals = self.proposals.iter().map(|it| self.proposal(it, commands));
-        let challenges = self.challenge_notice(commands).filter(|_| !self.has_trainer);
-        let audits = challenges.into_iter().chain(self.fault_notice());
-        audits.chain(proposals).collect()
     }
 
     pub(super) fn proposal(&self, proposal: &ProposalStatus, commands: &StartCommands) -> Fact {
         let ProposalStatus { id, changes, backers, votes, total_votes } = proposal;
         let names = list(backers.iter().map(|id| self.name(id)));
-        let detail =
-            format!("backed by {names}: {votes} of {total_votes} votes; needs over two thirds");
-        let fact = Fact::new("proposal", changes).detail(detail).with_severity(Severity::Waiting);
-        let can_back = self.own().is_some_and(|own| own.votes > 0 && !backers.contains(&own.id));
-        if can_back { fact.fix_with(&format!("{} {id}", commands.vote)) } else { fact }
+        let detail = format!(
+            "{changes}; backed by {names}: {votes} of {total_votes} votes; needs over two thirds"
+        );
+        let fact =
+            |value| Fact::new("proposal", value).detail(&detail).with_severity(Severity::Waiting);
+        match self.own().is_some_and(|own| own.votes > 0 && !backers.contains(&own.id)) {
+            true => fact("awaits your vote").fix_with(&format!("{} {id}", commands.vote)),
+            false => fact("is open"),
+        }
     }
 
     /// A member's state with its grant.
@@ -121,10 +123,12 @@ impl NodeStatus {
             let names = list(essential.iter().map(|id| self.name(id)));
             Fact::new(name, value).detail(format!("each of these is needed: {names}"))
         };
-        let mut facts = vec![
-            fact("consensus", "validator", &self.tolerance.consensus),
-            fact("rounds", "trainer", &self.tolerance.training),
-        ];
+        let training = &self.tolerance.training;
+        let mut rounds = fact("rounds", "trainer", training);
+        if training.members > 1 && !training.essential.is_empty() {
+            rounds.detail += &format!("; {FRACTION}");
+        }
+        let mut facts = vec![fact("consensus", "validator", &self.tolerance.consensus), rounds];
         let is_suspended = |it: &&MemberStatus| it.standing == Standing::Suspended && it.shares > 0;
         let suspended = Vec::from_iter(self.members.iter().filter(is_suspended));
         if !suspended.is_empty() {
@@ -280,30 +284,40 @@ impl NodeStatus {
             Fact::new("coverage", format!("{:.1}%", 100.0 * share))
                 .detail("the share of the others' tokens that this member has replayed itself")
         });
-        let open = audits.open.iter().map(|audit| {
-            let author = self.name(&audit.span.author);
-            let first = audit.span.first;
-            let name = format!("{author}, rounds {first} to {}", audit.end.saturating_sub(1));
-            let fact = Fact::new(name, audit.state(|id| self.name(id)));
-            if audit.challenging.is_empty() { fact } else { fact.with_severity(Severity::Warning) }
+        let open = audits.open.iter().map(|audit| self.open_audit(audit));
+        let convicted = self.convictions.iter().rev().take(SHOWN_EVENTS).map(|conviction| {
+            let notice = conviction.notice();
+            let fact = Fact::new("slashed", notice.text).detail(notice.details.join("; "));
+            Fact { command: notice.command.map(|command| command.line), ..fact }
         });
-        let convicted = self.convictions.iter().rev().take(SHOWN_EVENTS);
-        let convicted = convicted.flat_map(|it| {
-            let proof = it.proof.as_ref();
-            let proof = proof.map(|it| Fact::new("fraud proof", &it.finding).detail(&it.path));
-            let text = format!("{}, {}", it.name, it.line());
-            let fact = match it.offence {
-                Offence::TimedOut => {
-                    Fact::new("timed out", text).detail("that does not show that it has cheated")
-                }
-                _ => Fact::new("convicted", text),
-            };
-            [fact].into_iter().chain(proof)
-        });
-        let log = audits.log.iter().rev().take(SHOWN_EVENTS);
-        let log = log.map(|entry| Fact::new(entry.event.kind(), &entry.text).at(entry.time));
-        let facts = [passed].into_iter().chain(coverage).chain(convicted).chain(open).chain(log);
+        let facts = [passed].into_iter().chain(coverage).chain(convicted).chain(open);
         Topic { title: "Audits and disputes", facts: facts.collect() }
+    }
+
+    /// An audit, and how far a dispute about it has narrowed.
+    pub(super) fn open_audit(&self, audit: &OpenAudit) -> Fact {
+        let author = self.name(&audit.span.author);
+        let last = audit.end.saturating_sub(1);
+        let name = format!("{author}, rounds {} to {last}", audit.span.first);
+        let fact = Fact::new(name, audit.state(|id| self.name(id)));
+        if audit.challenging.is_empty() {
+            return fact;
+        }
+        let last_move = self.events.iter().rev().find(|record| {
+            matches!(&record.event, FederationEvent::Challenged { author: accused, .. }
+                | FederationEvent::Narrowed { author: accused, .. } if *accused == author)
+        });
+        let narrowing = last_move.map(|record| record.event.notice().details.join(" "));
+        fact.detail(narrowing.unwrap_or_default()).with_severity(Severity::Warning)
+    }
+
+    /// The last events of the federation that do not happen all the time, the newest first.
+    fn event_topic(&self) -> Topic {
+        let is_notable = |event: &FederationEvent| {
+            !event.is_frequent() && !matches!(event, FederationEvent::Local(_))
+        };
+        let notable = self.events.iter().rev().filter(|record| is_notable(&record.event));
+        Topic { title: EVENTS, facts: notable.take(SHOWN_EVENTS).map(|it| it.fact()).collect() }
     }
 
     pub(super) fn own_topic(&self) -> Topic {
@@ -425,6 +439,7 @@ pub(super) fn list(names: impl Iterator<Item = String>) -> String {
     }
 }
 
+pub(super) const EVENTS: &str = "Recent events";
 const OUTDATED: &str = ", before a rollback or a change of the data";
 const SHOWN_EVENTS: usize = 4;
 const SHOWN_NAMES: usize = 6;

@@ -161,13 +161,19 @@ impl RoundLog {
         self.closed.back_mut()
     }
 
-    /// Records the outer step that this node has taken for a round.
-    pub fn note_outer_step(&mut self, round: u64, step: &OuterStep, state_after: Hash) {
+    /// Records the outer step that this node has taken for a round. Returns whether it is news: a
+    /// node may take a step twice, or take those of rounds that it never saw.
+    pub(super) fn note_outer_step(
+        &mut self,
+        round: u64,
+        step: &OuterStep,
+        state_after: Hash,
+    ) -> bool {
         let mut newest = self.closed.iter_mut().rev();
-        let Some(done) = newest.find(|done| done.round == round) else { return };
-        done.outer_state = Some(state_after);
+        let Some(done) = newest.find(|done| done.round == round) else { return false };
         done.skipped = done.skipped.take().or_else(|| step.skipped.clone());
         done.down_weighted.clone_from(&step.outvoted);
+        done.outer_state.replace(state_after).is_none()
     }
 
     /// This member has replayed and attested a span with this many tokens.

@@ -1,12 +1,16 @@
-//! Tests of the human-readable status, the health check and the log.
+//! Tests of the human-readable status, the health check and the changes of states.
 
+use neuroshard_base::event::Event;
+use neuroshard_diloco::dispute::{DisputedPart, TraceLevel};
 use neuroshard_diloco::spool::IncidentKind;
 use neuroshard_protocol::{Amount, Offence, SpanId};
 
 use super::curves::{Curves, TRAINING_LOSS};
-use super::log::StatusLog;
+use super::events::states::StateWatch;
 use super::*;
-use crate::node::{Fact, NodeHealth, OpenAudit, OpenDispute, Severity, StartCommands};
+use crate::node::{
+    Fact, FederationEvent, NodeHealth, OpenAudit, OpenDispute, Severity, StartCommands,
+};
 
 const NOW: u64 = 1_000_004;
 const NO_TRAINERS: RoundWait =
@@ -30,15 +34,21 @@ fn fact(status: &NodeStatus, name: &str) -> Fact {
     facts.find(|fact| fact.name == name).unwrap()
 }
 
+/// The lines that are logged for the status at `time`.
+fn changes(watch: &mut StateWatch, status: &NodeStatus, time: u64) -> Vec<String> {
+    let changes = watch.follow(&NodeStatus { time, ..status.clone() }, &commands());
+    changes.iter().map(|change| change.notice().to_string()).collect()
+}
+
 #[test]
 fn only_faults_are_unhealthy() {
     let in_phase = |phase| NodeStatus { phase, ..example() };
     let queued = NodeStatus { wait: NO_TRAINERS, has_trainer: false, ..example() };
     for (status, health, words) in [
-        (example(), NodeHealth::Healthy, "training (round 3 waits for david (computing))"),
+        (example(), NodeHealth::Healthy, "training (round 3 waits for david (computing; offline))"),
         (queued, NodeHealth::Healthy, "more than 67% of the shares; david is offline"),
         (in_phase(NodePhase::CatchingUp), NodeHealth::Healthy, "catching up"),
-        (in_phase(NodePhase::Finished), NodeHealth::Healthy, "`export`"),
+        (in_phase(NodePhase::Finished), NodeHealth::Healthy, "you may stop"),
         (in_phase(NodePhase::TooFewMembers), NodeHealth::Unhealthy, "not connected: david"),
         (in_phase(NodePhase::Abstaining), NodeHealth::Unhealthy, "--vote-at-once"),
         (in_phase(NodePhase::Suspended), NodeHealth::Unhealthy, "suspended"),
@@ -107,7 +117,9 @@ fn an_incident_is_logged_and_is_unhealthy_if_it_has_ended_the_trainer() {
     for kind in [IncidentKind::Fault, IncidentKind::RecurringFault, IncidentKind::NonFinite] {
         let incident = Some(TrainerIncident { kind, round: 3, time: NOW, text: "gpu7".into() });
         let mut status = NodeStatus { incident, has_trainer: false, ..example() };
-        assert!(StatusLog::default().lines(&status, &commands()).concat().contains("gpu7"));
+        let watch = &mut StateWatch::default();
+        let lines = [NOW, NOW + 5].map(|time| changes(watch, &status, time));
+        assert!(lines.concat().concat().contains("gpu7"));
         assert_eq!(status.health(NOW) == NodeHealth::Healthy, kind == IncidentKind::Fault);
         status.has_trainer = true;
         assert_eq!(status.health(NOW), NodeHealth::Healthy);
@@ -157,6 +169,10 @@ fn members_and_disputes_are_shown() {
     let words = "; dispute with <!-- sections -->: move 3 is david's, within 1 min 30 s";
     assert_eq!(dispute.value, format!("challenged by <!-- sections -->{words}"));
     assert_eq!(dispute.severity, Severity::Warning);
+    let narrowing = vec![DisputedPart { level: TraceLevel::Tile, name: "a row".into(), among: 9 }];
+    let event = FederationEvent::Narrowed { author: "david".into(), narrowing, is_proven: false };
+    status.events.push(EventRecord { sequence: 1, block: 1, time: NOW, event });
+    assert_eq!(fact(&status, "david, rounds 0 to 1").detail, "→ a row (1 of 9 tiles)");
     status.has_trainer = false;
     status.audits.own_pending = 1;
     status.audits.due_moves = 1;
@@ -180,7 +196,7 @@ fn the_end_of_a_run_says_when_a_member_may_stop() {
     let mut status = NodeStatus { phase: NodePhase::Auditing, ..example() };
     status.audits.settle_seconds = 90;
     status.counted_tokens = 100_000;
-    assert!(fact(&status, "phase").detail.contains("`finished`: about 1 min 30 s after"));
+    assert!(fact(&status, "phase").detail.contains("in about 1 min 30 s"));
     assert!(fact(&status, "progress").detail.starts_with("100 k tokens; 90 k were planned"));
     status.phase = NodePhase::Finished;
     assert!(fact(&status, "phase").detail.contains("you may stop this member"));
@@ -252,35 +268,70 @@ fn a_pool_shows_its_layers_and_the_memory_that_it_lacks() {
 }
 
 #[test]
-fn a_stall_is_logged_once_then_with_backoff_and_when_it_ends() {
-    let mut log = StatusLog::default();
-    let mut lines = |time, stalled_seconds| {
-        let mut status = NodeStatus { time, stalled_seconds, ..example() };
-        status.members.truncate(2);
-        log.lines(&status, &commands())
-    };
-    assert_eq!((lines(0, None).len(), lines(1, None).len()), (3, 0));
+fn a_stall_is_logged_once_it_has_lasted_then_with_backoff_and_when_it_ends() {
+    let watch = &mut StateWatch::default();
+    let mut status = example();
+    status.members.truncate(2);
+    assert_eq!([0, 1].map(|time| changes(watch, &status, time).len()), [3, 0]);
+    status.stalled_seconds = Some(90);
     let day = (60..=86_400).step_by(60);
-    let times: Vec<_> = day.filter(|time| !lines(*time, Some(*time)).is_empty()).collect();
-    assert_eq!((&times[..5], times.len()), (&[60, 120, 180, 300, 540][..], 13), "{times:?}");
-    let end = lines(86_460, None).concat();
+    let times = Vec::from_iter(day.filter(|time| !changes(watch, &status, *time).is_empty()));
+    assert_eq!((&times[..4], times.len()), (&[120, 420, 780, 1500][..], 10), "{times:?}");
+    status.stalled_seconds = None;
+    let end = changes(watch, &status, 86_460).concat();
     assert!(end.starts_with("phase: training, after 1 d 00 h of \"stalled\""), "{end}");
 }
 
 #[test]
-fn a_flapping_peer_cannot_flood_the_log_and_its_departure_is_logged() {
-    let mut log = StatusLog::default();
-    let mut status = example();
-    let mut count = 0;
-    for time in 0..3600 {
-        status.time = time;
-        status.members[3].route = (time % 2 == 0).then(String::new);
-        count +=
-            log.lines(&status, &commands()).iter().filter(|it| it.contains("member d")).count();
+fn a_flapping_peer_cannot_flood_the_log() {
+    for period in [1, 10, 100] {
+        let watch = &mut StateWatch::default();
+        let mut status = example();
+        let mut count = 0;
+        for time in 0..3600 {
+            status.members[3].route = (time / period % 2 == 0).then(String::new);
+            count += changes(watch, &status, time).concat().matches("member david").count();
+        }
+        assert!(count < 20, "{count}");
+        // Once it stays away, that is reported.
+        let lines = [3600, 4600].map(|time| changes(watch, &status, time)).concat().concat();
+        assert!(lines.contains("warning: member david: offline"), "{lines}");
     }
-    assert!((100..200).contains(&count), "{count}");
-    status.members.pop();
-    assert_eq!(log.lines(&status, &commands()), ["member david: no longer in the federation"]);
+}
+
+#[test]
+fn a_halt_names_the_validators_at_fault_even_if_they_are_connected() {
+    let mut status = NodeStatus { phase: NodePhase::TooFewMembers, ..example() };
+    status.members[3].route = Some(String::new());
+    status.members[3].withholds_vote = true;
+    let detail = fact(&status, "phase").detail;
+    assert!(detail.contains("not voting: david") && !detail.contains("not connected"), "{detail}");
+    status.members[3].is_silent = true;
+    let detail = fact(&status, "phase").detail;
+    assert!(detail.contains("not responding: david") && detail.contains("disk"), "{detail}");
+    assert_eq!(fact(&status, "david").value, "not responding");
+}
+
+#[test]
+fn an_update_that_cannot_arrive_is_named_with_its_remedy_on_both_sides() {
+    let own =
+        NodeStatus { missing: vec![(example().member, AwaitedPart::LostUpdate)], ..example() };
+    let missing = vec![(PeerId::from_index(4), AwaitedPart::Upload)];
+    let other = NodeStatus { missing, stalled_seconds: Some(90), ..example() };
+    for (status, words) in [(own, "has lost its update"), (other, "david (uploading; offline)")] {
+        let state = fact(&status, "phase");
+        assert!(state.severity >= Severity::Warning && state.detail.contains(words), "{state:?}");
+        assert_eq!(state.command.unwrap(), "propose --set federation.tokens=90001");
+    }
+}
+
+#[test]
+fn a_round_that_needs_every_trainer_names_the_setting_behind_that() {
+    let mut status = NodeStatus { wait: NO_TRAINERS, ..example() };
+    status.tolerance.training.essential = vec![PeerId::from_index(4)];
+    for name in ["phase", "rounds"] {
+        assert!(fact(&status, name).detail.contains("federation.byzantine_fraction"), "{name}");
+    }
 }
 
 #[test]
@@ -294,8 +345,6 @@ fn a_down_weighted_update_still_counts_and_is_not_called_refused() {
     assert_eq!(state.value, "this member, training, update down-weighted");
     assert!(state.detail.starts_with("in round 1: it counted"), "{state:?}");
     assert_eq!(fact(&status, "down-weighted").value, "in round 1");
-    let line = status.rounds[1].line(|id| if *id == own { "anna" } else { "other" }.into());
-    assert!(line.contains("counted anna other; anna down-weighted; other refused: it"), "{line}");
     status.rounds[2].outer_state = status.rounds[1].outer_state;
     assert_eq!(status.member_state(&status.members[0]).value, "this member, training");
 }
@@ -315,7 +364,7 @@ fn a_member_that_does_not_train_is_said_to_do_what_it_does() {
 
     let mut uploading = status.clone();
     uploading.members.iter_mut().for_each(|member| member.last_update = Some(status.round));
-    assert!(fact(&uploading, "phase").detail.ends_with("hold the published updates"));
+    assert!(fact(&uploading, "phase").detail.contains("hold the published updates"));
 
     let dispute = OpenDispute { challenger: id(2), moves: 0, turn: Some(id(3)), seconds_left: 90 };
     status.audits.open.push(OpenAudit {
@@ -390,7 +439,7 @@ fn a_timeout_is_not_called_a_conviction_and_uses_up_the_fault_tolerance() {
     let mut status = NodeStatus { phase: NodePhase::Suspended, has_trainer: false, ..example() };
     status.members[0].standing = Standing::Suspended;
     status.convictions.push(ConvictionStatus { offence: Offence::TimedOut, ..concession() });
-    assert!(fact(&status, "timed out").detail.contains("does not show that it has cheated"));
+    assert!(fact(&status, "slashed").detail.contains("does not show who was right"));
     assert!(fact(&status, "suspended").detail.contains("count as offline"));
     assert_eq!(fact(&status, "trainer").command, None);
 }

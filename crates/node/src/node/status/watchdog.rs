@@ -1,6 +1,6 @@
-//! Notices when blocks or rounds stop.
+//! Notices when blocks or rounds stop, or a peer falls silent.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
@@ -13,11 +13,32 @@ pub(super) struct Watchdog {
     /// The round that should close, and since when.
     round: Option<(u64, Duration)>,
     connected: BTreeSet<PeerId>,
+    /// When each connected peer has last sent a message, or else has connected.
+    heard: BTreeMap<PeerId, Duration>,
     /// The height when a connection was last lost.
     lost_at: Option<u64>,
 }
 
 impl Watchdog {
+    pub fn hear(&mut self, peer: PeerId, now: Duration) {
+        self.heard.entry(peer).and_modify(|heard| *heard = now);
+    }
+
+    /// The `connected` peers that have long sent nothing, although a working node announces its
+    /// height every few seconds. The connection of a blocked node stays alive in another thread.
+    pub fn silent(
+        &mut self,
+        connected: &BTreeSet<PeerId>,
+        pace_factor: u32,
+        now: Duration,
+    ) -> BTreeSet<PeerId> {
+        self.heard.retain(|peer, _| connected.contains(peer));
+        let is_silent = |peer: &PeerId| {
+            now > *self.heard.entry(*peer).or_insert(now) + SILENCE_TIMEOUT * pace_factor
+        };
+        connected.iter().copied().filter(is_silent).collect()
+    }
+
     /// Whether the block after `height` has been undecided for too long. `None`: the chain is idle.
     pub fn is_halted(&mut self, height: Option<u64>, pace_factor: u32, now: Duration) -> bool {
         age(&mut self.block, height, now) > BLOCK_TIMEOUT * pace_factor
@@ -52,6 +73,7 @@ fn age(seen: &mut Option<(u64, Duration)>, value: Option<u64>, now: Duration) ->
 }
 
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(60);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 const STALL_ROUNDS: u32 = 5;
 const MIN_ROUND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Until a round has been timed, unless the genesis file plans its duration.
@@ -73,6 +95,18 @@ mod tests {
 
         let mut is_halted = |height, now| watchdog.is_halted(height, 1, seconds(now));
         assert!(!is_halted(None, 0) && !is_halted(Some(7), 1000) && is_halted(Some(7), 1061));
+    }
+
+    #[test]
+    fn a_peer_is_silent_only_after_it_has_been_connected_for_a_while() {
+        let mut watchdog = Watchdog::default();
+        let [a, b] = [1, 2].map(PeerId::from_index);
+        let seconds = Duration::from_secs;
+        assert_eq!(watchdog.silent(&[a, b].into(), 1, seconds(100)), [].into());
+        watchdog.hear(a, seconds(120));
+        assert_eq!(watchdog.silent(&[a, b].into(), 1, seconds(140)), [b].into());
+        assert_eq!(watchdog.silent(&[a].into(), 1, seconds(141)), [].into());
+        assert_eq!(watchdog.silent(&[a, b].into(), 1, seconds(142)), [].into());
     }
 
     #[test]

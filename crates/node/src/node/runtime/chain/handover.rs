@@ -12,12 +12,12 @@ use neuroshard_base::files;
 use neuroshard_protocol::{Ledger, Member};
 use tokio::task::JoinSet;
 
-use crate::node::Error;
 use crate::node::address_book::AddressBook;
 use crate::node::request::encode;
 use crate::node::runtime::Report;
 use crate::node::runtime::members::poll::has_membership_ended;
 use crate::node::runtime::tasks::{Done, Tasks};
+use crate::node::{Error, LocalEvent};
 use crate::p2p::Network;
 
 /// A handover that is not confirmed yet.
@@ -87,7 +87,7 @@ impl Handover {
     pub(super) fn keep_waiting(&mut self, now: Duration, report: &Report) {
         self.next_poll = now + POLL_INTERVAL;
         if !std::mem::replace(&mut self.is_reported, true) {
-            report(WAITING);
+            report(LocalEvent::HandingOver.into());
         }
     }
 
@@ -103,9 +103,6 @@ impl Handover {
 
 const HANDOVER: &str = "handover";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-const WAITING: &str = "this node's membership has ended; it keeps running until all remaining \
-    validators have its last block, without which they could halt. If one is gone for \
-    good, stop this node once the others decide blocks";
 
 #[cfg(test)]
 mod tests {

@@ -23,10 +23,10 @@ use state_sync::SyncedLedger;
 
 use super::tasks::Tasks;
 use super::{Clock, Report};
-use crate::node::Error;
 use crate::node::address_book::AddressBook;
 use crate::node::status::reporter::Reporter;
 use crate::node::store::Store;
+use crate::node::{Error, LocalEvent};
 use crate::p2p::Network;
 
 pub(crate) struct Chain {
@@ -252,7 +252,7 @@ impl Chain {
                 }
                 ReplicaEffect::VoteFrom(height) => {
                     self.store.set_votes_from(height)?;
-                    (self.report)(&format!("this node stops abstaining at block {height}"));
+                    (self.report)(LocalEvent::VotesAgain { height }.into());
                 }
                 ReplicaEffect::Happened(event) => reporter.note_event(&self.replica, &event),
             }

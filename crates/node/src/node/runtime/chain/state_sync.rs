@@ -16,10 +16,10 @@ use neuroshard_protocol::{
 };
 
 use super::Chain;
-use crate::node::Error;
 use crate::node::request::{NodeRequest, encode};
 use crate::node::runtime::Report;
 use crate::node::runtime::tasks::{Done, Tasks};
+use crate::node::{Error, LocalEvent};
 use crate::p2p::{Network, PeerAddress};
 
 pub(crate) struct StateSync {
@@ -190,11 +190,9 @@ impl StateSync {
         // Any member can forge an untrusted ledger, so that is reported but does not stop the node.
         self.untrusted_at = matches!(synced, Err(SyncFailure::Untrusted)).then_some(height);
         let synced = synced.ok().filter(|synced| synced.ledger.height() > height)?;
-        let new_height = synced.ledger.height();
-        (self.report)(&format!("synced the ledger from block {height} to {new_height}"));
-        if self.is_archive {
-            (self.report)("THE ARCHIVE HAS A GAP: no member has sent the blocks in between");
-        }
+        let to = synced.ledger.height();
+        let event = LocalEvent::LedgerSynced { from: height, to, is_archive: self.is_archive };
+        (self.report)(event.into());
         Some(*synced)
     }
 }

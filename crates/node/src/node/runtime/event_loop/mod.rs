@@ -77,6 +77,7 @@ impl Node {
             let pause = next.saturating_sub(self.clock.now());
             tokio::select! {
                 Some((from, message)) = self.inbox.recv() => if !self.membership.is_visitor(&from) {
+                    self.reporter.note_message(from);
                     self.chain.receive(from, &message, &mut self.reporter)?;
                 },
                 Some(ended) = self.tasks.join_next() => match ended {

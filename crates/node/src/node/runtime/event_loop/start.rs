@@ -18,19 +18,22 @@ use super::{
     Admissions, Chain, Checking, Ending, Hosting, LocalRequests, Membership, Node, Planner,
     StateSync, Storage, Tasks, TrainerLink,
 };
-use crate::node::Error;
 use crate::node::address_book::AddressBook;
 use crate::node::runtime::ending::starting_record;
 use crate::node::runtime::members::key_check::claim_key;
 use crate::node::runtime::spool::repair::keep_files;
 use crate::node::runtime::{BLOBS, CONTACTS, Clock, NodeSetup, Report, SPOOL, database};
+use crate::node::status::events::log::EventLog;
 use crate::node::status::reporter::Reporter;
 use crate::node::store::{Restored, Store};
+use crate::node::{Error, LocalEvent};
 use crate::p2p::{BlobStore, Config, Network};
 
 impl Node {
     /// Opens everything and starts the replica.
-    pub async fn start(setup: NodeSetup) -> Result<Self, Error> {
+    pub async fn start(mut setup: NodeSetup) -> Result<Self, Error> {
+        let events = EventLog::new(setup.report);
+        setup.report = events.report.clone();
         let (asked, requests) = mpsc::channel(WAITING_REQUESTS);
         let (watched, watches) = mpsc::channel(WAITING_REQUESTS);
         let config =
@@ -53,13 +56,7 @@ impl Node {
         let clock = Clock::start();
         let node = Self {
             admissions: Admissions::open(dir, genesis_file.clone(), &own, clock)?,
-            reporter: Reporter::new(
-                dir.clone(),
-                genesis,
-                own,
-                setup.commands.clone(),
-                report.clone(),
-            ),
+            reporter: Reporter::new(dir.clone(), genesis, own, setup.commands.clone(), events),
             chain: Chain::new(
                 replica,
                 store,
@@ -126,17 +123,13 @@ fn restore_replica(
     let consensus = Tendermint::new(key.clone(), rules.federation);
     let is_validator = ledger.members().by_key(&key.public_key()).is_some_and(Member::is_validator);
     if votes_from.is_none() && is_validator {
-        report(FILES_LOST);
+        report(LocalEvent::FilesLost.into());
     }
     let mut replica = Replica::new(key.clone(), consensus, ledger, votes_from, pace);
     let random = random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?;
     replica.set_challenge(Hash(random));
     Ok((replica, log))
 }
-
-const FILES_LOST: &str = "this directory has a key, but no record of what it signed: the node \
-    abstains until the others have committed a few blocks. If they cannot without its vote, \
-    let it catch up, and restart it with --vote-at-once; contradicting a lost vote is slashed";
 
 const VOLUNTEER_BLOCKS: u64 = 256;
 

@@ -29,10 +29,10 @@ use tokio::time::sleep;
 use super::StorageDone;
 use super::disk_budget::within_disk;
 use super::downloads::{MAX_SNAPSHOT_PAUSE, fetch};
-use crate::node::Error;
 use crate::node::join::preflight::needed_disk_bytes;
 use crate::node::runtime::tasks::{Done, Tasks};
 use crate::node::runtime::{NodeSetup, Report};
+use crate::node::{Error, LocalEvent};
 use crate::p2p::Network;
 
 /// The bundles that this node has or wants.
@@ -240,10 +240,9 @@ impl Transfer {
                     }
                 });
                 if seconds % 60 == 5 && is_new {
-                    let is_lost = state == BundleState::Unseen && self.is_genesis_dataset();
-                    let remedy = "; a member with a copy must start with --set data.dir=DIR";
-                    let remedy = if is_lost { remedy } else { "" };
-                    (self.report)(&format!("fetching {name}: {state}{remedy}"));
+                    let needs_copy = state == BundleState::Unseen && self.is_genesis_dataset();
+                    let name = name.clone();
+                    (self.report)(LocalEvent::FetchingBundle { name, state, needs_copy }.into());
                 }
             }
         };
@@ -254,7 +253,7 @@ impl Transfer {
         let failure = outcome.as_ref().err().map(|error| one_line(error));
         match &failure {
             Some(why) => tracing::warn!("cannot use {name}: {why}"),
-            None if is_new => (self.report)(&format!("this node has verified {name}")),
+            None if is_new => (self.report)(LocalEvent::BundleVerified { name }.into()),
             None => {}
         }
         _ = history.end_request(id);

@@ -22,9 +22,9 @@ use super::StorageDone;
 use super::blobs::check_update;
 use super::proofs::Proofs;
 use super::steps::StepDownload;
-use crate::node::Error;
 use crate::node::runtime::Report;
 use crate::node::runtime::tasks::{Done, Tasks};
+use crate::node::{Error, LocalEvent};
 use crate::p2p::{FetchError, Network};
 
 /// The running downloads.
@@ -182,14 +182,13 @@ impl Downloads {
     fn download_snapshot(&self, round: u64, blob: BlobRef, tasks: &mut Tasks) -> AbortHandle {
         let network = self.network.clone();
         let report = self.report.clone();
-        let total = mib(blob.size_bytes);
-        report(&format!("fetching the weights before round {round}: {total:.1} MiB"));
+        report(LocalEvent::FetchingSnapshot { round, missing_bytes: blob.size_bytes }.into());
         tasks.spawn(async move {
             let report_progress = async {
-                for minutes in 1_u64.. {
+                loop {
                     sleep(Duration::from_secs(60)).await;
-                    if let Some(missing) = network.blobs().missing_bytes(blob.hash).map(mib) {
-                        report(&format!("{missing:.1} MiB are missing after {minutes} min"));
+                    if let Some(missing_bytes) = network.blobs().missing_bytes(blob.hash) {
+                        report(LocalEvent::FetchingSnapshot { round, missing_bytes }.into());
                     }
                 }
             };
@@ -197,7 +196,7 @@ impl Downloads {
                 () = fetch(&network, blob, None, None, MAX_SNAPSHOT_PAUSE) => {}
                 () = report_progress => {}
             }
-            report(&format!("synced the weights before round {round}"));
+            report(LocalEvent::SnapshotSynced { round }.into());
             Ok(StorageDone::Snapshot(round, blob).into())
         })
     }
@@ -239,10 +238,6 @@ pub(super) async fn fetch(
         sleep(pause).await;
         pause = (pause * 2).min(max_pause);
     }
-}
-
-fn mib(bytes: u64) -> f64 {
-    bytes as f64 / f64::from(1 << 20)
 }
 
 /// Concurrent downloads for closed rounds.

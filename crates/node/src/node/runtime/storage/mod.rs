@@ -35,7 +35,7 @@ use steps::{StepRequests, place_limits};
 use super::tasks::{Done, Tasks};
 use super::{Clock, NodeSetup, Report};
 use crate::node::status::reporter::Reporter;
-use crate::node::{Error, KeptProof};
+use crate::node::{Error, KeptProof, LocalEvent};
 use crate::p2p::{BlobStore, Network};
 
 pub(crate) struct Storage {
@@ -163,11 +163,7 @@ impl Storage {
         let before = std::mem::replace(&mut self.paused_until, until);
         let Some(until) = until.filter(|_| until != before) else { return };
         let minutes = until.saturating_sub(self.clock.now()).as_secs().div_ceil(60);
-        (self.report)(&format!(
-            "the weights have contradicted the ledger again: the host serves false steps, or this \
-             machine's memory is faulty. To save traffic, the next attempt is in {minutes} min. \
-             If this goes on, tell the host"
-        ));
+        (self.report)(LocalEvent::StepsPaused { minutes }.into());
     }
 
     /// Deletes what nothing refers to, if that is due. Before the recovery nothing is garbage.
@@ -205,11 +201,11 @@ impl Storage {
             StorageDone::Verdict(dispute, proof, verdict) => {
                 self.downloads.finish(Download::Proof(dispute, proof));
                 inventory.verdicts.insert((dispute, proof), verdict.is_ok());
-                self.proofs.report_verdict(&reporter.name(&dispute.challenger), verdict);
+                self.proofs.report_verdict(reporter.name(&dispute.challenger), verdict);
             }
             StorageDone::ProofKept(proof, kept) => {
                 self.downloads.finish(Download::ConvictingProof(proof));
-                self.proofs.add_kept(proof, kept);
+                self.proofs.kept.insert(proof, kept);
             }
             StorageDone::Outer(progress) => {
                 match self.outer.finish(*progress, ledger, inventory, reporter)? {

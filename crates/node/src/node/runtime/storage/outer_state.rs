@@ -11,10 +11,10 @@ use neuroshard_protocol::{BlobRef, Ledger, Seat};
 
 use super::StorageDone;
 use super::outer_task::{Applied, OuterFiles, OuterProgress, OuterTask, StoredState};
-use crate::node::Error;
 use crate::node::runtime::Report;
 use crate::node::runtime::tasks::Tasks;
 use crate::node::status::reporter::Reporter;
+use crate::node::{Error, LocalEvent};
 use crate::p2p::BlobPin;
 
 /// The work on the outer state, one task at a time.
@@ -89,9 +89,7 @@ impl OuterWorker {
             wrong.insert((round, own));
         }
         if let Some((round, _)) = wrong.first() {
-            (self.report)(&format!(
-                "this node's outer state before round {round} is not the agreed one; reloading"
-            ));
+            (self.report)(LocalEvent::WrongOuterState { round: *round }.into());
             self.wrong_states = wrong;
         }
         Ok(())
@@ -129,8 +127,7 @@ impl OuterWorker {
     ) {
         let Applied { rounds, states: StreamedStates { hashes, steps }, stored, step } = applied;
         for ((round, state), step) in rounds.clone().zip(hashes).zip(steps) {
-            reporter.rounds.note_outer_step(round, &step, state);
-            reporter.work.add_outer_step(ledger, round, &step);
+            reporter.note_outer_step(ledger, round, &step, state);
             inventory.states.insert(round + 1, state);
         }
         let last = rounds.end - 1;
@@ -142,11 +139,9 @@ impl OuterWorker {
         match stored {
             StoredState::Snapshot(pin) => _ = inventory.snapshots.insert(rounds.end, blob(pin)),
             StoredState::Working => inventory.working_state = Some(rounds.end),
-            StoredState::Discarded => (self.report)(&format!(
-                "the host's steps for rounds {} to {last} do not lead to the agreed weights; \
-                 this volunteer fetches those instead",
-                rounds.start
-            )),
+            StoredState::Discarded => {
+                (self.report)(LocalEvent::WrongSteps { first: rounds.start, last }.into())
+            }
         }
     }
 

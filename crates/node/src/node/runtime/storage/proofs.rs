@@ -23,9 +23,8 @@ use super::StorageDone;
 use super::downloads::{Download, MAX_SNAPSHOT_PAUSE, MAX_UPDATE_PAUSE, fetch};
 use crate::node::runtime::Report;
 use crate::node::runtime::tasks::{Done, Tasks};
-use crate::node::status::audits::INVALID_PROOF;
 use crate::node::status::page::PROOFS;
-use crate::node::{Error, KeptProof};
+use crate::node::{Error, KeptProof, LocalEvent};
 use crate::p2p::{BlobStore, Network};
 
 pub(crate) struct Proofs {
@@ -116,11 +115,10 @@ impl Proofs {
         })
     }
 
-    pub(super) fn report_verdict(&self, challenger: &str, verdict: Result<Fraud, Rejection>) {
-        (self.report)(&match verdict {
-            Ok(fraud) => format!("audit: {challenger}'s fraud proof holds: {fraud}"),
-            Err(why) => format!("audit: {challenger}'s fraud proof is invalid: {}", one_line(&why)),
-        });
+    pub(super) fn report_verdict(&self, challenger: String, verdict: Result<Fraud, Rejection>) {
+        let holds = verdict.is_ok();
+        let finding = verdict.map_or_else(|why| one_line(&why), |fraud| fraud.to_string());
+        (self.report)(LocalEvent::ProofChecked { challenger, holds, finding }.into());
     }
 
     /// Starts the task for the proof of a conviction, which this node may not have seen before.
@@ -145,11 +143,6 @@ impl Proofs {
             };
             spawn_blocking(write).await?
         })
-    }
-
-    pub(super) fn add_kept(&mut self, proof: BlobRef, kept: KeptProof) {
-        (self.report)(&format!("audit: the fraud proof of a conviction is in {}", kept.path));
-        self.kept.insert(proof, kept);
     }
 }
 
@@ -213,4 +206,6 @@ fn read_intact(blobs: &BlobStore, blob: BlobRef) -> Result<Option<Vec<u8>>, file
     Ok(bytes)
 }
 
+/// How a finding begins if this node disagrees with the validators.
+const INVALID_PROOF: &str = "THIS NODE FINDS THE PROOF INVALID";
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);

@@ -19,10 +19,10 @@ use tokio::time::sleep;
 
 use super::StorageDone;
 use super::downloads::{FIRST_PAUSE, MAX_UPDATE_PAUSE};
-use crate::node::Error;
 use crate::node::request::{NodeRequest, StepReply, encode};
 use crate::node::runtime::Report;
 use crate::node::runtime::tasks::Done;
+use crate::node::{Error, LocalEvent};
 use crate::p2p::{Network, PeerAddress, PlaceLimits};
 
 /// The requests for steps that a host has not answered yet, at most one of each member.
@@ -154,9 +154,7 @@ impl StepDownload {
     fn give_up(&self, why: &str) -> Done {
         if !self.has_failed {
             let round = self.order.round;
-            (self.report)(&format!(
-                "the host {why} for round {round}; this volunteer continues from a later snapshot"
-            ));
+            (self.report)(LocalEvent::StepMissing { round, why: why.to_owned() }.into());
         }
         StorageDone::Step(self.order, None).into()
     }

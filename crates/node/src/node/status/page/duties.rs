@@ -21,64 +21,28 @@ impl NodeStatus {
         }
     }
 
-    /// Everything that the operator should act on.
+    /// Everything that the operator should act on, in the words of `neuroshard status`.
     pub(super) fn duties(&self, commands: &StartCommands, now: u64) -> Vec<Answer> {
-        let mut duties = Vec::from_iter(self.rollback_duty(commands));
-        if self.has_demo_ended() {
-            return duties;
-        }
-        let is_alive = self.is_alive(now);
-        let state = self.state(commands, now);
-        if state.severity >= Severity::Warning {
-            duties.push(if is_alive {
-                answer(&format!("Yes: {}", state.value), &state.detail, &state)
-            } else if state.command.is_some() {
-                answer("Yes: start this node", &format!("it has {}", state.text()), &state)
-            } else {
-                answer("This node has stopped", &state.detail, &state)
-            });
-        }
-        let trainer = self.trainer(commands);
-        if is_alive && trainer.severity > Severity::Good {
-            duties.push(answer(
-                "Yes: start the trainer",
-                &format!("it is {}", trainer.text()),
-                &trainer,
-            ));
-        }
-        for proposal in &self.proposals {
-            let fact = self.proposal(proposal, commands);
-            if fact.command.is_some() {
-                let detail = format!("proposed: {}", fact.text());
-                duties.push(answer("Yes: decide on a proposal", &detail, &fact));
-            }
-        }
-        if let Some(fact) = self.challenge_notice(commands).filter(|_| !self.has_trainer) {
-            duties.push(answer("Yes: be ready for a challenge", &fact.detail, &fact));
-        }
-        if let Some(fact) = self.fault_notice() {
-            let detail = format!("a self-check {}", fact.text());
-            duties.push(answer("Yes: test this machine", &detail, &fact));
-        }
+        let is_duty = |fact: &Fact| match fact.severity {
+            Severity::Good => false,
+            Severity::Waiting => fact.command.is_some(),
+            Severity::Warning | Severity::Critical => true,
+        };
         let topics = self.pool_topic().into_iter().chain([self.volunteer_topic()]);
-        for fact in topics.flat_map(|it| it.facts).filter(|it| it.severity >= Severity::Warning) {
-            let detail = format!("{}: {}", fact.name, fact.text());
-            duties.push(Answer { detail, ..answer("Yes: read this warning", "", &fact) });
+        let mut facts = self.node_facts(commands, now);
+        facts.extend(topics.flat_map(|topic| topic.facts));
+        if self.has_demo_ended() {
+            // Nothing needs to run again, but its model may be false.
+            facts =
+                Vec::from_iter([Fact::default()].into_iter().chain(self.rollback_notice(commands)));
         }
-        duties
-    }
-
-    /// Removing a cheater leaves its work in the model, and only the operators can undo that.
-    fn rollback_duty(&self, commands: &StartCommands) -> Option<Answer> {
-        let round = self.work.false_round?;
-        let fact = Fact::default()
-            .with_severity(Severity::Warning)
-            .fix_with(&format!("{} --rollback {round}", commands.propose));
-        let detail = format!(
-            "the model contains work from round {round} that was proven false, so it fails its \
-             audit. Earlier work of the same member may be false too"
-        );
-        Some(answer("Yes: decide on a rollback", &detail, &fact))
+        let duty = |(index, fact): (usize, Fact)| {
+            // The first one is the node's own state.
+            let subject = if index == 0 { String::new() } else { format!("{} ", fact.name) };
+            let verdict = format!("Yes: {subject}{}", fact.value);
+            is_duty(&fact).then(|| answer(&verdict, &fact.detail, &fact))
+        };
+        facts.into_iter().enumerate().filter_map(duty).collect()
     }
 
     /// Whether `demo` has stopped this node, so that nobody needs to start it again.

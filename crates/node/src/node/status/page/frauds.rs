@@ -2,15 +2,15 @@
 
 use std::path::PathBuf;
 
+use neuroshard_base::event::Event;
 use neuroshard_base::files;
 use neuroshard_base::plot::format_si;
 use neuroshard_base::shell::quote;
 use neuroshard_page::{FraudBanner, PageLink};
-use neuroshard_protocol::Offence;
 
 use super::FederationRecord;
-use crate::node::status::audits::INVALID_PROOF;
-use crate::node::{ConvictionStatus, Standing, round_amount, short_id};
+use crate::node::status::events::describe_narrowing;
+use crate::node::{ConvictionStatus, Standing};
 
 /// The directory with the proofs of all convictions: in a node's directory, and beside its page.
 pub(crate) const PROOFS: &str = "proofs";
@@ -81,22 +81,15 @@ impl FederationRecord {
 
     fn fraud(&self, conviction: &ConvictionStatus) -> FraudBanner {
         let file = self.proof_file(conviction);
-        let mut detail = explain(conviction);
-        // Most members choose their own names, so only the key says who it was.
-        let ConvictionStatus { name, lost, .. } = conviction;
-        let key = short_id(&conviction.id);
-        detail.push_str(&match lost.0 {
-            0 => format!(" {name} has the key {key}."),
-            _ => format!(" {name} (key {key}) lost {} NEURO.", round_amount(*lost)),
-        });
-        if conviction.proof.as_ref().is_some_and(|proof| proof.finding.contains(INVALID_PROOF)) {
-            detail.push_str(" The validators accepted the proof, but this node finds it invalid.");
-        } else if conviction.proof_hash.is_some() && file.is_none() {
-            detail.push_str(" This node has no copy of the proof.");
+        let mut notice = conviction.notice();
+        if conviction.proof_hash.is_some() && file.is_none() {
+            notice = notice.detail("this node has no copy of the proof");
         }
+        let narrowing = conviction.proof.as_ref().map(|proof| describe_narrowing(&proof.narrowing));
         FraudBanner {
-            headline: format!("{}{}.", describe(conviction), self.consequence(conviction)),
-            detail,
+            headline: format!("{}{}.", notice.text, self.consequence(conviction)),
+            detail: format!("{}.", notice.details.join("; ")),
+            narrowing: narrowing.unwrap_or_default(),
             command: file.as_ref().map(|file| format!("neuroshard verify {}", file.file_name())),
             proof: file.map(|file| PageLink::Relative { text: file.link_text(), path: file.link }),
         }
@@ -111,47 +104,6 @@ impl FederationRecord {
             Standing::Suspended => ", and is suspended",
             Standing::Removed => ", and has been removed",
         }
-    }
-}
-
-fn describe(conviction: &ConvictionStatus) -> String {
-    let ConvictionStatus { name, round, .. } = conviction;
-    match conviction.offence {
-        Offence::FalseTraining | Offence::FalseUpdate => {
-            format!("{name} was caught cheating in round {round}")
-        }
-        Offence::Conceded => format!("{name} admitted a wrong result in round {round}"),
-        Offence::FalseChallenge => {
-            format!("{name} made an accusation about round {round} that it could not prove")
-        }
-        Offence::TimedOut => format!("{name} ran out of time in a dispute about round {round}"),
-        Offence::DoubleVote => format!("{name} signed two conflicting votes during round {round}"),
-    }
-}
-
-fn explain(conviction: &ConvictionStatus) -> String {
-    let name = &conviction.name;
-    let other = conviction.caught_by.as_deref();
-    let auditor = other.unwrap_or("Another member");
-    let other = other.unwrap_or("another member");
-    match conviction.offence {
-        Offence::FalseTraining | Offence::FalseUpdate => {
-            format!("{auditor} replayed that work, got a different result, and proved it false.")
-        }
-        Offence::Conceded => format!(
-            "{auditor} replayed that work and got a different result, and {name} conceded. Faulty \
-             hardware can cause this."
-        ),
-        Offence::FalseChallenge => {
-            format!("It had challenged the work of {other}, and lost the dispute.")
-        }
-        Offence::TimedOut => format!(
-            "It did not make its move against {other} in time. That does not show who was right: a \
-             trainer that is offline misses its moves too."
-        ),
-        Offence::DoubleVote => "This is about the ledger, and shows nothing about its training. \
-            Running two nodes with one key can cause it."
-            .into(),
     }
 }
 

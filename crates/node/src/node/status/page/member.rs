@@ -5,6 +5,7 @@ use neuroshard_page::{Page, PageBlock, PageProgress, PageSection, Table, count};
 
 use super::FederationRecord;
 use super::volunteer::VolunteerView;
+use crate::node::status::overview::EVENTS;
 use crate::node::status::work::RowOwner;
 use crate::node::{
     Fact, MemberStatus, NodeStatus, RoundWait, Standing, StartCommands, Topic, round_amount,
@@ -56,11 +57,13 @@ impl FederationRecord {
             command: duty.command.clone(),
             ..Fact::new("to do", duty.verdict.trim_start_matches("Yes: ")).detail(&duty.detail)
         });
+        let disputed = status.audits.open.iter().filter(|audit| !audit.disputes.is_empty());
         Page {
             summary: format!("{} You are {}.", self.summary(now), self.own_name()),
             answers: vec![self.learning(), self.trust(), status.duty(commands, now)],
             picture: Some(self.picture_for(Some(RowOwner::Member(status.seat)), now)),
             sections: vec![
+                fact_section("In dispute", disputed.map(|it| status.open_audit(it)).collect()),
                 PageSection::for_missing_samples(&self.samples(), commands.chat.clone()),
                 fact_section("What needs your attention", notices.collect()),
             ],
@@ -83,7 +86,7 @@ impl FederationRecord {
         }
     }
 
-    /// All that `neuroshard status` shows, with the charts, the members' table and the audit log.
+    /// All that `neuroshard status` shows, with the charts, the members' table and all events.
     pub(super) fn details(&self, commands: &StartCommands, now: u64) -> Vec<PageSection> {
         let status = &self.status;
         let mut sections = Vec::new();
@@ -94,12 +97,12 @@ impl FederationRecord {
                 section.blocks.push(PageBlock::Charts(self.detailed_charts()));
             } else if title.starts_with("Members") {
                 section.blocks = vec![PageBlock::Table(members_table(status))];
+            } else if title == EVENTS {
+                section =
+                    fact_section(title, status.events.iter().rev().map(|it| it.fact()).collect());
             }
             sections.push(section);
         }
-        let log = status.audits.log.iter().rev();
-        let log = log.map(|entry| Fact::new(entry.event.kind(), &entry.text).at(entry.time));
-        sections.push(fact_section("Audit log", log.collect()));
         sections
     }
 

@@ -59,7 +59,9 @@ pub(super) fn render(status: &NodeStatus) -> String {
 /// Adds the metrics for alerts, which are all 0 while a healthy federation trains.
 fn add_health(out: &mut Metrics, status: &NodeStatus) {
     let is_over = status.wait == RoundWait::Nothing;
-    let offline = status.others().filter(|member| !is_over && status.is_offline(member)).count();
+    let absent =
+        status.others().filter(|it| status.is_offline(it) || (it.is_silent && it.votes > 0));
+    let offline = if is_over { 0 } else { absent.count() };
     out.add("missing_members", "gauge", "Validators that are offline during the run.", offline);
     let commands = &StartCommands::default();
     let is_in = |phase| status.phase == phase;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files;
 use neuroshard_base::json_lines::LineCursor;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_page::{Answer, Axis, Chart, Sample, SampleLog, Scale, Series};
+use neuroshard_page::{Answer, Axis, Chart, Sample, SampleLog, Scale, Series, count, format_loss};
 
 use crate::node::status::curves::{
     Curves, HELDOUT_LOSS, LEARNING_RATE, SOURCE_LOSS, THROUGHPUT, TRAINING_LOSS,
@@ -95,11 +95,18 @@ impl FederationRecord {
 
     /// Answers "Is it learning?"
     pub fn learning(&self) -> Answer {
-        let [headline, _] = self.losses();
-        let mut answer = Answer::learning(&headline);
-        let measured = headline.points.last().map(|point| point.x);
-        if let Some(rounds) = measured.filter(|it| *it < CURRENT_SHARE * self.status.round as f64) {
-            answer.detail.push_str(&format!(" It was last measured before round {rounds:.0}."));
+        // The training loss is the same on all members, and is the one that a terminal shows.
+        let [training, heldout] = self.losses();
+        let mut answer = Answer::learning(&training);
+        if let Some(last) = heldout.points.last() {
+            // But it is only the members' claim, so bad news about the other one comes first.
+            let measured = Answer::learning(&heldout);
+            if training.points.is_empty() || measured.severity >= Severity::Warning {
+                answer = measured;
+            }
+            let loss = format_loss(last.y);
+            let rounds = count(last.x as u64, "round");
+            answer.detail.push_str(&format!(" The held-out loss was {loss} after {rounds}."));
         }
         // The node also notices a loss that is not finite, which the curves leave out.
         let Some(divergence) = &self.status.losses.divergence else { return answer };
@@ -111,7 +118,7 @@ impl FederationRecord {
         }
     }
 
-    /// The loss curves, by closed rounds. The first is the one that [`Self::learning`] judges.
+    /// The loss curves, by closed rounds.
     pub fn loss_chart(&self) -> Chart {
         let series = self.losses().into_iter().filter(|it| !it.points.is_empty()).collect();
         let rollbacks = self.work.rollbacks.iter().map(|undone| {
@@ -145,18 +152,8 @@ impl FederationRecord {
         ]
     }
 
-    /// Both losses, the more telling one first. The training loss is only the members' claim, but
-    /// the held-out loss stops where this member's trainer has stopped.
     fn losses(&self) -> [Series; 2] {
-        let heldout = self.series("held-out loss", HELDOUT_LOSS);
-        let training = self.series("training loss", TRAINING_LOSS);
-        let measured = self.curves.heldout.as_ref().map_or(0, |last| last.rounds);
-        let is_recent = measured as f64 >= RECENT_SHARE * self.status.round as f64;
-        if (heldout.points.len() >= 2 && is_recent) || training.points.is_empty() {
-            [heldout, training]
-        } else {
-            [training, heldout]
-        }
+        [self.series("training loss", TRAINING_LOSS), self.series("held-out loss", HELDOUT_LOSS)]
     }
 
     fn series(&self, name: &str, tag: &str) -> Series {
@@ -188,7 +185,3 @@ fn chart(title: &str, y: Axis, series: Vec<Series>) -> Chart {
 const LOSS_NOTE: &str = "The training loss is what the members report for their own batches. The \
     held-out loss is what this member measures for the shared weights, on text that nobody trains \
     on, whenever it starts a span. That text may be harder or easier, so compare the trends.";
-/// The held-out loss speaks for the run if it was last measured after this share of its rounds.
-const RECENT_SHARE: f64 = 0.5;
-/// The age of a loss is worth mentioning if it was measured before this share of the rounds.
-const CURRENT_SHARE: f64 = 0.75;

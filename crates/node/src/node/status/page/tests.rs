@@ -4,6 +4,7 @@ use std::net::TcpStream;
 use std::time::Instant;
 
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_diloco::dispute::{DisputedPart, TraceLevel};
 use neuroshard_page::{PageLink, RoundCell};
 use neuroshard_protocol::{Amount, Offence, Seat};
 use serde_json::{Value, json};
@@ -12,8 +13,8 @@ use tempfile::TempDir;
 use super::*;
 use crate::node::status::example;
 use crate::node::{
-    ConvictionStatus, NodePhase, ProposalStatus, RoundWait, Severity, Standing, WORK_FILE,
-    WorkTotals,
+    ConvictionStatus, KeptProof, NodePhase, ProposalStatus, RoundWait, Severity, Standing,
+    WORK_FILE, WorkTotals,
 };
 
 const NOW: u64 = 1_000_004;
@@ -133,6 +134,19 @@ fn trust_is_not_green_with_false_or_unaudited_work_and_admits_what_it_has_missed
 }
 
 #[test]
+fn a_banner_shows_the_narrowing_but_no_path_and_no_amount() {
+    let dir = directory();
+    let mut record = FederationRecord::read(dir.path()).unwrap();
+    let narrowing = vec![DisputedPart { level: TraceLevel::Tile, name: "a row".into(), among: 9 }];
+    let conviction = &mut record.status.convictions[0];
+    conviction.lost = Amount(800_000);
+    conviction.proof = Some(KeptProof { path: "/secret".into(), finding: "a".into(), narrowing });
+    let banner = format!("{:?}", record.frauds());
+    assert!(!banner.contains("secret") && !banner.contains("NEURO"), "{banner}");
+    assert!(record.member_page(&commands(), NOW).render().contains("→ a row (1 of 9 tiles)"));
+}
+
+#[test]
 fn only_a_fraud_proof_is_called_cheating() {
     let dir = directory();
     let mut record = FederationRecord::read(dir.path()).unwrap();
@@ -167,12 +181,12 @@ fn the_most_severe_duty_is_shown_with_its_command() {
     let changes = "remove david".into();
     let backers = Vec::new();
     status.proposals.push(ProposalStatus { id, changes, backers, votes: 1, total_votes: 4 });
-    assert_eq!(duty(&status), expect("Yes: decide on a proposal", "vote abc"));
+    assert_eq!(duty(&status), expect("Yes: proposal awaits your vote", "vote abc"));
     status.has_trainer = false;
     status.audits.due_moves = 1;
-    assert_eq!(duty(&status), expect("Yes: start the trainer", "start trainer"));
+    assert_eq!(duty(&status), expect("Yes: trainer needed for a dispute", "start trainer"));
     status.phase = NodePhase::Stopped;
-    assert_eq!(duty(&status), expect("Yes: start this node", "start node"));
+    assert_eq!(duty(&status), expect("Yes: stopped", "start node"));
     assert_eq!(status.duty(&commands(), NOW).severity, Severity::Critical);
     let finished = NodeStatus { phase: NodePhase::Stopped, wait: RoundWait::Nothing, ..example() };
     assert_eq!(duty(&finished), expect("No", "chat now"));

@@ -21,6 +21,8 @@ use crate::node::{ConvictionStatus, KeptProof, MemberStatus, short_id};
 
 /// A node's history with its file. A failure to write loses history, but never stops the node.
 pub(crate) struct WorkLog {
+    /// The convictions that are new, and again those whose proofs are, until they are reported.
+    pub news: Vec<ConvictionStatus>,
     pub(super) history: WorkHistory,
     file: Option<AppendFile>,
     /// This node's key.
@@ -44,7 +46,7 @@ impl WorkLog {
         let warn =
             |error: &_| tracing::warn!("cannot record rounds in {}: {error}", path.display());
         let (history, file) = opened.inspect_err(warn).unwrap_or_default();
-        let mut log = Self { history, file, own };
+        let mut log = Self { news: Vec::new(), history, file, own };
         log.add(&Entry::Header { version: VERSION, federation });
         log
     }
@@ -220,6 +222,7 @@ impl WorkLog {
         {
             self.add(&Entry::False { row, round });
         }
+        self.news.push(status.clone());
         self.add(&Entry::Conviction(Box::new(status)));
     }
 
@@ -250,6 +253,7 @@ impl WorkLog {
                 && known.proof.as_ref() != Some(kept)
             {
                 let completed = ConvictionStatus { proof: Some(kept.clone()), ..known.clone() };
+                self.news.extend(known.proof.is_none().then(|| completed.clone()));
                 self.add(&Entry::Conviction(Box::new(completed)));
             }
         }

@@ -1,5 +1,7 @@
 //! Collects what a node does, and writes its status.
 
+mod blocks;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,34 +13,31 @@ use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::metrics::{MetricsRecord, StepRecord};
 use neuroshard_base::plot::format_si;
-use neuroshard_diloco::diloco::scheduled_lr;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::participant::{Inventory, Orders};
 use neuroshard_protocol::replica::Replica;
-use neuroshard_protocol::{
-    Amendment, BlobRef, Block, Ledger, LedgerEvent, MAX_MEMBERS, Member, Payload, Seat,
-};
+use neuroshard_protocol::{Amendment, BlobRef, Ledger, MAX_MEMBERS, Member, Seat};
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::Plan;
 use tokio::sync::watch;
 
-use super::audit_log::EventSource;
 use super::curves::CurveLog;
-use super::events::{describe_amendment, describe_effect, explain_own_slashing};
+use super::events::log::EventLog;
+use super::events::states::StateWatch;
 use super::from_ledger::{counted_tokens, missing};
 use super::health::NodeProcess;
-use super::log::StatusLog;
 use super::losses::LossStatus;
-use super::round_log::{Closing, RoundLog};
+use super::round_log::RoundLog;
 use super::watchdog::Watchdog;
 use super::work::WorkLog;
 use super::{short_id, stop_time, unix_time};
 use crate::node::address_book::{name_with_key, volunteer_name};
 use crate::node::{
-    AuditsStatus, ChecksStatus, Error, FundsStatus, HostStatus, KeptProof, MemberStatus, NodePhase,
-    NodeStatus, PageServer, ProposalStatus, Report, RoundWait, StartCommands, ToleranceStatus,
+    AuditsStatus, ChecksStatus, Error, FundsStatus, HostStatus, KeptProof, LocalEvent,
+    MemberStatus, NodePhase, NodeStatus, PageServer, ProposalStatus, RoundWait, StartCommands,
+    ToleranceStatus,
 };
 use crate::p2p::{Network, RELEASE};
 
@@ -57,8 +56,10 @@ pub(crate) struct Reporter {
     plan: Option<Plan>,
     process: NodeProcess,
     commands: StartCommands,
-    report: Report,
-    log: StatusLog,
+    events: EventLog,
+    states: StateWatch,
+    /// The new members whose names have not arrived yet, and since when.
+    joining: Vec<(PeerId, Instant)>,
     curves: CurveLog,
     watchdog: Watchdog,
     begun: Instant,
@@ -112,7 +113,7 @@ impl Reporter {
         genesis: &Genesis,
         own: Member,
         commands: StartCommands,
-        report: Report,
+        mut events: EventLog,
     ) -> Self {
         let federation = genesis.hash();
         let earlier = NodeStatus::read(&dir).filter(|status| status.federation == federation);
@@ -120,6 +121,7 @@ impl Reporter {
         let convictions = earlier.iter().flat_map(|status| &status.convictions);
         // The member list no longer has those who were removed.
         let convicted: Vec<_> = convictions.map(|it| (it.id, it.name.clone())).collect();
+        events.records = earlier.iter().flat_map(|status| status.events.clone()).collect();
         let (rounds, contribution, audits, members, losses) = earlier
             .map(|it| (it.rounds, it.contribution, it.audits, it.members, it.losses))
             .unwrap_or_default();
@@ -127,6 +129,7 @@ impl Reporter {
         Self {
             curves: CurveLog::open(&dir),
             work: WorkLog::open(&dir, federation, own.key),
+            process: NodeProcess::current(&dir),
             dir,
             federation,
             member: own.key,
@@ -136,10 +139,10 @@ impl Reporter {
             genesis: genesis.clone(),
             sizes: genesis.model_sizes().unwrap_or_default(),
             plan: genesis.plan(Hash([0; 32])).ok(),
-            process: NodeProcess::current(),
             commands,
-            report,
-            log: StatusLog::default(),
+            events,
+            states: StateWatch::default(),
+            joining: Vec::new(),
             watchdog: Watchdog::default(),
             begun: Instant::now(),
             started: unix_time(),
@@ -185,94 +188,9 @@ impl Reporter {
         }
     }
 
-    /// Notes a decided block, before its events.
-    pub fn note_block(&mut self, block: &Block) {
-        let backed = block.transactions.iter().filter_map(|signed| match &signed.payload {
-            Payload::Back { amendment, .. } => Some(Amendment::clone(amendment)),
-            _ => None,
-        });
-        self.backed = backed.collect();
-    }
-
-    /// Records an event, and logs it if it matters. The replica has applied its block.
-    pub fn note_event(&mut self, replica: &Replica<Tendermint>, event: &LedgerEvent) {
-        let ledger = replica.ledger();
-        let before = replica.previous_ledger().unwrap_or(ledger);
-        if let LedgerEvent::MemberJoined { seat, member } = *event
-            && ledger.members().get(seat).is_some_and(Member::is_volunteer)
-        {
-            self.set_names([(member, volunteer_name(&member))].into_iter());
-        }
-        let name = |id: &PeerId| name_in(&self.names, id);
-        self.work.note_event(event, before, ledger, name);
-        // Volunteers come and go all the time, which is no sanction.
-        let is_routine = matches!(event, LedgerEvent::MemberRemoved { member }
-            if before.members().by_key(member).is_some_and(Member::is_volunteer));
-        let source = EventSource { ledger, before, genesis: &self.genesis };
-        if !is_routine && let Some(entry) = self.audits.note(event, &source, name) {
-            (self.report)(&format!("audit: {}", entry.text));
-        }
-        match describe_effect(event, &self.sizes, name) {
-            Some(line) => (self.report)(&line),
-            None => tracing::debug!("{event:?}"),
-        }
-        match *event {
-            LedgerEvent::RoundClosed { round } => self.add_round(replica, round),
-            LedgerEvent::OuterStateDiffers { round, member } => {
-                self.rounds.refuse(round, member, "it started from another outer state".into());
-            }
-            LedgerEvent::SpanAttested { span, auditor } if auditor == self.member => {
-                // The attestation may have settled it.
-                let record = ledger.spans().get(&span).or(before.spans().get(&span));
-                let batches = record.map_or(0, |record| record.batches);
-                self.rounds.add_replay(batches.saturating_mul(ledger.rules().batch_tokens));
-            }
-            LedgerEvent::Convicted(own) if own.seat == self.seat => {
-                let convictions = ledger.convictions().recent().iter();
-                let slashings = convictions.filter(|it| it.seat == self.seat).count();
-                (self.report)(&format!(
-                    "warning: THIS MEMBER was slashed and suspended: {}, in round {}. {}",
-                    own.offence,
-                    own.round,
-                    explain_own_slashing(own.offence, slashings)
-                ));
-            }
-            LedgerEvent::Amended { id, from } => {
-                let changes = describe_amendment(id, before, &self.backed, &name);
-                (self.report)(&format!("amendment accepted: {changes} (in force by round {from})"));
-                self.curves.annotate(from, changes);
-                if ledger.sources() != before.sources() {
-                    self.losses.since = from;
-                }
-            }
-            LedgerEvent::RolledBack { cancelled, .. } => self.losses.since = cancelled + 1,
-            _ => {}
-        }
-    }
-
-    /// Adds the rounds that closed between the last saved status and a crash.
-    pub fn recover_rounds(&mut self, replica: &Replica<Tendermint>) {
-        let Some(first) = self.saved_round else { return };
-        self.work.recover(replica.ledger(), first);
-        for (round, _) in replica.ledger().rounds().iter().filter(|(round, _)| *round >= first) {
-            self.add_round(replica, round);
-        }
-    }
-
-    fn add_round(&mut self, replica: &Replica<Tendermint>, round: u64) {
-        let ledger = replica.ledger();
-        let Some(closed) = ledger.rounds().closed(round) else { return };
-        let is_current = replica.is_current() && replica.blocks_behind() <= 1;
-        let overlap = self.genesis.outer.overlap_steps as f64 / closed.plan.steps.max(1) as f64;
-        let closing = Closing { seat: self.seat, is_current, overlap };
-        let Some(done) = self.rounds.close(ledger, closed, &closing) else { return };
-        let lr = |plan| scheduled_lr(plan, &closed.plan.schedule, 0);
-        done.lr = self.plan.as_ref().map_or(0.0, lr);
-        let next_size = usize::from(closed.plan.size) + 1;
-        done.grown_to = self.sizes.get(next_size).map(Dims::parameters).filter(|_| closed.grows);
-        if round >= self.curves.curves.last_step {
-            self.curves.add(&MetricsRecord::Step(done.record(counted_tokens(ledger))));
-        }
+    /// Notes that a peer's node has sent a message, and so works.
+    pub fn note_message(&mut self, from: PeerId) {
+        self.watchdog.hear(from, self.begun.elapsed());
     }
 
     /// The name of a member, or the first digits of its key.
@@ -313,7 +231,7 @@ impl Reporter {
         }
     }
 
-    /// Writes the status if it is due or the node has come to this `end`, and logs the changes.
+    /// Writes the status if it is due or the node has come to this `end`, and reports its changes.
     pub fn write(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) {
         // Its size grows with the members.
         let interval = WRITE_INTERVAL * view.replica.ledger().pace_factor();
@@ -321,22 +239,31 @@ impl Reporter {
             return;
         }
         self.written_at = Instant::now();
-        let status = self.status(view, end);
-        for line in self.log.lines(&status, &self.commands).iter() {
-            (self.report)(line);
+        let mut status = self.status(view, end);
+        self.report_waiting(end.is_some());
+        for change in self.states.follow(&status, &self.commands) {
+            self.events.add(LocalEvent::State(change).into());
         }
+        self.events.record(status.height);
+        status.events.clone_from(&self.events.records);
         files::optional(&self.dir, || status.write(&self.dir));
         self.latest.send_replace(Some(Arc::new(status)));
     }
 
     fn status(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) -> NodeStatus {
         let ledger = view.replica.ledger();
-        self.members = self.members(view);
+        let deciding = view.replica.is_deciding().then(|| ledger.height());
+        let is_halted =
+            self.watchdog.is_halted(deciding, ledger.pace_factor(), self.begun.elapsed());
+        self.members = self.members(view, is_halted);
         self.work.follow_members(&self.members);
         self.audits.follow(ledger, self.seat, view.orders);
         let checks = (view.checks)();
-        let phase =
-            if end.is_some() { NodePhase::Stopped } else { self.phase(view, checks.as_ref()) };
+        let phase = if end.is_some() {
+            NodePhase::Stopped
+        } else {
+            self.phase(view, checks.as_ref(), is_halted)
+        };
         let rules = ledger.rules();
         let state = view.inventory.states.keys().next_back().copied();
         let snapshot = view.orders.training.as_ref().map(|order| order.snapshot);
@@ -367,7 +294,7 @@ impl Reporter {
             round: ledger.open_round(),
             wait: RoundWait::new(ledger),
             stalled_seconds: self.stalled_seconds(ledger, phase),
-            missing: missing(ledger),
+            missing: missing(ledger, self.member, view.inventory),
             members: self.members.clone(),
             counted_tokens: counted_tokens(ledger),
             total_tokens: ledger.charter().total_batches.saturating_mul(rules.batch_tokens),
@@ -387,6 +314,7 @@ impl Reporter {
             losses: self.follow_losses(ledger),
             incident: self.incident.clone(),
             rounds: self.rounds.closed.iter().cloned().collect(),
+            events: Vec::new(),
         }
     }
 
@@ -397,9 +325,15 @@ impl Reporter {
         self.losses.clone()
     }
 
-    fn members(&self, view: &NodeView) -> Vec<MemberStatus> {
+    fn members(&mut self, view: &NodeView, is_halted: bool) -> Vec<MemberStatus> {
         let ledger = view.replica.ledger();
         let peers = view.network.peers();
+        // Only invited members announce their heights to each other.
+        let is_invited =
+            |key: &PeerId| ledger.members().by_key(key).is_some_and(|it| !it.is_volunteer());
+        let mut announcing = view.network.connected();
+        announcing.retain(|peer| is_invited(peer) && is_invited(&self.member));
+        let silent = self.watchdog.silent(&announcing, ledger.pace_factor(), self.begun.elapsed());
         let member = |record: &Member| {
             let before = self.members.iter().find(|member| member.seat == record.seat);
             let member = MemberStatus::new(ledger, record, self.name(&record.key), before);
@@ -409,6 +343,10 @@ impl Reporter {
             let Some(peer) = peers.get(&record.key) else { return member };
             MemberStatus {
                 route: peer.route.map(|address| address.to_string()),
+                is_silent: silent.contains(&record.key),
+                withholds_vote: is_halted
+                    && record.is_validator()
+                    && !view.replica.has_vote_from(&record.key),
                 round_trip: peer.round_trip.map(|time| time.as_secs_f64()),
                 reached_us: peer.reached_us.map(seconds_since_1970),
                 received_bytes: peer.received_bytes,
@@ -423,18 +361,21 @@ impl Reporter {
         members
     }
 
-    fn phase(&mut self, view: &NodeView, checks: Option<&ChecksStatus>) -> NodePhase {
+    fn phase(
+        &mut self,
+        view: &NodeView,
+        checks: Option<&ChecksStatus>,
+        is_halted: bool,
+    ) -> NodePhase {
         let replica = view.replica;
         let ledger = view.replica.ledger();
-        let connected = view.network.connected();
+        let mut connected = view.network.connected();
+        connected.retain(|peer| !self.members.iter().any(|it| it.id == *peer && it.is_silent));
         let has_quorum = ledger
             .members()
             .has_two_thirds(|it| it.key == self.member || connected.contains(&it.key));
         let is_relayed =
             self.watchdog.has_survived(connected, ledger.height()) && replica.is_current();
-        let deciding = replica.is_deciding().then(|| ledger.height());
-        let is_halted =
-            self.watchdog.is_halted(deciding, ledger.pace_factor(), self.begun.elapsed());
         let has_last_state = view.inventory.states.contains_key(&ledger.open_round());
         let Some(own) = ledger.members().by_key(&self.member) else { return NodePhase::Removed };
         let is_abstaining = own.is_validator() && !replica.is_voting();
