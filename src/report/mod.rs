@@ -48,8 +48,8 @@ pub fn diagnose(paths: &[PathBuf]) -> Result<Vec<String>, Diagnostic> {
     Ok(all)
 }
 
-/// Why more of the same training would harm the run in `dir`, in the words of its page: it overfits,
-/// diverges, or is worse than its parent. `None` also if its metrics cannot be read.
+/// Why more of the same training would harm the run in `dir`, in the words of its page: it
+/// overfits, diverges, or is worse than its parent. `None` also if its metrics cannot be read.
 pub fn setback(dir: &Path) -> Option<String> {
     answers::setback(&TrainingRun::read(dir, String::new()).ok()?)
 }

@@ -74,7 +74,7 @@ fn a_run_on_the_working_directory_resumes_and_is_not_data_for_others() {
     fs::write(dir.join("nohup.out"), "step 2").unwrap();
     run(dir, "status runs/a --out report.html").ok();
     let resumed = run(dir, &format!("{first}2")).ok();
-    assert!(resumed.stdout.contains("book.txt: "), "{}", resumed.stdout);
+    assert!(resumed.stdout.contains("book.txt.\n"), "{}", resumed.stdout);
     run(dir, &format!("{train} --out runs/b")).ok();
     let hash = |name: &str| crate::process::state_hash(&dir.join(name));
     assert_eq!(hash("runs/a"), hash("runs/b"));

@@ -189,7 +189,7 @@ fn a_run_without_memory_for_the_copy_saves_the_same_state_synchronously() {
     let (short, hash) = run("short", needed_mib - 2.0);
     assert!(short.contains("synchronous") && !ample.contains("synchronous"), "{short}");
     assert_eq!(hash, expected);
-    assert!(ample.contains("\nsample") && !short.contains("\nsample"), "it copies the weights");
+    assert!(ample.contains("writes:") && !short.contains("writes:"), "it copies the weights");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The text that `plan` prints: the answers that everybody wants and, with `--verbose`, the details.
+//! The text that `plan` prints: what everybody wants to know and, with `--verbose`, the details.
 
 use neuroshard_base::plot::{format_bytes, format_duration, format_number, format_si};
 use neuroshard_train::model::ActivationMode;

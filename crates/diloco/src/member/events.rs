@@ -118,9 +118,6 @@ pub struct RoundReport {
 impl TrainingEvent {
     /// Its severity and its wording. Only the node knows the `name` of every member.
     pub fn notice(&self, name: &dyn Fn(&PeerId) -> String) -> Notice {
-        let rounds = |span: &SpanId, end: u64| {
-            format!("{}, rounds {} to {}", name(&span.author), span.first, end.saturating_sub(1))
-        };
         match self {
             Self::SpanStarted { member, round, step, .. } => Notice::routine(format!(
                 "training for {} from step {step}: a span begins at round {round}",
@@ -167,7 +164,7 @@ impl TrainingEvent {
                     Some(AuditFinding::Differs { round, .. }) => differs(*round),
                     None => Notice::warning(NOT_REPLAYED),
                 };
-                result_of(&format!("audit of {}", rounds(span, *end)), notice, *time)
+                result_of(&format!("audit of {}", describe_span(span, *end, name)), notice, *time)
             }
             Self::Checked(CheckResult { span, end, outcome, time }) => {
                 let notice = match outcome {
@@ -175,7 +172,7 @@ impl TrainingEvent {
                     CheckOutcome::Failed { round } => differs(*round),
                     CheckOutcome::Void(_) => Notice::routine(NOT_REPLAYED),
                 };
-                result_of(&format!("check of {}", rounds(span, *end)), notice, *time)
+                result_of(&format!("check of {}", describe_span(span, *end, name)), notice, *time)
             }
             Self::Moved { dispute: DisputeId { span, challenger, .. }, action, time } => {
                 let parties = format!("{} with {}", name(challenger), name(&span.author));
@@ -208,6 +205,10 @@ impl RoundReport {
         }
         Notice::routine(text)
     }
+}
+
+fn describe_span(span: &SpanId, end: u64, name: &dyn Fn(&PeerId) -> String) -> String {
+    format!("{}, rounds {} to {}", name(&span.author), span.first, end.saturating_sub(1))
 }
 
 /// It is routine here, because the node reports the challenge or the dismissal that follows.
