@@ -40,7 +40,7 @@ pub(super) fn learning(run: &TrainingRun, findings: &[Finding]) -> (Answer, [Ser
     }
     let by_training = Answer::learning(&training);
     let mut answer = Answer::learning(&held_out);
-    if let Some((eval, ..)) = run.steps.evals.last().filter(|(eval, ..)| eval.step < run.step()) {
+    if let Some(eval) = run.steps.evals.last().filter(|eval| eval.step < run.step()) {
         answer.detail += &format!(" It was last measured after step {}.", format_count(eval.step));
     }
     for (headline, verdict) in [

@@ -120,20 +120,20 @@ impl<'a> Curve<'a> {
         // A continued run raises the learning rate again, and so at first falls behind its parent.
         let inherited = usize::from(self.steps.parent_eval().is_some());
         let evals = &self.steps.evals[inherited..];
-        let (best, held_out) = least(evals.iter().map(|(eval, ..)| eval.loss))?;
-        let (last, ..) = evals.last()?;
+        let (best, held_out) = least(evals.iter().map(|eval| eval.loss))?;
+        let last = evals.last()?;
         let falls = self.losses.last()? <= &least(self.losses.iter().copied())?.1;
         // At a high learning rate, the held-out loss jitters. A rise must last, and be larger.
         let before = evals[best.saturating_sub(PARTS)..=best].windows(2);
-        let jitter = before.map(|pair| pair[1].0.loss - pair[0].0.loss).fold(0.0, f64::max);
+        let jitter = before.map(|pair| pair[1].loss - pair[0].loss).fold(0.0, f64::max);
         let limit = (HELD_OUT_RISE * held_out).max(held_out + 2.0 * jitter);
-        let rises = evals.iter().rev().take(2).all(|(eval, ..)| eval.loss > limit);
+        let rises = evals.iter().rev().take(2).all(|eval| eval.loss > limit);
         (falls && rises).then(|| {
             format!(
                 "The held-out loss was lowest after step {} ({}) and is now {}, while the \
                  training loss keeps falling: the model is overfitting. Add more text, or train \
                  for fewer steps.",
-                evals[best].0.step,
+                evals[best].step,
                 loss(held_out),
                 loss(last.loss)
             )
@@ -143,7 +143,7 @@ impl<'a> Curve<'a> {
     /// A continued run that has ended with a higher held-out loss than its parent.
     fn worse_than_parent(&self) -> Option<String> {
         let before = self.steps.parent_eval()?.loss;
-        let (last, ..) = self.steps.evals.last()?;
+        let last = self.steps.evals.last()?;
         let is_over = self.setting("train.steps").parse() == Ok(last.step);
         let training =
             self.losses.last().copied().or(self.steps.steps.last().map(|it| it.0.loss))?;

@@ -23,7 +23,7 @@ pub(super) fn blocks(runs: &[TrainingRun]) -> Vec<PageBlock> {
         values: runs.iter().map(value).collect(),
     };
     let of_loss = |x: f64| x.is_finite().then(|| format_number(x, 5));
-    let held_out = |run: &TrainingRun| run.steps.evals.last().map(|eval| eval.0);
+    let held_out = |run: &TrainingRun| run.steps.evals.last().copied();
     let mut columns = vec![
         column("run", &|run| Some(run.name.clone())),
         column("held-out loss", &|run| of_loss(held_out(run)?.loss)),

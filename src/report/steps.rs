@@ -16,8 +16,8 @@ use neuroshard_page::{Downsampled, Points};
 pub(super) struct Steps {
     /// A sample of the steps, with the seconds of training that had passed after each.
     pub steps: Downsampled<(StepRecord, f64)>,
-    /// A sample of the evaluations, with tokens trained on and seconds before each.
-    pub evals: Downsampled<(EvalRecord, f64, f64)>,
+    /// A sample of the evaluations.
+    pub evals: Downsampled<EvalRecord>,
     pub curves: Curves,
     pub totals: StepTotals,
     /// Problems found while reading.
@@ -109,7 +109,7 @@ impl Steps {
             MetricsRecord::Eval(eval) => {
                 let tokens = self.tokens_at(eval.step);
                 self.curves.held_out_loss.add([tokens, eval.loss]);
-                self.evals.sample((eval, tokens, self.totals.seconds));
+                self.evals.sample(eval);
                 self.totals.seconds += eval.seconds();
             }
             MetricsRecord::SourceEval(eval) => {
@@ -129,7 +129,7 @@ impl Steps {
         let own = (first.tokens_per_s * first.seconds()).round() as u64;
         let inherited = first.tokens.saturating_sub(own);
         self.curves = Curves::default();
-        if let Some((eval, ..)) = self.evals.last() {
+        if let Some(eval) = self.evals.last() {
             self.curves.held_out_loss.add([inherited as f64, eval.loss]);
         }
         inherited
@@ -137,7 +137,7 @@ impl Steps {
 
     /// The evaluation before the first step, if the run continues another one.
     pub fn parent_eval(&self) -> Option<EvalRecord> {
-        let (eval, ..) = self.evals.first()?;
+        let eval = self.evals.first()?;
         let (first, _) = self.steps.first()?;
         (eval.step < first.step).then_some(*eval)
     }
