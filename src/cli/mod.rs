@@ -54,8 +54,9 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use federation::member_config;
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::event::Level;
 use output::Stdout;
-use terminal::{OutputMode, ScreenLine, Tone};
+use terminal::OutputMode;
 use warnings::WarningStyle;
 
 /// Train and use language models, alone or together with labs that need not trust each other.
@@ -249,19 +250,14 @@ fn keep_verdict(
 
 /// Prints a failure, followed by `notes`.
 fn print_error(failure: &Failure, notes: &[&str]) {
-    let text = error_text("error", failure, notes);
-    if terminal::is_live() {
-        terminal::show(&ScreenLine::event_with_details(Tone::Bad, &text));
-    } else {
-        output::print_to_stderr(text);
-    }
+    events::print_message(Level::Error, &error_text(failure, notes));
 }
 
 /// The lines of a failure. Control characters are replaced, since a message may quote a file or
 /// another node.
-fn error_text(label: &str, failure: &Failure, notes: &[&str]) -> String {
-    let notes: String = notes.iter().map(|note| format!("  {note}\n")).collect();
-    output::printable(&format!("{label}: {}\n{notes}", failure.report()))
+fn error_text(failure: &Failure, notes: &[&str]) -> String {
+    let notes: String = notes.iter().map(|note| format!("\n  {note}")).collect();
+    output::printable(&(failure.report() + &notes))
 }
 
 /// Whether this build has the commands of federations.
@@ -288,7 +284,7 @@ mod tests {
     #[test]
     fn errors_cannot_inject_terminal_escapes() {
         let error = Failure::new("no model \u{1b}[2J\u{9b}2J;\n\tname another");
-        let text = error_text("error", &error, &[]);
-        assert_eq!(text, "error: no model \u{fffd}[2J\u{fffd}2J;\n\tname another\n");
+        let text = error_text(&error, &[]);
+        assert_eq!(text, "no model \u{fffd}[2J\u{fffd}2J;\n\tname another");
     }
 }

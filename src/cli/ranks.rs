@@ -100,7 +100,7 @@ fn print_error(rank: &Rank, error: &Failure) {
     let host = |&r: &usize| Some(format!("rank {r} is on host {}", rank.host(r)?));
     let hosts = named.iter().take(MAX_HOSTS).filter_map(host).collect::<Vec<_>>().join(", ");
     let notes = if hosts.is_empty() { &[][..] } else { &[hosts.as_str()] };
-    print_to_stderr(error_text(&label, error, notes));
+    print_to_stderr(format_args!("{label}: {}\n", error_text(error, notes)));
 }
 
 fn role(error: &Failure) -> Role {

@@ -107,7 +107,7 @@ fn answer(
         Ok(AnswerEnding::ContextFull) => {
             format!("(stopped at the end of the context of {context} tokens{more})\n\n")
         }
-        Err(error) => error_text("error", &error.into(), &[]),
+        Err(error) => format!("error: {}\n", error_text(&error.into(), &[])),
     });
     Ok(())
 }
