@@ -214,8 +214,8 @@ fn split_weights_are_downloaded_but_cannot_leave_their_directory() {
 fn each_failure_has_its_own_advice() {
     let mut hub = TestHub::start();
     let advice = |hub: &TestHub, name| hub.download(name).unwrap_err().to_string();
-    assert!(advice(&hub, "a/gated").contains("Accept its terms"));
-    assert!(advice(&hub, "a/missing").contains("Check the spelling"));
+    assert!(advice(&hub, "a/gated").contains("accept its terms"));
+    assert!(advice(&hub, "a/missing").contains("check the spelling"));
     assert!(advice(&hub, "a/b@v9").contains("no such revision"));
     hub.state.lock().unwrap().files.remove("model.safetensors");
     assert!(advice(&hub, "a/b").contains("has no model.safetensors"));

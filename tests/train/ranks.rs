@@ -305,12 +305,19 @@ fn disagreeing_rank_is_identified() {
                         train::check_equal(world.as_ref(), "another hat", "swap it", &value)
                             .unwrap_err();
                     let text = error.to_string();
-                    let want = format!("rank {odd} has another hat than the {others}");
+                    let want = format!("rank {odd} has another hat than the {others}; swap it");
                     assert_eq!(text, want);
                 });
             }
         });
     }
+}
+
+#[test]
+fn two_ranks_that_disagree_get_a_whole_sentence() {
+    let error = Error::RanksDiffer { what: "more", remedy: "swap it", ranks: vec![1], alike: 0 };
+    let want = "rank 1 has more than the others (no majority shows which is right); swap it";
+    assert_eq!(error.to_string(), want);
 }
 
 #[test]

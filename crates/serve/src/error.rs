@@ -24,7 +24,8 @@ pub enum Error {
     NoReceipt,
     /// The receipt has this unsupported version.
     #[error(
-        "`neuroshard` has version {0}, but this program reads {own}",
+        "`neuroshard` has version {0}, but this program reads {own}; audit it with the server's \
+         release",
         own = CompletionReceipt::VERSION
     )]
     Version(Value),

@@ -28,7 +28,7 @@ use neuroshard_base::crypto::{ByteSlice, ByteTree, Domain, GROUP_BYTES, Hash};
 use neuroshard_base::files;
 use rayon::prelude::*;
 
-use super::shard_header::ShardHeader;
+use super::shard_header::{HeaderError, ShardHeader};
 use crate::DataError;
 
 /// The flag of a stored token that the model reads but does not learn to predict. Because it is
@@ -161,8 +161,12 @@ impl Mapping {
         // Not through the mapping, where an I/O error would raise SIGBUS.
         let mut header = [0; ShardHeader::BYTES];
         (&file).read_exact(&mut header).map_err(DataError::read(path))?;
-        let header =
-            ShardHeader::parse(&header).map_err(|e| fail(0..header_bytes, e.to_string()))?;
+        let header = ShardHeader::parse(&header).map_err(|error| match error {
+            HeaderError::Version(versions) => {
+                DataError::Version { path: path.to_owned(), versions }
+            }
+            error => fail(0..header_bytes, error.to_string()),
+        })?;
         if !agrees(&header) {
             return Err(fail(0..header_bytes, "its header does not match the manifest".into()));
         }

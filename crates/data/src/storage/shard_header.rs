@@ -1,6 +1,7 @@
 //! The first 64 bytes of a token shard.
 
 use neuroshard_base::crypto::{ByteTree, Hash};
+use neuroshard_base::diagnostic::OtherVersion;
 
 /// The contents of the header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,8 +19,8 @@ pub(crate) enum HeaderError {
     Truncated,
     #[error("not a token shard")]
     Magic,
-    #[error("version {0}, but this program reads version {VERSION}; prepare the data again")]
-    Version(u32),
+    #[error("{0}")]
+    Version(OtherVersion),
     #[error("corrupt: tokens of {0} bytes")]
     TokenBytes(u32),
     #[error("corrupt: the header's padding is not zero")]
@@ -42,9 +43,7 @@ impl ShardHeader {
             return Err(HeaderError::Magic);
         }
         let version = word(8);
-        if version != VERSION {
-            return Err(HeaderError::Version(version));
-        }
+        OtherVersion::check(version, VERSION).map_err(HeaderError::Version)?;
         let token_bytes = word(12);
         if token_bytes != 2 && token_bytes != 4 {
             return Err(HeaderError::TokenBytes(token_bytes));

@@ -105,7 +105,7 @@ fn every_flipped_bit_is_found_and_located() {
 #[test]
 fn a_manifest_or_shard_of_another_version_is_refused() {
     let (_dir, out) = prepared();
-    let refusal = "version 1, but this program reads version 2; prepare the data again";
+    let refusal = "reads version 2, so it is from an older release; remove its directory and prep";
     let shard = out.join("shard-000000.tokens");
     let mut bytes = fs::read(&shard).unwrap();
     bytes[8] = 1;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use hyper::StatusCode;
 use neuroshard_base::crypto::PeerId;
-use neuroshard_base::diagnostic::Diagnose;
+use neuroshard_base::diagnostic::{Diagnose, OtherVersion};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::files::DirLock;
@@ -60,8 +60,8 @@ pub enum SalesError {
     #[error("{0}: {1}; restore it from a backup, or remove it")]
     Damaged(PathBuf, serde_json::Error),
     /// The accounts file has another version.
-    #[error("{0} has version {1}, but this program reads version {VERSION}; remove it")]
-    Version(PathBuf, u32),
+    #[error("{0} has {1}, or remove the file")]
+    Version(PathBuf, OtherVersion),
     /// The accounts are those of another seat, whose payments say nothing about this one's.
     #[error("{path} has the customers of {found}, but this node has {own}; move it elsewhere")]
     OtherSeat { path: PathBuf, found: Seat, own: Seat },
@@ -269,7 +269,10 @@ impl Book {
         let path = path.to_owned();
         match serde_json::from_slice::<Self>(&bytes) {
             Err(error) => Err(SalesError::Damaged(path, error)),
-            Ok(book) if book.version != VERSION => Err(SalesError::Version(path, book.version)),
+            Ok(book) if book.version != VERSION => Err(SalesError::Version(
+                path,
+                OtherVersion { found: book.version.into(), own: VERSION.into() },
+            )),
             Ok(book) if book.seat != seat => {
                 Err(SalesError::OtherSeat { path, found: book.seat, own: seat })
             }

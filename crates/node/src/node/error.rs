@@ -302,3 +302,18 @@ impl Error {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use neuroshard_base::diagnostic::Section;
+
+    use super::*;
+
+    #[test]
+    fn a_ledger_of_another_release_is_not_taken_for_damage() {
+        let error = Error::from(SnapshotError::Version(OtherVersion { found: 1, own: 2 }));
+        let diagnostic = error.diagnose();
+        assert_eq!(diagnostic.remedy(), Some(LAST_RELEASE));
+        assert_eq!(diagnostic.section(), Some(Section::Upgrade));
+    }
+}

@@ -362,8 +362,9 @@ fn unsupported_version_is_reported() {
         let (path, _) = State::at(3).write(dir.path());
         forge(&path, "\"version\": 3", &format!("\"version\": {version}"));
         let text = refused(&path);
-        let reason = "of the checkpoint format, but this program reads version 3";
-        assert!(text.contains(&format!("version {version} {reason}")), "{text}");
+        let age = if version < 3 { "an older" } else { "a newer" };
+        let reason = format!("but this program reads version 3, so it is from {age} release");
+        assert!(text.contains(&format!("version {version}, {reason}")), "{text}");
     }
 }
 

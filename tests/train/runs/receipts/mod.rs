@@ -215,5 +215,5 @@ fn changed_files_are_rejected() {
     let newer = text.replacen("\"version\":1", "\"version\":2", 1);
     fs::write(&changed, newer).unwrap();
     let refused = SegmentReceiptLog::read(&changed).unwrap_err().to_string();
-    assert!(refused.contains("line 1: made by another version"), "{refused}");
+    assert!(refused.contains("from a newer release"), "{refused}");
 }
