@@ -73,7 +73,7 @@ impl LivePage {
         let Some((notices, thread)) = self.running else { return };
         let is_finished = matches!(result, Ok(Some(outcome)) if outcome.step >= self.last_step);
         let state = if is_finished { RunState::Finished } else { RunState::Stopped };
-        let failure = result.err().map(|error| error_chain::one_line(error));
+        let failure = result.err().map(ToString::to_string);
         _ = notices.send(Notice::Ended { state, failure });
         // The file system may be down, which must not keep the process alive.
         let deadline = Instant::now() + MAX_FINAL_WAIT;

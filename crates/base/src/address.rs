@@ -7,6 +7,8 @@ use std::{fmt, io};
 use borsh::{BorshDeserialize, BorshSerialize};
 use serde::{Deserialize, Serialize};
 
+use crate::diagnostic::Diagnose;
+
 /// `HOST:PORT` for a node's UDP port, or `tcp://HOST:PORT` for its relay. A host name stays a name,
 /// because the IP address behind it may change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -25,6 +27,8 @@ pub struct NodeAddress {
      [2001:db8::7]:4919 or, for a relay, tcp://login.example.org:443"
 )]
 pub struct AddressError(String);
+
+impl Diagnose for AddressError {}
 
 impl NodeAddress {
     pub fn host(&self) -> &str {

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::error_chain::{self, abbreviate};
-use crate::{address, crypto, files, limits, validation};
+use crate::limits;
 
 /// An error that can state its remedy, its page of the documentation and who is at fault.
 pub trait Diagnose: Error + Sized + 'static {
@@ -376,15 +376,6 @@ impl Diagnose for OtherVersion {
     }
 }
 
-impl Diagnose for validation::ValidationErrors {
-    fn diagnose(&self) -> Diagnostic {
-        Diagnostic::new(self).blaming(Blame::Settings)
-    }
-}
-
-impl Diagnose for address::AddressError {}
-impl Diagnose for crypto::KeyError {}
-impl Diagnose for files::Error {}
 impl Diagnose for io::Error {}
 impl Diagnose for OsError {}
 impl Diagnose for serde_json::Error {}
@@ -396,12 +387,10 @@ const MAX_CAUSES: usize = 8;
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
 
     fn full_disk() -> Diagnostic {
-        files::Error::new("write", Path::new("a"))(Errno::NOSPC.into()).into()
+        io::Error::from(Errno::NOSPC).diagnose().context("cannot write a")
     }
 
     #[test]
@@ -415,13 +404,13 @@ mod tests {
         assert_eq!(lines[2..4], ["resume", limits::remedy(Errno::NOSPC).unwrap()]);
         assert_eq!(lines[4], "see docs/reference/troubleshooting.md#resume");
         assert_eq!(received.blame(), &Blame::Machine);
-        assert!(files::is_transient(&io::Error::other(received)));
+        assert_eq!(io::Error::other(received).diagnose().errno(), Some(Errno::NOSPC));
     }
 
     #[test]
     fn text_that_looks_like_an_os_error_is_none() {
         let quoted = io::Error::other(io::Error::from(Errno::NOSPC).to_string());
-        assert!(!files::is_transient(&quoted));
+        assert_eq!(quoted.diagnose().errno(), None);
         assert_eq!(quoted.diagnose().report(), quoted.to_string());
     }
 

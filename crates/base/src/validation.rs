@@ -4,6 +4,8 @@
 use std::fmt::{self, Display};
 use std::ops::RangeInclusive;
 
+use crate::diagnostic::{Blame, Diagnose, Diagnostic};
+
 /// One invalid setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {reason}")]
@@ -18,6 +20,12 @@ pub struct InvalidSetting {
 /// per setting.
 #[derive(Clone, Debug, Default, PartialEq, Eq, thiserror::Error)]
 pub struct ValidationErrors(Vec<InvalidSetting>);
+
+impl Diagnose for ValidationErrors {
+    fn diagnose(&self) -> Diagnostic {
+        Diagnostic::new(self).blaming(Blame::Settings)
+    }
+}
 
 impl ValidationErrors {
     pub fn new() -> Self {

@@ -13,6 +13,7 @@ use ed25519_dalek::Signer;
 use thiserror::Error;
 
 use super::{Domain, Hash, PeerId};
+use crate::diagnostic::Diagnose;
 use crate::files;
 use crate::shell::quote;
 
@@ -49,6 +50,8 @@ pub enum KeyError {
         reason: &'static str,
     },
 }
+
+impl Diagnose for KeyError {}
 
 impl SigningKey {
     /// Generates a key from the operating system's randomness.

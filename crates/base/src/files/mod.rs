@@ -37,6 +37,8 @@ pub use retry::{
 use rustix::fs::OFlags;
 pub use storage::{RemoteFiles, Storage, StoredFile};
 
+use crate::diagnostic::Diagnose;
+
 /// A failed file operation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {doing} {}", .path.display())]
@@ -45,6 +47,8 @@ pub struct Error {
     pub path: PathBuf,
     pub source: io::Error,
 }
+
+impl Diagnose for Error {}
 
 impl Error {
     /// For `map_err`.

@@ -8,7 +8,6 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::spool::Spool;
 use neuroshard_node::p2p;
 use neuroshard_node::pool::{
@@ -115,7 +114,7 @@ impl PoolLeader {
     }
 
     fn report_failure(&self, error: &Error) {
-        self.leader.finish(Some(&one_line(error)));
+        self.leader.finish(Some(&error.to_string()));
     }
 
     /// Waits until the model fits. Returns the machines of its stages, with the order if it is a

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use std::{panic, thread};
 
 use chrono::TimeDelta;
-use neuroshard_base::error_chain::one_line;
 use neuroshard_base::event::{Event, Level, Notice};
 use neuroshard_base::files;
 use neuroshard_base::plot::format_si;
@@ -232,7 +231,7 @@ impl<'a> Presence<'a> {
     /// Writes the last status.
     pub fn end(&mut self, failure: Option<&Error>) {
         self.status.activity = "stopped".into();
-        self.status.failure = failure.map(|error| one_line(error));
+        self.status.failure = failure.map(ToString::to_string);
         self.status.month_bytes = self.limiter.month_bytes();
         self.dir.write_status(&self.status);
     }
