@@ -201,7 +201,7 @@ impl Diagnostic {
     }
 
     /// The summary, and the remedy if the operating system has refused something.
-    pub fn summary_for_retry(&self) -> String {
+    pub fn summary_with_os_remedy(&self) -> String {
         match self.errno().and_then(limits::remedy) {
             Some(remedy) => format!("{}; {remedy}", self.summary()),
             None => self.summary(),

@@ -170,7 +170,7 @@ fn describe(path: &Path, error: &(dyn Error + 'static)) -> String {
     let diagnostic = Diagnostic::from_error(error);
     // Every other error names its file.
     let is_bare = error.is::<io::Error>();
-    if is_bare { diagnostic.at(path.display()) } else { diagnostic }.summary_for_retry()
+    if is_bare { diagnostic.at(path.display()) } else { diagnostic }.summary_with_os_remedy()
 }
 
 thread_local! {

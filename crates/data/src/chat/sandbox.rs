@@ -10,6 +10,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use neuroshard_base::diagnostic::Diagnose;
+
 use super::jinja::{self, RenderError, TOO_EXPENSIVE};
 use crate::worker::{self, Worker, WorkerRole};
 
@@ -53,8 +55,9 @@ impl Sandbox {
             RenderError { line: None, reason }
         };
         let worker = slot.take().map_or_else(|| start_worker(command, &self.source), Ok);
-        let mut worker =
-            worker.map_err(|e| failed(format!("cannot start a process for it: {e}")))?;
+        let mut worker = worker.map_err(|error| {
+            failed(error.diagnose().at("cannot start a process for it").summary_with_os_remedy())
+        })?;
         let result = worker.send(context).and_then(|()| worker.receive(None));
         let result = result.map_err(|_| failed(TOO_EXPENSIVE.into()))?;
         *slot = Some(worker);

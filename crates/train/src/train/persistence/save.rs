@@ -236,7 +236,7 @@ impl Saver {
         let first_at = earlier.map_or(now, |it| it.first_at);
         let warned_at = earlier.map(|it| it.warned_at).filter(|at| now - *at < WARNING_INTERVAL);
         if warned_at.is_none() {
-            let why = error.diagnose().summary_for_retry();
+            let why = error.diagnose().summary_with_os_remedy();
             let warning = format!("step {step} was not saved: {why}; trying again");
             observer.observe(&TrainEvent::Warning(&warning));
         }
