@@ -116,7 +116,7 @@ fn corrupt_checkpoints_are_reported_and_never_used() {
     fs::write(&path, [&u64::MAX.to_le_bytes()[..], &good[8..]].concat()).unwrap();
     neuroshard(&["eval", dir]).refused(1);
     fs::write(&path, good).unwrap();
-    neuroshard(&["eval", dir, "--logits", "1,64"]).refused(1);
+    neuroshard(&["eval", dir, "--logits", "1,264"]).refused(1);
     neuroshard(&["eval", dir, "--logits", "one"]).refused(2);
     neuroshard(&["eval", "/nonexistent"]).refused(1);
 }

@@ -84,7 +84,7 @@ fn the_commands_succeed(profile: &str) {
     assert_eq!(device["profile"], profile);
     let logits = json(&["eval", run, "--logits", "1,2,3"]);
     let rows = logits["logits"].as_array().unwrap();
-    assert_eq!((rows.len(), rows[0].as_array().unwrap().len()), (3, 64));
+    assert_eq!((rows.len(), rows[0].as_array().unwrap().len()), (3, 264));
     let text = |args: &[&str]| {
         let args = [&["chat", run, "", "--tokens", "8"], args].concat();
         neuroshard(&args).ok().stdout

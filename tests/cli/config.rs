@@ -63,8 +63,10 @@ fn plan_and_train_derive_the_same_defaults() {
     let text = printed(&plan);
     let json: serde_json::Value =
         serde_json::from_str(&printed(&[&plan[..], &["--json"]].concat())).unwrap();
-    assert_eq!(json["config"], stored);
-    let stored: toml::Table = stored.parse().unwrap();
+    let mut stored: toml::Table = stored.parse().unwrap();
+    // Only a run prepares the built-in stories.
+    stored["data"].as_table_mut().unwrap().remove("dir").unwrap();
+    assert_eq!(json["config"].as_str().unwrap().parse::<toml::Table>().unwrap(), stored);
     let defaults = json["defaults"].as_array().unwrap();
     assert!(defaults.iter().any(|it| it["key"] == "optim.kind" && it["is_announced"] == true));
     for default in defaults {

@@ -198,10 +198,10 @@ fn a_base_model_continues_beyond_its_context() {
     let run = temp.path().join("run");
     train(&run, &["train.steps=1"]).ok();
     let once = neuroshard(&["chat", run.to_str().unwrap(), "He", "--temperature=0"]).ok();
-    assert!(once.stderr.contains("stopped after 15 tokens"), "{}", once.stderr);
+    assert!(once.stderr.contains("stopped after 14 tokens"), "{}", once.stderr);
     let mut terminal = Terminal::start(&run, &["--temperature=0"]);
     assert!(terminal.read_to_prompt().contains("This is a base model"));
-    assert!(terminal.enter("qqqzzz\r").contains("error: "));
+    assert!(terminal.enter("more than a context of sixteen tokens\r").contains("error: "));
     let screen = terminal.enter("He\r");
     assert!(screen.contains(&once.stdout) && screen.contains("Enter for more"), "{screen}");
     let screen = terminal.enter("\r");

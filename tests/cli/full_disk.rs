@@ -25,7 +25,7 @@ fn a_file_size_limit_is_an_ordinary_error() {
     train(&whole, &sets).ok();
     let want = state_hash(&whole.join("checkpoints/00000040"));
     train(&dir, &["train.checkpoint_every=10", "train.stop_after=10"]).ok();
-    // The files of a checkpoint have about 50 KiB. `ulimit -f` counts blocks of 512 bytes.
+    // The files of a checkpoint have about 100 KiB. `ulimit -f` counts blocks of 512 bytes.
     let args = small_run(&dir, &sets);
     let rest = ["--set", "train.stop_after=0", "--resume"];
     let args: Vec<&str> = args.iter().map(String::as_str).chain(rest).collect();
@@ -47,11 +47,14 @@ fn a_full_disk_loses_nothing() {
     let disk = disk.to_str().unwrap();
     let out = temp.path().join("out");
     let out = out.to_str().unwrap();
-    let args = small_run(&Path::new(disk).join("run"), &sets);
+    // The dataset is on another disk.
+    let stories = neuroshard::job::prepare_stories(&whole, 264, 16).unwrap();
+    let data = format!("data.dir={}", stories.display());
+    let args = small_run(&Path::new(disk).join("run"), &[sets[0], sets[1], &data]);
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let script = format!(
         "unshare --user --map-root-user --mount sh -c '
-           mount -t tmpfs -o size=300k none \"{disk}\" 2>/dev/null || exit 77
+           mount -t tmpfs -o size=600k none \"{disk}\" 2>/dev/null || exit 77
            NEUROSHARD_FILE_RETRY_S=0 \"{PROGRAM}\" \"$@\"; code=$?
            cp -r \"{disk}/run\" \"{out}\"; exit $code' sh \"$@\""
     );

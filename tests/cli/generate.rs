@@ -21,12 +21,12 @@ fn batched_generation_matches_single_prompts() {
         let text = generate(&[prompt, "--seed", seed]).ok().stdout;
         text.strip_suffix('\n').unwrap().to_owned()
     };
-    let word = alone("", "1").split_whitespace().next().unwrap().to_owned();
-    let lines = [word.as_str(), "", &format!("{word} {word}")];
+    let word = "Hi";
+    let lines = [word, "", "Hi Hi"];
 
     let samples: String =
-        ["7", "8", "9"].map(|seed| format!("[seed {seed}] {}\n", alone(&word, seed))).concat();
-    let got = generate(&[&word, "--seed", "7", "--samples", "3", "--verbose"]).ok();
+        ["7", "8", "9"].map(|seed| format!("[seed {seed}] {}\n", alone(word, seed))).concat();
+    let got = generate(&[word, "--seed", "7", "--samples", "3", "--verbose"]).ok();
     assert_eq!(got.stdout, samples);
     assert!(got.stderr.contains("tokens/s after the first"), "{}", got.stderr);
 
@@ -56,7 +56,7 @@ fn batched_generation_matches_single_prompts() {
 
     fs::write(prompts, "").unwrap();
     generate(&["--prompts", prompts]).refused(1);
-    fs::write(prompts, format!("{word}\nqqqzzz")).unwrap();
+    fs::write(prompts, format!("{word}\nmore than a context of sixteen tokens")).unwrap();
     generate(&["--prompts", prompts]).refused(1);
     fs::write(prompts, [0xff, 0xfe]).unwrap();
     generate(&["--prompts", prompts]).refused(1);

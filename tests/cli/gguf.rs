@@ -145,7 +145,5 @@ fn a_gguf_file_has_the_weights_the_tokenizer_and_the_template() {
     let other = fs::read_to_string(&path).unwrap().replace("regex\": true", "regex\": false");
     fs::write(path, other).unwrap();
     run("export hf back.gguf").refused(1);
-    run_in(dir, &train_args(&["words"], &["train.steps=1"])).ok();
-    run("export words back.gguf").refused(1);
     assert!(!dir.join("back.gguf").exists());
 }

@@ -126,7 +126,7 @@ fn an_archives_host_can_neither_rename_a_cheater_unnoticed_nor_block_the_audit()
 /// Sequences are whole groups.
 #[test]
 fn the_default_profile_keeps_its_bits_with_any_micro_batch() {
-    let end = "a48dc473a038569e3cf31a811cee65bfc01b47407b7fff17618a4ec6b10b696c";
+    let end = "9e098be3efeda8605303ae93dd40410e28447b87446090cbb5c100b4e6f93869";
     let config = "
         parallel.shards = 1
         train = { steps = 3, seq_len = 256, batch_sequences = 2, eval_sequences = 0 }

@@ -192,7 +192,7 @@ fn a_bad_dir_leaves_nothing_behind() {
     let mut left: Vec<_> =
         fs::read_dir(temp.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
     left.sort();
-    assert_eq!(left, ["hf", "run"]);
+    assert_eq!(left, [".datasets", "hf", "run"]);
     neuroshard(&["eval", &hf, "--logits=1,2"]).ok();
     // Existing output is not changed. The base of an adapter must be a Hugging Face model.
     neuroshard(&["export", &run, &hf]).refused(1);

@@ -39,6 +39,23 @@ fn a_wrong_dir_is_distinguished_from_a_damaged_one() {
 }
 
 #[test]
+fn a_model_of_the_stories_takes_any_prompt_and_needs_no_files() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let delete_stories = || std::fs::remove_dir_all(dir.join(".datasets")).unwrap();
+    run_in(dir, &train_args(&["stories"], &["train.steps=4", "train.stop_after=2"])).ok();
+    delete_stories();
+    run_in(dir, &["chat", "stories", "Hello, 世界", "--tokens=2"]).ok();
+    run_in(dir, &["train", "--resume", "stories", "--set=train.stop_after=0"]).ok();
+    delete_stories();
+    run_in(dir, &["audit", "stories", "--all"]).ok();
+    run_in(dir, &["export", "stories", "hf"]).ok();
+    run_in(dir, &["audit", "hf"]).ok();
+    let tiny = run_in(dir, &train_args(&["tiny"], &["model.vocab=256"])).exited(1);
+    assert!(tiny.stderr.contains("model.vocab"), "{}", tiny.stderr);
+}
+
+#[test]
 fn a_model_of_the_stories_rejects_data_from_another_tokenizer() {
     let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();

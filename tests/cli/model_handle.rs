@@ -54,12 +54,12 @@ fn scores_agree_with_the_logits_in_f64() {
     let vocab = model.dims().vocab;
     assert_eq!(context, 16);
     // Within the context, filling it, one beyond it, and several windows.
-    for words in [2, 10, 17, 18, 44] {
-        let text: Vec<_> = (0..words).map(|i| ["He", "Tom", "She"][i * i % 7 % 3]).collect();
-        let score = model.score(&text.join(" ")).unwrap();
+    for len in [2, 10, 17, 18, 44] {
+        let text: String = (0..len).map(|i| ['H', 'T', 'S'][i * i % 7 % 3]).collect();
+        let score = model.score(&text).unwrap();
         let tokens = &score.tokens;
-        let count = words - 1;
-        assert_eq!((tokens.len(), score.log_probs.len()), (words, count));
+        let count = len - 1;
+        assert_eq!((tokens.len(), score.log_probs.len()), (len, count));
         let mut sum = 0.0;
         for (i, &got) in score.log_probs.iter().enumerate() {
             let start = if i < context { 0 } else { (i / 8 * 8 - 8).min(count - context) };
@@ -67,12 +67,12 @@ fn scores_agree_with_the_logits_in_f64() {
             let row = &logits[logits.len() - vocab..];
             let total: f64 = row.iter().map(|&x| f64::from(x).exp()).sum();
             let want = f64::from(row[tokens[i + 1] as usize]) - total.ln();
-            assert!((f64::from(got) - want).abs() < 1e-4, "{i} of {words}: {got}, {want}");
+            assert!((f64::from(got) - want).abs() < 1e-4, "{i} of {len}: {got}, {want}");
             sum -= want;
         }
         assert!((score.loss() - sum / count as f64).abs() < 1e-4);
         assert!((score.perplexity().ln() - score.loss()).abs() < 1e-9);
     }
-    assert!(matches!(model.score("He"), Err(ModelError::TextTooShort(1))));
-    assert!(matches!(model.logits(&[64]), Err(ModelError::UnknownToken(64, 64))));
+    assert!(matches!(model.score("H"), Err(ModelError::TextTooShort(1))));
+    assert!(matches!(model.logits(&[264]), Err(ModelError::UnknownToken(264, 264))));
 }

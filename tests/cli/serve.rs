@@ -189,7 +189,7 @@ fn completions_match_generate_and_can_be_verified() {
     let tokens = whole["neuroshard"]["choices"][0]["output_tokens"].as_array().unwrap();
     let mut other = tokens.clone();
     let last = tokens.len() - 1;
-    other[last] = json!((other[last].as_u64().unwrap() + 1) % 64);
+    other[last] = json!((other[last].as_u64().unwrap() + 1) % 264);
     let place = "/neuroshard/choices/0/output_tokens";
     let found = forged(place, json!(other)).exited(1).stdout;
     assert!(found.contains(&format!("token {} of choices[0]", last + 1)), "{found}");
@@ -232,7 +232,7 @@ fn bad_requests_get_errors_and_do_not_affect_others() {
         ("[1]", "400"),
         (&"[".repeat(100_000), "400"),
         (r#"{"prompt": 7}"#, "400"),
-        (r#"{"prompt": [64]}"#, "400"),
+        (r#"{"prompt": [264]}"#, "400"),
         (r#"{"prompt": "photosynthesis"}"#, "400"),
         (r#"{"max_tokens": 1.5}"#, "400"),
         (r#"{"max_tokens": -2}"#, "400"),

@@ -12,8 +12,12 @@ use neuroshard_diloco::simulate::{
 use neuroshard_kernels::backend;
 use neuroshard_protocol::BlobRef;
 
-/// Four members, for 20 rounds of 5 steps. The first loss is 4.18.
+/// Four members, for 20 rounds of 5 steps. The first loss is about 6.0, and the last 3.5.
 const GENESIS: &str = include_str!("../../docs/scenarios/attack.toml");
+/// Below the 4.1 that one member reaches alone.
+const TRAINED_LOSS: f64 = 4.0;
+/// Well above the first loss.
+const RUINED_LOSS: f64 = 7.0;
 
 fn honest(members: Option<usize>, sets: &[&str]) -> Scenario {
     let sets: Vec<_> = sets.iter().map(ToString::to_string).collect();
@@ -53,10 +57,10 @@ fn loss(scenario: &Scenario) -> f64 {
 #[test]
 fn outer_states_match_their_golden_hashes() {
     for (rule, expected) in [
-        ("filtered_mean", "47e1a28c"),
-        ("median", "361d6bc5"),
-        ("krum", "83eff4c4"),
-        ("multi_krum", "dc3dd6cc"),
+        ("filtered_mean", "455a0794"),
+        ("median", "3fd957af"),
+        ("krum", "44f09835"),
+        ("multi_krum", "8babe27d"),
     ] {
         let scenario = attacked(1, &[&format!("aggregate.rule={rule}")]);
         let hash = run(&Scenario { eval_every: 0, ..scenario }, 1).0.hash.to_string();
@@ -69,7 +73,7 @@ fn overlapped_diloco_learns_and_depends_on_the_seed_but_not_on_threads() {
     let sets = ["outer.overlap_steps=1", "codec.kind=sign"];
     let scenario = attacked(1, &sets);
     let (outcome, records) = run(&scenario, 1);
-    assert!(records.len() == 20 && outcome.eval_loss.unwrap() < 2.5, "{outcome:?}");
+    assert!(records.len() == 20 && outcome.eval_loss.unwrap() < TRAINED_LOSS, "{outcome:?}");
     let reseeded = attacked(1, &[&sets[..], &["federation.seed=2"]].concat());
     assert_ne!(run(&reseeded, 1).0.hash, outcome.hash);
     assert_eq!(run(&scenario, 3), (outcome, records));
@@ -77,10 +81,10 @@ fn overlapped_diloco_learns_and_depends_on_the_seed_but_not_on_threads() {
 
 #[test]
 fn a_cheater_breaks_the_mean_but_no_robust_rule() {
-    assert!(loss(&attacked(1, &["federation.byzantine_fraction=0"])) > 5.0);
+    assert!(loss(&attacked(1, &["federation.byzantine_fraction=0"])) > RUINED_LOSS);
     assert!(loss(&attacked(1, &[])) < 1.1 * loss(&honest(Some(3), &[])));
     for rule in ["median", "trimmed_mean", "krum", "multi_krum"] {
-        assert!(loss(&attacked(1, &[&format!("aggregate.rule={rule}")])) < 2.0, "{rule}");
+        assert!(loss(&attacked(1, &[&format!("aggregate.rule={rule}")])) < TRAINED_LOSS, "{rule}");
     }
 }
 
@@ -89,7 +93,7 @@ fn the_default_rule_survives_every_attack() {
     for kind in AttackKind::ALL {
         let fault = MemberFault::Attack(attack::Config::from_kind(kind));
         let (outcome, records) = run(&faulty(1, fault, &[]), 1);
-        assert!(outcome.eval_loss.unwrap() < 1.5, "{kind:?}: {outcome:?}");
+        assert!(outcome.eval_loss.unwrap() < TRAINED_LOSS, "{kind:?}: {outcome:?}");
         // The others make up the tokens of a malformed update.
         let expected = if kind == AttackKind::Wire { vec![3; 27] } else { vec![4; 20] };
         assert_eq!(records.iter().map(|it| it.counted).collect::<Vec<_>>(), expected, "{kind:?}");
@@ -105,8 +109,8 @@ fn updates_are_weighted_by_granted_batches() {
         scenario.genesis.members[1].shares = batches;
         loss(&scenario)
     };
-    assert!(outnumbered(1) > 5.0);
-    assert!(outnumbered(4) < 1.5);
+    assert!(outnumbered(1) > RUINED_LOSS);
+    assert!(outnumbered(4) < TRAINED_LOSS);
 }
 
 #[test]
@@ -125,7 +129,7 @@ fn a_single_cluster_equals_the_baseline_up_to_rounding() {
     let inner = ["optim.betas=[0,0]", "optim.eps=1e-2", "optim.kind=adamw"];
     let alone = honest(Some(1), &[outer, inner].concat());
     let baseline = loss(&Scenario { is_synchronous: true, ..alone.clone() });
-    assert!(baseline < 4.0 && (loss(&alone) - baseline).abs() < 5e-3, "{baseline}");
+    assert!(baseline < 5.8 && (loss(&alone) - baseline).abs() < 5e-3, "{baseline}");
 }
 
 #[test]
@@ -144,7 +148,7 @@ fn the_updates_of_a_late_cluster_count_in_later_rounds() {
     let (outcome, records) = run(&faulty(1, MemberFault::Late { rounds: 4 }, &[]), 1);
     let counted: Vec<_> = records.iter().map(|it| it.counted).collect();
     assert_eq!(counted, [vec![3; 4], vec![4; 17]].concat());
-    assert!(outcome.eval_loss.unwrap() < 1.5, "{outcome:?}");
+    assert!(outcome.eval_loss.unwrap() < TRAINED_LOSS, "{outcome:?}");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files::Storage;
+use neuroshard_base::files::{ScratchDir, Storage};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Dataset;
 use neuroshard_train::checkpoint::{self, SavedCheckpoint};
@@ -17,6 +17,7 @@ use super::run_status::read_config;
 use super::{Verification, VerifyOutcome};
 use crate::config::RunConfig;
 use crate::job::claimed_job::{ClaimedJob, count_segments, steps_before_receipts};
+use crate::job::data::restore_stories;
 use crate::job::{Error, command_line};
 
 pub(super) fn verify_checkpoint(
@@ -134,7 +135,13 @@ fn compare_trusted(
 }
 
 fn open_dataset(config: &RunConfig) -> Option<Dataset> {
-    Dataset::open(&config.data).ok()
+    let RunConfig { mut data, model, train, .. } = config.clone();
+    // A verification leaves no files behind.
+    let scratch = ScratchDir::create();
+    if let Ok(scratch) = &scratch {
+        restore_stories(&mut data, &model, &train, &scratch.path().join("run")).ok()?;
+    }
+    Dataset::open(&data).ok()
 }
 
 /// Hashes every byte of a checkpoint. Returns `None` if it is not intact.

@@ -103,6 +103,11 @@ impl Member {
         let member = format!("anna={key}");
         let mut args =
             vec!["federation", "create", "--out", file.to_str().unwrap(), "--member", &member];
+        // A twin may outlive this directory, so the dataset is elsewhere.
+        let beside = format!("{}/run", env!("CARGO_TARGET_TMPDIR"));
+        let stories = neuroshard::job::prepare_stories(beside.as_ref(), 264, 16).unwrap();
+        let data = format!("data.dir={}", stories.display());
+        args.extend(["--set", &data]);
         // The emulator's run time is proportional to the number of kernel launches.
         let few_shards = Some(&"parallel.shards=2").filter(|_| slowdown() > 1);
         args.extend(SMALL.iter().chain(few_shards).chain(sets).flat_map(|set| ["--set", *set]));

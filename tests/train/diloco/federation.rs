@@ -57,7 +57,7 @@ impl Job {
     pub fn new(sets: &[&str]) -> Self {
         let sets: Vec<_> = sets.iter().map(|s| (*s).to_string()).collect();
         let config = RunConfig::from_text("micro", MICRO, &sets).unwrap_or_else(|e| panic!("{e}"));
-        let dataset = crate::datasets::open(&config);
+        let dataset = crate::datasets::with_tokens_below(64);
         let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
         let seq_len = plan.train.seq_len;
         let batch = plan.train.batch_sequences;
