@@ -229,7 +229,7 @@ fn contribute_text(federation: &Federation) {
     federation.wait("a held-out loss for each text", |this| {
         this.shows(0, |status| status.heldout.is_some_and(|loss| loss.sources.len() == 2))
     });
-    assert_eq!(federation.get("/").matches("</svg>held-out loss on ").count(), 2);
+    assert_eq!(federation.get("/").matches("<span>held-out loss on ").count(), 2);
 }
 
 /// The first round of the span, if a line of a trainer reports a correct one.

@@ -5,7 +5,8 @@
 //! * `{name}` and `{name2}` are a boy and a girl, in any order. So `{he}` and `{he2}` are clear.
 //! * `{n}` is a number from 4 to 9 and `{k}` one from 1 to 3. `{n-k}` and `{n+k}` are computed.
 //!   After the number one, `{snacks}` becomes `{snack}`.
-//! * `[a|b]` is a choice between texts, all equally likely. A text may be empty, and has no choices.
+//! * `[a|b]` is a choice between texts, all equally likely. A text may be empty. Choices do
+//!   not nest.
 //! * `<when>` is a passage from the list below.
 //! * `a` becomes `an` where it should.
 
