@@ -1,10 +1,8 @@
 #!/usr/bin/env bash
 # Builds NeuroShard and runs a federation of four members on this machine, over real connections. One member
-# cheats: its updates are down-weighted, and an auditor challenges one of its spans and wins the dispute with a fraud proof.
-# It is slashed and suspended, and the other nodes vote to remove it. `neuroshard verify FILE` checks the proof
-# offline; its path is printed at the end. With --cheat staller or --cheat conceder, the member avoids the proof instead.
-# It ends soon after the removal, about a minute after the build, and prints samples from the model before and after
-# training. With --minutes 5, it trains on until the model writes better stories.
+# cheats so slightly that only a replay shows it. The others narrow the dispute down to a fraud proof, remove the cheater,
+# roll its work back, and train on until the model writes readable stories. That takes one or two minutes after the build.
+# The last lines say how to check the proof, and how to export and audit the model. With --minutes 5, the stories get better.
 #
 #   scripts/quickstart.sh [--resume] [ARGUMENTS of `neuroshard demo`]
 #

@@ -150,7 +150,7 @@ def write_relay_pass():
 
 
 def write_fraud_proof(work):
-    _, result = demo(work, SETTINGS, "--cheat=sign_flip", "--set=federation.audit_percent=100", "--set=train.steps=24")
+    _, result = demo(work, SETTINGS, "--cheat=sign_flip", "--no-rollback", "--set=federation.audit_percent=100", "--set=train.steps=24")
     shutil.copyfile(result["caught"][0]["fraud_proof"], GOLDEN / "fraud.proof")
     print(run("verify", GOLDEN / "fraud.proof"))
 
@@ -158,7 +158,7 @@ def write_fraud_proof(work):
 def write_archive(work):
     """A whole run with a growth, a volunteer and a lost dispute."""
     shutil.copytree(GOLDEN / "lora-run/data", work / "data")
-    directory, _ = demo(work, ARCHIVE_SETTINGS, "--minutes=5", "--grow", "--volunteers=1", "--cheat=forged_trace")
+    directory, _ = demo(work, ARCHIVE_SETTINGS, "--minutes=5", "--grow", "--volunteers=1", "--cheat=forged_trace", "--no-rollback")
     anna = directory / "anna"
     target = GOLDEN / "archive"
     shutil.rmtree(target)

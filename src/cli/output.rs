@@ -9,7 +9,7 @@ use rustix::io::Errno;
 
 use super::Failure;
 pub use super::terminal::printable;
-use super::terminal::{self, Appearance, ScreenLine, Tone};
+use super::terminal::{self, Appearance, ScreenLine};
 
 /// Standard output, or no output: with several ranks, only rank 0 prints.
 #[derive(Debug)]
@@ -36,21 +36,6 @@ impl Stdout {
         }
         let text = text.to_string();
         self.show(&Vec::from_iter(text.split('\n').map(|line| ScreenLine::Text(line.into()))))
-    }
-
-    /// Prints a line of a log with a label in its first column, or an event on a live terminal.
-    #[allow(dead_code, reason = "only the commands of federations use it")]
-    pub fn event(
-        &mut self,
-        tone: Tone,
-        label: &str,
-        text: impl fmt::Display,
-    ) -> Result<(), Failure> {
-        if terminal::is_live() {
-            self.show(&ScreenLine::event_with_details(tone, &format!("{label}: {text}")))
-        } else {
-            self.line(format_args!("{label:11} {text}"))
-        }
     }
 
     /// Prints an opening or a result. A live terminal wraps and colors it.

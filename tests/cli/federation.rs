@@ -331,11 +331,17 @@ fn a_demo_ends_with_its_run_and_restarts_without_its_cheater() {
     let again = ["demo", "--dir", "f", "--minutes", "5", "--cheat", "false_step"];
     let sets = small_settings("train.steps=90 federation.audit_percent=100");
     let first: Vec<_> = again.into_iter().chain(sets.iter().map(String::as_str)).collect();
-    let printed = run_in(temp.path(), &[&first[..], &["--json"]].concat()).ok().stdout;
-    let dispute = ["challenged ", "move 1: david answers", "the fraud proof holds"];
-    for words in
-        dispute.iter().chain(&["will replay david's", "removed        david", "all 3 members"])
-    {
+    let ran = run_in(temp.path(), &[&first[..], &["--json"]].concat()).ok();
+    let printed = ran.stderr + &ran.stdout;
+    for words in [
+        "will replay david's",
+        "reports a different result",
+        "move 1: david answers",
+        "david was caught cheating",
+        "david is removed",
+        "--rollback 0",
+        "identical on 3 members",
+    ] {
         assert!(printed.contains(words), "no `{words}` in {printed}");
     }
     let json: serde_json::Value = serde_json::from_str(printed.lines().last().unwrap()).unwrap();
@@ -349,12 +355,12 @@ fn a_demo_ends_with_its_run_and_restarts_without_its_cheater() {
     let (_, slashed) = ledger.split_once("\nslashed ").expect(&ledger);
     assert!(slashed.contains("\ndavid "), "{ledger}");
     let printed = run_in(temp.path(), &again).ok().stdout;
-    assert!(printed.contains("removed        david"), "{printed}");
-    assert!(printed.contains("all 3 members"), "{printed}");
+    assert!(printed.contains("It was removed, and its false work was rolled back"), "{printed}");
+    assert!(printed.contains("identical on 3 members"), "{printed}");
     assert!(Path::new(proof).exists(), "the node restores the file");
     let offered = printed.split_once("\nnext:\n").expect(&printed).1.lines();
     let offered = Vec::from_iter(offered.map(|line| line.rsplit("  ").next().unwrap()));
-    for (line, command) in offered.iter().zip(["status", "verify", "audit", "chat"]) {
+    for (line, command) in offered.iter().zip(["verify", "chat", "export", "audit"]) {
         assert_eq!(line.split(' ').nth(1), Some(command), "{printed}");
     }
     assert_eq!(offered.len(), 4, "a finished run cannot be resumed: {printed}");
@@ -367,16 +373,16 @@ fn a_demo_that_is_stopped_during_a_dispute_says_so() {
     demo.args(["demo", "--cheat=staller", "--dir"]).arg(temp.path().join("f"));
     // A staller never answers, and with this window it does not time out either.
     demo.args(small_settings("federation.audit_window_s=600"));
-    let mut demo = demo.stdout(Stdio::piped()).spawn().unwrap();
-    let mut printed = String::new();
-    for line in BufReader::new(demo.stdout.take().unwrap()).lines().map(Result::unwrap) {
-        if line.contains("david must move within") {
+    let mut demo = demo.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    for line in BufReader::new(demo.stderr.take().unwrap()).lines().map(Result::unwrap) {
+        if line.contains("reports a different result") {
             kill_process(Pid::from_child(&demo), Signal::TERM).unwrap();
         }
-        printed += &format!("{line}\n");
     }
-    assert!(demo.wait().unwrap().success(), "{printed}");
-    for words in ["\nopen dispute ", "has challenged david's span", "\nnot removed    david"] {
+    let output = demo.wait_with_output().unwrap();
+    let printed = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{printed}");
+    for words in ["Still open: david's work in round", "david cheats, and has not been removed"] {
         assert!(printed.contains(words), "no `{words}` in {printed}");
     }
 }

@@ -107,16 +107,16 @@ fn the_defaults_of_the_demo_yield_to_settings() {
         (ran.stdout, genesis.expect(&ran.stderr))
     };
     let (printed, genesis) = start("preset", "--set model.preset=nano");
-    assert!(printed.contains("3.93M parameters, 6 layers"), "{printed}");
+    assert!(printed.contains("3.93 M parameters"), "{printed}");
     assert!(!genesis.contains("\nwidth") && genesis.contains("\"constant\""), "{genesis}");
     let (printed, genesis) = start("demo", "--set optim.decay_steps=9");
-    assert!(printed.contains("0.35M parameters, 3 layers"), "{printed}");
+    assert!(printed.contains("302 k parameters"), "{printed}");
     assert!(genesis.contains("\"wsd\""), "{genesis}");
     let genesis = start("same", "--set optim.min_lr=0.0").1;
     assert!(genesis.contains("\"constant\""), "{genesis}");
     let genesis = start("rounds", "--set outer.inner_steps=30 --set optim.lr=1e-5").1;
     assert!(genesis.contains("\nsteps = 300000\n"), "{genesis}");
-    let genesis = start("tokens", "--set train.tokens=10000").1;
+    let genesis = start("tokens", "--set train.tokens=5000").1;
     assert!(genesis.contains("\nsteps = 20\n"), "{genesis}");
     let file = "[federation]\nround_s = 77\n[train]\nsteps = 100\n[optim]\nschedule = 'constant'\n";
     fs::write(temp.path().join("own.toml"), file).unwrap();

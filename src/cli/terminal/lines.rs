@@ -43,11 +43,6 @@ impl ScreenLine {
         Self::Event(Tone::Plain, text.to_string())
     }
 
-    #[allow(dead_code, reason = "only the commands of federations use it")]
-    pub fn good(text: impl Display) -> Self {
-        Self::Event(Tone::Good, text.to_string())
-    }
-
     pub fn warning(text: impl Display) -> Self {
         Self::Event(Tone::Warning, text.to_string())
     }
@@ -290,6 +285,9 @@ mod tests {
     #[test]
     fn a_terminal_without_unicode_gets_ascii() {
         let ascii = Appearance { has_unicode: false, ..NARROW };
-        assert_eq!(ScreenLine::good("6.2 → 1.5, né").render(&ascii), " + 6.2 -> 1.5, n?\n");
+        assert_eq!(
+            ScreenLine::Event(Tone::Good, "6.2 → 1.5, né".into()).render(&ascii),
+            " + 6.2 -> 1.5, n?\n"
+        );
     }
 }

@@ -88,6 +88,14 @@ impl NodeDir {
         Ok(ModelWork::summarize_for_export(&self.path, &self.genesis()?, rounds))
     }
 
+    /// The oldest round in the model that has an update by one of the `authors`. It looks no
+    /// further back than the node's chain does.
+    pub(crate) fn first_round_with(&self, authors: &[PeerId]) -> Result<Option<u64>, Error> {
+        let work = ModelWork::read(&self.path, &self.genesis()?, self.ledger()?.open_round())?;
+        let first = work.updates().find(|update| authors.contains(&update.span.author));
+        Ok(first.map(|update| update.round))
+    }
+
     /// Writes the files that describe the model's tokens and chats, without computing its weights.
     /// Returns their directory.
     pub(crate) fn write_tokenizer(&self) -> Result<PathBuf, Error> {

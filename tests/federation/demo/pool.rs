@@ -40,7 +40,7 @@ fn the_model_outgrows_every_machine() {
     let mut demo = Process::start(&log, demo);
     let begun = Instant::now();
     let printed = || fs::read_to_string(&log).unwrap_or_default();
-    while !printed().split("the model grows").nth(2).is_some_and(|it| it.contains("\nround")) {
+    while !printed().split("the model grows").nth(2).is_some_and(|it| it.contains("Z round")) {
         let is_running = demo.0.try_wait().unwrap().is_none();
         assert!(is_running && begun.elapsed() < TIMEOUT, "no two growths in\n{}", printed());
         sleep(Duration::from_millis(50));

@@ -32,12 +32,12 @@ fn demo_continues_when_a_member_is_killed() {
     for flag in ["--only=node", "--only=trainer"] {
         kill_process(child(&demo, flag, &dir.join("anna")), Signal::KILL).unwrap();
     }
-    wait_for("lost        anna's node", "counted ben clara david");
-    wait_for("restarted   anna's trainer", "counted anna");
+    wait_for("anna's node has ended", "counted ben clara david");
+    wait_for("anna's trainer is restarted", "counted anna");
 
     demo.signal(Signal::TERM);
     assert_eq!(demo.0.wait().unwrap().code(), Some(0), "{}", printed());
-    assert!(printed().contains("bitwise identical on all"), "{}", printed());
+    assert!(printed().contains(", identical on "), "{}", printed());
     assert_eq!(NodeStatus::read(&dir.join("ben")).unwrap().convictions, []);
 }
 

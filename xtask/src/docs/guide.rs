@@ -60,7 +60,6 @@ const CATCH_A_CHEATER: Tutorial = Tutorial {
     )],
     quotes: &[
         "this key has signed a result that is provably wrong",
-        "INVALID     the proof does not hold",
         "equal       ben, round",
         "DIFFERENT   david, round",
     ],

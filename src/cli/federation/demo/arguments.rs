@@ -11,7 +11,6 @@ use neuroshard_data::Manifest;
 use neuroshard_diloco::codec::SLAB;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
-use neuroshard_diloco::simulate::attack::AttackKind;
 use neuroshard_node::node::KEY_FILE;
 use neuroshard_train::parallel::{self, RankMemory, RankPosition};
 
@@ -29,9 +28,10 @@ Examples:
   neuroshard demo
   neuroshard demo --cheat staller --minutes 2
 
-Four members train a small model over real connections, and one of them cheats. Each member runs a
-node process and a trainer process. If you kill one, the others carry on, and it is restarted a few
-seconds later. Ctrl-C stops them all; the same --dir resumes.
+Four members train a small model over real connections, and one of them cheats. The others prove it,
+remove the cheater, roll its work back and train on. Each member runs a node process and a trainer
+process. If you kill one, the others carry on, and it is restarted a few seconds later. Ctrl-C stops
+them all; the same --dir resumes.
 
 The first member keeps every round for `neuroshard audit`, which takes about 1 MB per round with the
 default model. The demo stops early if the disk has lost half of its free space.
@@ -49,12 +49,12 @@ pub struct Args {
           value_parser = RangedU64ValueParser::<usize>::new().range(1..=MOST_MEMBERS))]
     members: Option<usize>,
     /// How the last member cheats; the attacks are listed below. Repeat it for several cheaters, or
-    /// pass `none`. Default: sign_flip, or none with --pool or --volunteers.
+    /// pass `none`. Default: forged_trace, or none with --pool or --volunteers.
     #[arg(long = "cheat", value_name = "ATTACK")]
     cheats: Vec<CheatChoice>,
     /// Total running time, including startup and shutdown. Open audits may add half a minute.
-    /// Default: until the cheaters are removed, which is given six minutes at most, or
-    /// three minutes if there are none.
+    /// Default: until the model has trained for a while after the rollback, or three minutes if
+    /// nobody cheats.
     #[arg(long, value_name = "MINUTES", value_parser = positive)]
     pub minutes: Option<f64>,
     /// Directory for the members: a new or empty one, or that of an earlier `demo` to resume.
@@ -69,6 +69,9 @@ pub struct Args {
     /// model and its learning rate.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE", help_heading = "Advanced")]
     overrides: Vec<String>,
+    /// Leave the work of a removed cheater in the model.
+    #[arg(long, help_heading = "Advanced")]
+    pub no_rollback: bool,
     /// Train this member with differential privacy on the dataset in this directory
     /// (docs/train/differential-privacy.md). Requires a public dataset in data.dir, and
     /// privacy.epsilon. Can be repeated.
@@ -188,9 +191,8 @@ impl Args {
         if let Some(minutes) = self.minutes {
             words.extend(["--minutes".to_owned(), minutes.to_string()]);
         }
-        if self.pool {
-            words.push("--pool".to_owned());
-        }
+        words.extend(self.no_rollback.then(|| "--no-rollback".to_owned()));
+        words.extend(self.pool.then(|| "--pool".to_owned()));
         words.extend(self.volunteers.map(|count| format!("--volunteers={count}")));
         for PrivateText { name, dir } in &self.private_text {
             words.push(format!("--private-text={name}={}", dir.display()));
@@ -354,7 +356,7 @@ fn name(index: usize) -> String {
 const SETTINGS: &str = include_str!("settings.toml");
 const DEMO_MODEL: &str = include_str!("demo_model.toml");
 const POOL_SETTINGS: &str = include_str!("pool.toml");
-/// Enough for hours; the clock ends the demo.
+/// Enough for hours; the demo ends long before.
 const DEMO_ROUNDS: u64 = 10_000;
 /// The defaults of `--grow`: a round may take long enough for a larger model.
 const GROWING: &str = "federation = { max_growths = 1, growth_rounds = 2, round_s = 8 }";
@@ -370,7 +372,7 @@ const GENESIS_FILE: &str = "genesis.toml";
 const DEFAULT_MEMBERS: usize = 4;
 /// The fewest that can audit each other.
 const POOL_MEMBERS: usize = 2;
-const DEFAULT_ATTACK: MemberAttack = MemberAttack::Update(AttackKind::SignFlip);
+const DEFAULT_ATTACK: MemberAttack = MemberAttack::Training(TrainingAttack::ForgedTrace);
 const NO_CHEATER: &str = "none";
 /// Each member runs two processes on this machine.
 const MOST_MEMBERS: u64 = 64;
@@ -397,7 +399,7 @@ mod tests {
             let attacks = parse(flags).attacks(members).unwrap();
             Vec::from_iter(attacks.into_iter().map(|it| it.map_or("-", MemberAttack::name)))
         };
-        assert_eq!(attacks(3, &[]), ["-", "-", "sign_flip"]);
+        assert_eq!(attacks(3, &[]), ["-", "-", "forged_trace"]);
         assert_eq!(attacks(3, &["--cheat=zero", "--cheat=staller"]), ["-", "zero", "staller"]);
         assert_eq!(attacks(2, &["--pool", "--cheat=zero"]), ["-", "zero"]);
         assert_eq!(attacks(1, &[]), ["-"]);

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
-use neuroshard_base::plot::format_bytes;
+
+use super::event::DemoEvent;
 
 /// Watches the free space on the disk of the demo's directory.
 pub struct DiskWatch {
@@ -18,15 +19,10 @@ impl DiskWatch {
     }
 
     /// Says why the demo must stop, if it must.
-    pub fn find_shortage(&self) -> Option<String> {
+    pub fn find_shortage(&self) -> Option<DemoEvent> {
         let free_bytes = files::free_bytes(&self.dir).ok()?;
-        (free_bytes < self.reserve_bytes).then(|| {
-            format!(
-                "the disk of {} has lost half of its free space, and {} are left",
-                self.dir.display(),
-                format_bytes(free_bytes)
-            )
-        })
+        (free_bytes < self.reserve_bytes)
+            .then(|| DemoEvent::DiskShortage { dir: self.dir.clone(), free_bytes })
     }
 }
 
@@ -38,8 +34,8 @@ mod tests {
     fn a_shortage_is_reported_only_below_the_reserve() {
         let temp = tempfile::tempdir().unwrap();
         let watch = DiskWatch::new(temp.path());
-        assert_eq!(watch.find_shortage(), None);
+        assert!(watch.find_shortage().is_none());
         let watch = DiskWatch { reserve_bytes: 4 * watch.reserve_bytes, ..watch };
-        assert!(watch.find_shortage().unwrap().contains("half of its free space"));
+        assert!(matches!(watch.find_shortage(), Some(DemoEvent::DiskShortage { .. })));
     }
 }

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::GenesisMember;
-use neuroshard_node::node::NodeStatus;
 use neuroshard_node::node::access::STATE;
+use neuroshard_node::node::{NodePhase, NodeStatus};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cli::output::Stdout;
-use crate::cli::terminal::Tone;
+use super::event::DemoEvent;
+use crate::cli::events::report;
 use crate::cli::{Failure, STOPPED};
 
 /// A member of the federation. Dropping it ends its processes.
@@ -100,15 +100,18 @@ impl LocalMember {
 
     /// Restarts the processes that were killed or stopped, after a pause. Fails if one has exited
     /// with an error, because it would only fail again.
-    pub fn supervise(&mut self, out: &mut Stdout) -> Result<(), Failure> {
+    pub fn supervise(&mut self) -> Result<(), Failure> {
         let name = &self.name;
         let shows =
             |is_so: &dyn Fn(NodeStatus) -> bool| NodeStatus::read(&self.dir).is_some_and(is_so);
+        // A span may be drawn or challenged, or a rollback follow, after the trainers have finished.
+        let has_work =
+            |node: NodeStatus| node.audits.own_pending > 0 || node.phase == NodePhase::Training;
         for (role, process) in [("node", &mut self.node), ("trainer", &mut self.trainer)] {
             match (process.restart_at, process.child.try_wait()?) {
                 (Some(at), _) if at <= Instant::now() => {
                     *process = Process::start(process.log.clone(), process.arguments.clone())?;
-                    out.event(Tone::Good, "restarted", format_args!("{name}'s {role}"))?;
+                    report(&DemoEvent::ProcessRestarted { process: format!("{name}'s {role}") });
                 }
                 (None, Some(_)) if shows(&|node| node.is_removed(self.id)) => {}
                 // A trainer exits normally at the end of the run, a node after SIGTERM.
@@ -118,21 +121,19 @@ impl LocalMember {
                         return Err(format!("{name}'s {role} failed ({status}); {why}").into());
                     }
                     process.restart_at = Some(Instant::now() + RESTART_DELAY);
-                    let text = format!("{name}'s {role} ({status}); the others carry on");
-                    out.event(Tone::Warning, "lost", text)?;
+                    report(&DemoEvent::ProcessLost { process: format!("{name}'s {role}"), status });
                 }
-                // A span may be drawn or challenged after the trainers have finished.
-                (None, Some(_)) if shows(&|node| node.audits.own_pending > 0) => {
+                (None, Some(_)) if shows(&has_work) => {
                     *process = Process::start(process.log.clone(), process.arguments.clone())?;
                 }
                 _ => {}
             }
         }
-        self.supervise_machines(out)
+        self.supervise_machines()
     }
 
     /// Forgets the machines that have ended. They are replaced when the pool needs their memory.
-    fn supervise_machines(&mut self, out: &mut Stdout) -> Result<(), Failure> {
+    fn supervise_machines(&mut self) -> Result<(), Failure> {
         if !self.trainer.is_running() {
             // A new leader has a new invitation.
             self.machines.clear();
@@ -144,7 +145,8 @@ impl LocalMember {
                 let why = machine.last_words();
                 return Err(format!("a machine of {name}'s pool failed ({status}); {why}").into());
             } else if !status.success() {
-                out.event(Tone::Warning, "lost", format!("a machine of {name}'s pool ({status})"))?;
+                let process = format!("a machine of {name}'s pool");
+                report(&DemoEvent::ProcessLost { process, status });
             }
         }
         Ok(())

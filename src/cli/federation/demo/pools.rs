@@ -8,10 +8,11 @@ use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{HostState, JobShape, RankMemory, RankPosition};
 use serde_json::{Value, json};
 
+use super::event::DemoEvent;
 use super::member::LocalMember;
 use crate::cli::Failure;
-use crate::cli::output::Stdout;
-use crate::cli::terminal::Tone;
+use crate::cli::events::report;
+use crate::cli::terminal::ScreenLine;
 
 /// The pools of all members. Their machines are identical.
 pub struct Pools {
@@ -75,12 +76,7 @@ impl Pools {
 
     /// Starts another machine if a member's pool waits for memory, or has trained its largest
     /// model for a while. The members have run since Unix time `started`.
-    pub fn extend(
-        &self,
-        member: &mut LocalMember,
-        started: u64,
-        out: &mut Stdout,
-    ) -> Result<(), Failure> {
+    pub fn extend(&self, member: &mut LocalMember, started: u64) -> Result<(), Failure> {
         let Some(NodeStatus { pool: Some(pool), rounds, .. }) = member.status(started) else {
             return Ok(());
         };
@@ -92,37 +88,35 @@ impl Pools {
         let next = pool.next.filter(|next| next.missing_bytes > Some(0));
         let Some(next) = next.filter(|_| is_needed && has_last_joined) else { return Ok(()) };
         member.add_machine(self.limit_bytes)?;
-        out.event(
-            Tone::Plain,
-            "pool",
-            format_args!(
-                "machine {} joins {}'s pool, which cannot hold {} parameters yet",
-                machines + 1,
-                member.name,
-                format_si(next.parameters as f64, "")
-            ),
-        )
+        let member = member.name.clone();
+        let number = machines + 1;
+        report(&DemoEvent::MachineAdded { member, number, parameters: next.parameters });
+        Ok(())
     }
 
-    /// Prints the growths, and compares a machine's memory with the final model of `dims`.
-    pub fn print(&self, dims: Dims, out: &mut Stdout) -> Result<(), Failure> {
+    /// Lists the growths, and compares a machine's memory with the final model of `dims`.
+    pub fn lines(&self, dims: Dims) -> Vec<ScreenLine> {
+        let mut lines = Vec::new();
         for GrowthRecord { round, machines, parameters, loss_before, loss_after } in &self.growths {
             let parameters = format_si(*parameters as f64, "");
             let [before, after] = [loss_before, loss_after]
-                .map(|loss| loss.map_or("-".to_owned(), |loss| format!("{loss:.4}")));
-            out.line(format_args!(
-                "growth         to {parameters} parameters on {machines} machines after round \
-                 {round}; loss {before} before, {after} after"
-            ))?;
+                .map(|loss| loss.map_or("-".to_owned(), |loss| format!("{loss:.2}")));
+            let text = format!(
+                "to {parameters} parameters on {machines} machines after round {round}; training \
+                 loss {before} before, {after} after"
+            );
+            lines.push(ScreenLine::field("growth", text));
         }
         let job = JobShape { dims, ..self.job.clone() };
         let needed = RankMemory::predict(&job, &RankPosition::single_rank(&dims)).total();
         let verdict = if needed + NETWORK_BYTES > self.limit_bytes { "only " } else { "" };
         let [needed, network, limit] = [needed, NETWORK_BYTES, self.limit_bytes].map(format_bytes);
-        out.line(format_args!(
-            "memory         one machine would need {needed} for this model and {network} for the \
-             network; each has {verdict}{limit}"
-        ))
+        let text = format!(
+            "one machine would need {needed} for this model and {network} for the network; each \
+             has {verdict}{limit}"
+        );
+        lines.push(ScreenLine::field("memory", text));
+        lines
     }
 
     /// The growths, for `--json`.

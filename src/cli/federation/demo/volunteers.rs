@@ -5,17 +5,18 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_base::shell::quote;
 use neuroshard_node::node::NodeStatus;
 use neuroshard_protocol::Amount;
 use neuroshard_train::train::StopSignal;
 use rustix::process::Signal;
 use serde::Serialize;
 
+use super::event::DemoEvent;
 use super::member::{LocalMember, Process};
+use super::operators::vote;
 use crate::cli::Failure;
-use crate::cli::output::Stdout;
-use crate::cli::terminal::{self, Tone};
+use crate::cli::events::report;
+use crate::cli::terminal::ScreenLine;
 use crate::job::federation::{Changes, MemberChange, NodeDir, PUBLIC_CODE};
 
 /// The volunteers, and what the members have seen of them in this invocation.
@@ -25,8 +26,6 @@ pub struct Volunteers {
     host: NodeDir,
     opened_at: Option<Instant>,
     seated: BTreeSet<PeerId>,
-    /// The keys whose failed check has been printed.
-    caught: BTreeSet<PeerId>,
 }
 
 struct Volunteer {
@@ -80,22 +79,15 @@ impl Volunteers {
             host: NodeDir::new(host),
             opened_at: None,
             seated: BTreeSet::new(),
-            caught: BTreeSet::new(),
         }
     }
 
     /// Opens the places once training has begun, and then starts and stops the processes. Each
     /// honest one is online half of the time; a cheater stays.
-    pub fn follow(
-        &mut self,
-        members: &[LocalMember],
-        status: &NodeStatus,
-        out: &mut Stdout,
-    ) -> Result<(), Failure> {
+    pub fn follow(&mut self, members: &[LocalMember], status: &NodeStatus) -> Result<(), Failure> {
         self.seated.extend(status.members.iter().filter(|it| it.is_volunteer).map(|it| it.id));
-        self.print_failed_checks(status, out)?;
         if self.opened_at.is_none() && status.round > 0 {
-            self.open_places(members, out)?;
+            self.open_places(members)?;
             self.opened_at = Some(Instant::now());
         }
         let Some(opened_at) = self.opened_at else { return Ok(()) };
@@ -105,9 +97,8 @@ impl Volunteers {
             let is_online = volunteer.is_cheating || phase.fract() < 0.5;
             let was_online = std::mem::replace(&mut volunteer.is_online, is_online);
             if let Some(ended) = volunteer.process.take_if(|it| was_online && !it.is_running()) {
-                let text =
-                    format!("{} has ended: {}", volunteer.name, ended.last_lines(1).join("\n"));
-                out.event(Tone::Warning, "volunteers", text)?;
+                let last_words = ended.last_lines(1).join("\n");
+                report(&DemoEvent::VolunteerEnded { name: volunteer.name.clone(), last_words });
             }
             match (was_online, is_online, &mut volunteer.process) {
                 (false, true, _) => volunteer.start()?,
@@ -121,47 +112,28 @@ impl Volunteers {
         Ok(())
     }
 
-    fn print_failed_checks(
-        &mut self,
-        status: &NodeStatus,
-        out: &mut Stdout,
-    ) -> Result<(), Failure> {
-        let record = status.checks.iter().flat_map(|checks| &checks.record);
-        let caught = record.filter(|it| it.is_barred && self.caught.insert(it.id));
-        // On a live terminal, the narrator tells it.
-        for failed in caught.filter(|_| !terminal::is_live()) {
-            let known = self.all.iter().find(|it| it.key() == Some(failed.id));
-            out.line(format_args!(
-                "caught      {} has replayed an update of {}, and dismisses it: it was false",
-                status.name(&status.member),
-                known.map_or(&failed.name, |it| &it.name)
-            ))?;
-        }
-        Ok(())
-    }
-
     /// Votes as the members' operators, and hands out the join addresses.
-    fn open_places(&mut self, members: &[LocalMember], out: &mut Stdout) -> Result<(), Failure> {
+    fn open_places(&mut self, members: &[LocalMember]) -> Result<(), Failure> {
         let LocalMember { name, id, .. } = &members[0];
         let cheaters = self.all.iter().filter(|it| it.is_cheating).count();
         let places = ((self.all.len() - cheaters).div_ceil(2) + cheaters) as u16;
         let change = MemberChange { places: Some(places), ..MemberChange::default() };
         let changes = Changes::default().member(&id.to_string(), change);
         if self.host.ledger()?.members().total_places() != u64::from(places) {
-            super::vote(members.iter(), &changes, &StopSignal::new(), out)?;
+            vote(members.iter(), &changes, &StopSignal::new());
         }
         for volunteer in &mut self.all {
             let code = if volunteer.has_personal_code { &volunteer.name } else { PUBLIC_CODE };
             volunteer.address = self.host.join_address(code)?;
         }
-        let count = self.all.len();
-        out.event(
-            Tone::Plain,
-            "volunteers",
-            format_args!("{name} has {places} places for {count}, of which {cheaters} will cheat"),
-        )?;
-        let address = self.host.join_address(PUBLIC_CODE)?;
-        out.line(format_args!("            to join them: neuroshard join {}", quote(&address)))
+        report(&DemoEvent::PlacesOpened {
+            host: name.clone(),
+            places,
+            volunteers: self.all.len(),
+            cheaters,
+            address: self.host.join_address(PUBLIC_CODE)?,
+        });
+        Ok(())
     }
 
     /// Lets all of them leave.
@@ -187,6 +159,18 @@ impl Volunteers {
             earned: Amount(self.all.iter().map(balance).sum()),
             earned_by_public_cheaters: Amount(public_cheaters.map(balance).sum()),
         })
+    }
+}
+
+impl VolunteerSummary {
+    /// Its row in the final report.
+    pub fn line(&self) -> ScreenLine {
+        let Self { seated, counted_updates, caught, paid, .. } = self;
+        let text = format!(
+            "{seated} seated, {counted_updates} updates counted, {caught} caught cheating, {paid} \
+             paid"
+        );
+        ScreenLine::field("volunteers", text)
     }
 }
 

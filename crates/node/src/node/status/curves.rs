@@ -127,7 +127,7 @@ impl Curves {
         })
     }
 
-    fn add(&mut self, record: &MetricsRecord) {
+    pub(super) fn add(&mut self, record: &MetricsRecord) {
         let step = record.step();
         for (tag, value) in record.scalars().iter().filter(|(_, value)| value.is_finite()) {
             let source = tag.strip_prefix(SOURCE_LOSS);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
 use neuroshard_base::json_lines::LineCursor;
-use neuroshard_base::metrics::RunDir;
+use neuroshard_base::metrics::{EvalRecord, MetricsRecord, RunDir};
 use neuroshard_page::{Answer, Axis, Chart, Sample, SampleLog, Scale, Series, count, format_loss};
 
 use crate::node::status::curves::{
@@ -86,6 +86,12 @@ impl FederationRecord {
         read.map_err(files::Error::new("read", &path))?;
         self.samples = SampleLog::read(&self.dir);
         Ok(())
+    }
+
+    /// Adds an evaluation that the node does not know, such as one after it has stopped.
+    pub fn add_evaluation(&mut self, evaluation: EvalRecord) {
+        self.curves.add(&MetricsRecord::Eval(evaluation));
+        self.status.heldout.clone_from(&self.curves.heldout);
     }
 
     /// What the model wrote at the start, and what it writes now.

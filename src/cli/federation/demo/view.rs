@@ -1,68 +1,69 @@
-//! What `demo` shows on a terminal while its members run.
+//! What `demo` shows before and while its members run.
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
-use neuroshard_base::plot::format_si;
+use neuroshard_base::plot::{format_bytes, format_duration, format_si};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
 use neuroshard_node::node::{FederationEvent, NodeStatus, unix_time};
 use neuroshard_page::Sample;
+use neuroshard_protocol::ByzantineFraction;
 
-use super::{describe_dispute, tolerated_cheaters};
 use crate::cli::Failure;
 use crate::cli::federation::narrator::{Listener, Narrator, join_names};
-use crate::cli::terminal::{self, ScreenLine, StatusLine, StatusPart, count};
-use crate::job::StopSignal;
+use crate::cli::output::Stdout;
+use crate::cli::terminal::{ScreenLine, StatusLine, StatusPart, count};
 use crate::job::federation::AgreedModel;
+use crate::job::{StopSignal, is_stories};
 
 /// The events and the status line of a demo.
-pub struct LiveDemo {
+pub struct DemoView {
     dir: PathBuf,
+    /// The member whose page the demo shows and saves.
+    host: PeerId,
     line: StatusLine,
     /// It begins with the status of an earlier run, or else with the first one.
     narrator: Option<Narrator>,
-    /// The rest of the opening, which follows the page's address.
-    opening: Vec<ScreenLine>,
-    /// The training loss at the start and at the end.
-    pub losses: Option<(f64, f64)>,
+    /// The end of the opening, which waits for the address of the page.
+    first_sample: Option<Sample>,
 }
 
-impl LiveDemo {
+impl DemoView {
     /// `earlier` is the last status of the run that this one resumes.
     pub fn new(
         dir: &Path,
+        host: PeerId,
         earlier: Option<&NodeStatus>,
         model: &AgreedModel,
         stop: &StopSignal,
     ) -> Result<Self, Failure> {
-        let line = StatusLine::until(stop);
-        line.set(vec![StatusPart::new(0, "starting the members")]);
-        Ok(Self {
+        let view = Self {
             dir: dir.to_owned(),
-            line,
+            host,
+            line: StatusLine::until(stop),
             narrator: earlier.map(narrator_after),
-            opening: vec![ScreenLine::Blank, sample(model)?, ScreenLine::Blank],
-            losses: None,
-        })
+            first_sample: Some(sample(model)?),
+        };
+        view.say("starting the members");
+        Ok(view)
     }
 
     /// Shows what is new in `status`.
-    pub fn show(&mut self, status: &NodeStatus) {
+    pub fn follow(&mut self, status: &NodeStatus, out: &mut Stdout) -> Result<(), Failure> {
+        if let Some(sample) = self.first_sample.take_if(|_| status.member == self.host) {
+            let page = status.page.map(|it| ScreenLine::field("page", format!("http://{it}")));
+            let mut lines = Vec::from_iter(page);
+            lines.extend([ScreenLine::Blank, ScreenLine::sample(sample), ScreenLine::Blank]);
+            out.show(&lines)?;
+        }
         let mut status = status.clone();
         copy_proofs(&mut status, &self.dir);
-        let mut lines = Vec::new();
-        if !self.opening.is_empty() {
-            let address = status.page.map(|address| format!("http://{address}"));
-            lines.extend(address.map(|address| ScreenLine::field("page", address)));
-            lines.append(&mut self.opening);
-        }
         let narrator = self.narrator.get_or_insert_with(|| narrator_after(&status));
-        let now = unix_time();
-        terminal::show(&lines);
         narrator.follow(&status);
-        self.line.set(narrator.status_parts(&status, now));
-        self.losses = narrator.losses(&status);
+        self.line.set(narrator.status_parts(&status, unix_time()));
+        Ok(())
     }
 
     /// Replaces the status line with what the demo is busy with.
@@ -76,12 +77,12 @@ fn narrator_after(past: &NodeStatus) -> Narrator {
 }
 
 /// What the model writes now.
-pub fn sample(model: &AgreedModel) -> Result<ScreenLine, Failure> {
+pub fn sample(model: &AgreedModel) -> Result<Sample, Failure> {
     let label = match model.rounds() {
         0 => "At the start".to_owned(),
         rounds => format!("After {}", count(rounds, "round")),
     };
-    Ok(ScreenLine::sample(Sample { label, text: model.sample()? }))
+    Ok(Sample { label, text: model.sample()? })
 }
 
 /// Gives each fraud proof a copy in the demo's directory, with a name that is short enough to type.
@@ -104,24 +105,23 @@ pub fn copy_proofs(status: &mut NodeStatus, dir: &Path) {
     }
 }
 
-/// Says who trains what, and who will cheat. `present` has the indices of the members that run.
-pub fn show_opening(
+/// Says who trains what, and who will cheat. `present` has the indices of the members that run,
+/// and `pool_bytes` the memory of each machine if they are pools.
+pub fn opening(
     genesis: &Genesis,
     present: &[usize],
     attacks: &[Option<MemberAttack>],
+    pool_bytes: Option<u64>,
     dir: &Path,
-) -> Result<(), Failure> {
+) -> Result<Vec<ScreenLine>, Failure> {
+    let has_stories = genesis.data.dir.as_deref().is_some_and(is_stories);
     let name = |index: &usize| genesis.members[*index].name.clone();
     let mut lines = vec![ScreenLine::Heading(format!(
         "{} {} one model of {} parameters on {}, and {}.",
         join_names(present.iter().map(name)),
         if present.len() == 1 { "trains" } else { "train" },
         format_si(genesis.model.dims()?.parameters() as f64, ""),
-        if genesis.data.dir.as_deref().is_some_and(crate::job::is_stories) {
-            "made-up stories"
-        } else {
-            "your text"
-        },
+        if has_stories { "made-up stories" } else { "your text" },
         if genesis.audit_percent() == 0 || present.len() == 1 {
             "nobody checks the work"
         } else {
@@ -139,9 +139,17 @@ pub fn show_opening(
         let text = format!("These are too many cheaters: {members} members tolerate {most}");
         lines.push(ScreenLine::warning(text));
     }
+    if let Some(memory) = pool_bytes.map(format_bytes) {
+        let text = format!("each trainer begins as one machine with {memory}");
+        lines.push(ScreenLine::field("pools", text));
+    }
     lines.push(ScreenLine::field("directory", dir.display()));
-    terminal::show(&lines);
-    Ok(())
+    Ok(lines)
+}
+
+/// Both consensus and aggregation tolerate less than a third.
+fn tolerated_cheaters(members: usize, fraction: ByzantineFraction) -> usize {
+    (fraction.times(members as u64) as usize).min((members - 1) / 3)
 }
 
 /// How a cheater cheats.
@@ -159,7 +167,40 @@ fn describe(attack: MemberAttack) -> String {
         TrainingAttack::FalseStep
         | TrainingAttack::ForgedTrace
         | TrainingAttack::Staller
-        | TrainingAttack::Conceder => "by tampering with the weights between two steps",
+        | TrainingAttack::Conceder => {
+            "by changing the weights by 0.01% in the middle of each round"
+        }
     };
     words.to_owned()
+}
+
+/// What to watch for, if the attack avoids a fraud proof.
+fn describe_dispute(attack: MemberAttack, genesis: &Genesis) -> Option<String> {
+    match attack {
+        MemberAttack::Training(TrainingAttack::Staller) => {
+            let move_s = 2.0 * genesis.federation.audit_window_s as f64;
+            Some(format!(
+                "a staller cheats and ignores its challenge; it can start no span, and times out \
+                 after {}",
+                format_duration(move_s)
+            ))
+        }
+        MemberAttack::Training(TrainingAttack::Conceder) => Some(
+            "a conceder cheats and concedes when challenged; the others reinstate it only once"
+                .to_owned(),
+        ),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn less_than_a_third_of_the_members_may_cheat() {
+        assert_eq!(tolerated_cheaters(4, ByzantineFraction::THIRD), 1);
+        assert_eq!(tolerated_cheaters(4, ByzantineFraction::ZERO), 0);
+        assert_eq!(tolerated_cheaters(3, ByzantineFraction::THIRD), 0);
+    }
 }

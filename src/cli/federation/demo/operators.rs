@@ -1,0 +1,147 @@
+//! What people would decide in a real federation: nodes neither remove a member for a timeout, nor
+//! roll back.
+
+use std::time::{Duration, Instant};
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
+use neuroshard_node::node::{NodeStatus, Standing};
+use neuroshard_protocol::Offence;
+use neuroshard_train::train::StopSignal;
+
+use super::event::DemoEvent;
+use super::member::LocalMember;
+use crate::cli::Failure;
+use crate::cli::events::report;
+use crate::cli::federation::narrator::join_names;
+use crate::job::federation::{Ballot, Changes, NodeDir};
+
+/// Acts for the operators of the honest members.
+pub struct Operators {
+    /// The cheaters that an audit will expose sooner or later.
+    pub cheaters: Vec<PeerId>,
+    /// Those of them whose updates are false, until a rollback has undone these.
+    to_undo: Vec<PeerId>,
+    /// The member whose chain reaches back to the first round.
+    archive: NodeDir,
+    /// The number of amendments at the last accepted vote. An older status is no reason to vote.
+    decided_at: Option<u64>,
+    retry_at: Instant,
+    stop: StopSignal,
+}
+
+impl Operators {
+    pub fn new(
+        genesis: &Genesis,
+        attacks: &[Option<MemberAttack>],
+        rolls_back: bool,
+        archive: NodeDir,
+        stop: &StopSignal,
+    ) -> Self {
+        let mut cheaters = Vec::new();
+        let mut to_undo = Vec::new();
+        for (member, attack) in genesis.members.iter().zip(attacks) {
+            match attack {
+                _ if member.private || genesis.audit_percent() == 0 => {}
+                // The ledger refuses its testimonies, but its training is correct.
+                None | Some(MemberAttack::Training(TrainingAttack::SleepingAuditor)) => {}
+                Some(attack) => {
+                    cheaters.push(member.key);
+                    let is_accuser =
+                        *attack == MemberAttack::Training(TrainingAttack::FalseAccusation);
+                    to_undo.extend((rolls_back && !is_accuser).then_some(member.key));
+                }
+            }
+        }
+        let retry_at = Instant::now();
+        Self { cheaters, to_undo, archive, decided_at: None, retry_at, stop: stop.clone() }
+    }
+
+    /// Whether `status` is after all removals, and after the rollback.
+    pub fn are_done(&self, status: &NodeStatus) -> bool {
+        self.have_removed_all(status) && self.to_undo.is_empty()
+    }
+
+    /// Whether only the rollback is left to do.
+    pub fn are_rolling_back(&self, status: &NodeStatus) -> bool {
+        self.have_removed_all(status) && !self.to_undo.is_empty()
+    }
+
+    /// Casts the votes that `status` calls for. One that fails is tried again later.
+    pub fn follow(&mut self, members: &[LocalMember], status: &NodeStatus) -> Result<(), Failure> {
+        let are_nodes_running = members.iter().all(LocalMember::is_node_running);
+        if !self.is_current(status) || !are_nodes_running || Instant::now() < self.retry_at {
+            return Ok(());
+        }
+        let changes = match self.cheaters.iter().find(|key| has_timed_out(status, key)) {
+            Some(staller) => {
+                report(&DemoEvent::VotingForRemoval { staller: status.name(staller) });
+                Changes { remove: vec![staller.to_string()], ..Changes::default() }
+            }
+            None => {
+                let Some(round) = self.find_rollback(status)? else { return Ok(()) };
+                let cheaters = join_names(self.to_undo.iter().map(|key| status.name(key)));
+                report(&DemoEvent::VotingForRollback { cheaters, round });
+                Changes { rollback: Some(round), ..Changes::default() }
+            }
+        };
+        let honest = members.iter().filter(|member| !self.cheaters.contains(&member.id));
+        if vote(honest, &changes, &self.stop) {
+            self.decided_at = Some(status.amendments);
+        } else {
+            self.retry_at = Instant::now() + RETRY_PAUSE;
+        }
+        Ok(())
+    }
+
+    /// Once all cheaters are removed, the first round with their work. An audit is only a sample,
+    /// so their spans before the convicted one are not trusted either.
+    pub fn find_rollback(&mut self, status: &NodeStatus) -> Result<Option<u64>, Failure> {
+        if !self.are_rolling_back(status) {
+            return Ok(None);
+        }
+        let round = self.archive.first_round_with(&self.to_undo)?;
+        if round.is_none() {
+            self.to_undo.clear();
+        }
+        Ok(round)
+    }
+
+    fn have_removed_all(&self, status: &NodeStatus) -> bool {
+        self.cheaters.iter().all(|key| status.is_removed(*key))
+    }
+
+    fn is_current(&self, status: &NodeStatus) -> bool {
+        self.decided_at.is_none_or(|amendments| status.amendments > amendments)
+    }
+}
+
+/// Has the members back an amendment. Returns whether it was accepted.
+pub fn vote<'a>(
+    members: impl Iterator<Item = &'a LocalMember>,
+    changes: &Changes,
+    stop: &StopSignal,
+) -> bool {
+    for member in members {
+        let ballot = NodeDir::new(&member.dir).draft_proposal(changes, stop, |_| {});
+        match ballot.and_then(Ballot::cast) {
+            Ok(outcome) if outcome.is_accepted() => return true,
+            Ok(_) => {}
+            Err(error) => {
+                let cause = error.to_string();
+                report(&DemoEvent::VoteFailed { member: member.name.clone(), cause });
+            }
+        }
+    }
+    false
+}
+
+/// Whether a member is suspended for a timeout.
+fn has_timed_out(status: &NodeStatus, key: &PeerId) -> bool {
+    let last = status.convictions.iter().rfind(|it| it.id == *key);
+    last.is_some_and(|it| it.offence == Offence::TimedOut)
+        && status.members.iter().any(|it| it.id == *key && it.standing == Standing::Suspended)
+}
+
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
