@@ -198,7 +198,11 @@ fn generate(
     drop(model);
     // The copy's pages would otherwise add to those of the next step.
     malloc::release_free_pages();
-    text += &dataset.tokenizer().decode(&tokens)?;
+    let tokenizer = dataset.tokenizer();
+    for document in tokens.split(|token| *token == tokenizer.end_of_text()) {
+        text += &tokenizer.decode(document)?;
+        text.push('\n');
+    }
     Ok(proceed().then(|| text.trim().to_owned()))
 }
 
