@@ -104,7 +104,7 @@ impl LocalMember {
         let name = &self.name;
         let shows =
             |is_so: &dyn Fn(NodeStatus) -> bool| NodeStatus::read(&self.dir).is_some_and(is_so);
-        // A span may be drawn or challenged, or a rollback follow, after the trainers have finished.
+        // An audit, a challenge or a rollback may come after the trainers have finished.
         let has_work =
             |node: NodeStatus| node.audits.own_pending > 0 || node.phase == NodePhase::Training;
         for (role, process) in [("node", &mut self.node), ("trainer", &mut self.trainer)] {
