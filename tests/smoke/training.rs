@@ -11,7 +11,9 @@ fn two_ranks_equal_one() {
     dir.run("train --out two --config small.toml --ranks 2");
     assert_eq!(dir.state_hash("one"), dir.state_hash("two"));
     let losses = dir.losses("two");
-    assert!(losses[39] < losses[0], "{losses:?}");
+    // The losses of single batches are noisy.
+    let last = losses[30..].iter().sum::<f64>() / 10.0;
+    assert!(last < losses[0], "{losses:?}");
 }
 
 #[test]
@@ -41,7 +43,9 @@ fn a_grown_model_keeps_its_outputs_and_learns_on() {
     // The first loss is computed before the new layer has taken a step.
     let losses = dir.losses("deeper");
     assert_eq!(losses[0], dir.losses("same")[0]);
-    assert!(losses[39] < losses[0], "{losses:?}");
+    // The losses of single batches are noisy.
+    let last = losses[30..].iter().sum::<f64>() / 10.0;
+    assert!(last < losses[0], "{losses:?}");
     assert!(dir.read("deeper/config.toml").contains("layers = 3"));
 }
 

@@ -89,15 +89,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let options = speedup::StudyOptions { seeds: &args.seeds, dir, format };
         return speedup::run(&runs, kernels, &options, out);
     }
-    match &mut runs[..] {
-        [scenario] if !args.json => scenario.limit_evaluations(PRINTED_EVALUATIONS),
-        // Several runs print only their final losses.
-        several => {
-            for scenario in several {
-                scenario.eval_every = 0;
-            }
-        }
-    }
+    choose_evaluations(&mut runs, args.json);
     let mut failed = 0;
     for scenario in &runs {
         let members = scenario.genesis.members.len();
@@ -139,6 +131,18 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         return Err(format!("{failed} of {} runs failed", runs.len()).into());
     }
     Ok(CommandStatus::Done)
+}
+
+/// A single run prints its curve. Several runs, or JSON, have only their final losses.
+fn choose_evaluations(runs: &mut [Scenario], is_json: bool) {
+    match runs {
+        [scenario] if !is_json => scenario.limit_evaluations(PRINTED_EVALUATIONS),
+        several => {
+            for scenario in several {
+                scenario.eval_every = 0;
+            }
+        }
+    }
 }
 
 impl Args {
