@@ -97,7 +97,7 @@ fn a_member_outlasts_outages_and_purges() {
         "trainer",
         &["federation", "start", "mounted", "--only=trainer", "--set=device.threads=1"],
     );
-    let train_on = || disk.wait_for_more("trainer", "\nround", 3);
+    let train_on = || disk.wait_for_more("trainer", "trainer: round", 3);
     train_on();
     for (errno, function) in [
         (Errno::STALE, ""),
@@ -116,7 +116,7 @@ fn a_member_outlasts_outages_and_purges() {
     for names in ["spool", "blobs chain.redb key genesis.toml .lock-2"] {
         names.split(' ').for_each(|name| disk.purge(name));
         disk.wait_until(|| names.split(' ').all(|name| disk.path("mounted").join(name).exists()));
-        disk.wait_for_more("trainer", "\nround", 6);
+        disk.wait_for_more("trainer", "trainer: round", 6);
     }
     disk.wait_until(|| disk.text("node").matches("rebuilding or fetching").count() >= 2);
     train_on();
