@@ -100,7 +100,7 @@ impl ScreenLine {
         let rows = |first: &str, indent: usize, text: &str, tone| {
             let rows = wrap(&appearance.clean(text), indent, appearance.columns);
             let rows = Vec::from_iter(rows.iter().map(|row| appearance.paint(row, tone)));
-            format!("{first}{}\n", rows.join(&format!("\n{:indent$}", "")))
+            format!("{first}{}\n", rows.join(&format!("\n{}", " ".repeat(indent))))
         };
         match self {
             Self::Heading(text) => rows("", 0, text, Tone::Strong),

@@ -173,6 +173,7 @@ fn member(index: u64, name: &str, route: Option<&str>) -> MemberStatus {
         route: route.map(str::to_owned),
         is_silent: false,
         withholds_vote: false,
+        lacks_update: false,
         round_trip: route.map(|_| 0.01),
         reached_us: route.map(|_| 1_000_000),
         version: route.map(|_| "1.2.3".into()),

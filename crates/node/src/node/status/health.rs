@@ -86,6 +86,7 @@ impl NodeStatus {
         let critical = |value| state(value, Severity::Critical);
         let is_member = self.own().is_some();
         let open = self.round;
+        let is_stuck = !self.is_alive(now) || self.stalled_seconds.is_some();
         match self.phase {
             NodePhase::Stopped if !is_member => {
                 critical("stopped").detail(self.failure.as_deref().unwrap_or("no longer a member"))
@@ -97,11 +98,11 @@ impl NodeStatus {
                 }
                 None => critical("stopped").fix_with(&commands.node),
             },
-            _ if !self.is_alive(now) && self.process.has_full_disk() => {
+            _ if is_stuck && self.process.has_full_disk() => {
                 let dir = self.process.dir.display();
                 critical("blocked by a full disk").at(self.time).detail(format!(
-                    "it can neither vote nor train until there is space for {dir}; if it has given \
-                     up by then, start it again"
+                    "the others may wait for this member until there is space for {dir}; if it has \
+                     given up by then, start it again"
                 ))
             }
             _ if !self.is_alive(now) => {

@@ -45,6 +45,8 @@ pub struct MemberStatus {
     pub is_silent: bool,
     /// Whether the chain has halted, and this validator has sent no vote on the next block.
     pub withholds_vote: bool,
+    /// Whether it is a validator that has not stored an update for which the round waits.
+    pub lacks_update: bool,
     /// Round-trip time in seconds.
     pub round_trip: Option<f64>,
     /// When it last opened a connection to this node.
@@ -146,6 +148,7 @@ impl MemberStatus {
             route: None,
             is_silent: false,
             withholds_vote: false,
+            lacks_update: member.is_validator() && lacks_update(ledger, seat),
             round_trip: None,
             reached_us: None,
             received_bytes: 0,
@@ -224,6 +227,12 @@ pub(crate) fn is_training(ledger: &Ledger, member: &Member) -> bool {
         && (has_appeared || ledger.open_round() > 0)
         && member.is_trainer()
         && !ledger.convictions().is_suspended(member.seat)
+}
+
+fn lacks_update(ledger: &Ledger, validator: Seat) -> bool {
+    let timely = |member: &Member| ledger.pending().timely(member.seat);
+    let mut updates = ledger.members().invited().filter_map(timely);
+    updates.any(|update| !update.is_held_by(validator) && !update.is_ready(ledger.members()))
 }
 
 /// A member's newest receipt that the ledger still has.

@@ -72,7 +72,10 @@ impl NodeStatus {
             // An amendment must change something, and this adds a single batch.
             let tokens = self.total_tokens.saturating_add(1);
             let amend = format!("{} --set federation.tokens={tokens}", commands.propose);
-            fact.detail(format!("{why}; {UPLOAD_STALLED}")).fix_with(&amend)
+            let lacking = self.members.iter().filter(|member| member.lacks_update);
+            let lacking = list(lacking.map(|member| member.name.clone()));
+            let detail = format!("{why}; the upload has not reached {lacking}; {UPLOAD_STALLED}");
+            fact.detail(detail).fix_with(&amend)
         } else {
             fact.detail(format!("{why}; {TRAINER_STALLED}"))
         })
@@ -139,7 +142,8 @@ fn firewall_command(port: u16) -> Option<String> {
 pub(super) const FRACTION: &str = "members that trust each other need fewer trainers after \
     `federation propose --set federation.byzantine_fraction=0`";
 const TRAINER_STALLED: &str = "read the output of those members, and restart one that hangs";
-const UPLOAD_STALLED: &str = "if an update cannot arrive, any amendment ends the round without it";
+const UPLOAD_STALLED: &str = "look for a full disk or a bad link there. If an update is lost for \
+    good, any amendment ends the round without it";
 const ALL_CONNECTED: &str = "a validator that does not vote may be behind or may have lost its \
     files, and its own status says which";
 const VALIDATORS_GONE: &str = "if they were replaced while this node was offline, it needs a new \

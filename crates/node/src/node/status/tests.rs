@@ -317,7 +317,10 @@ fn an_update_that_cannot_arrive_is_named_with_its_remedy_on_both_sides() {
     let own =
         NodeStatus { missing: vec![(example().member, AwaitedPart::LostUpdate)], ..example() };
     let missing = vec![(PeerId::from_index(4), AwaitedPart::Upload)];
-    let other = NodeStatus { missing, stalled_seconds: Some(90), ..example() };
+    let mut other = NodeStatus { missing, stalled_seconds: Some(90), ..example() };
+    other.members[2].name = "clara".into();
+    other.members[2].lacks_update = true;
+    assert!(fact(&other, "phase").detail.contains("the upload has not reached clara;"));
     for (status, words) in [(own, "has lost its update"), (other, "david (uploading; offline)")] {
         let state = fact(&status, "phase");
         assert!(state.severity >= Severity::Warning && state.detail.contains(words), "{state:?}");

@@ -30,6 +30,30 @@ impl AppliedBlock<'_> {
     pub fn complete(&self, event: &LedgerEvent) -> Option<FederationEvent> {
         let name = self.name;
         Some(match *event {
+            LedgerEvent::Reinstated { member } => {
+                FederationEvent::Reinstated { member: name(&member) }
+            }
+            LedgerEvent::MemberRemoved { member } => self.removal(member)?,
+            LedgerEvent::KeyReplaced { old_key, member } => {
+                FederationEvent::KeyReplaced { member: name(&old_key), key: member.to_string() }
+            }
+            LedgerEvent::ModelGrown { round, size } => FederationEvent::Grown {
+                round,
+                from: self.sizes.get(usize::from(size).checked_sub(1)?)?.parameters(),
+                to: self.sizes.get(usize::from(size))?.parameters(),
+            },
+            LedgerEvent::RolledBack { cancelled, to } => {
+                FederationEvent::RolledBack { cancelled, to }
+            }
+            LedgerEvent::Amended { id, from } => self.amendment(id, from),
+            _ => self.audit(event)?,
+        })
+    }
+
+    /// The events of audits and disputes.
+    fn audit(&self, event: &LedgerEvent) -> Option<FederationEvent> {
+        let name = self.name;
+        Some(match *event {
             LedgerEvent::SpanDrawn { span, auditor } => FederationEvent::Drawn {
                 auditor: name(&auditor),
                 author: name(&span.author),
@@ -78,22 +102,6 @@ impl AppliedBlock<'_> {
                 challenger: name(&dispute.challenger),
                 author: name(&dispute.span.author),
             },
-            LedgerEvent::Reinstated { member } => {
-                FederationEvent::Reinstated { member: name(&member) }
-            }
-            LedgerEvent::MemberRemoved { member } => self.removal(member)?,
-            LedgerEvent::KeyReplaced { old_key, member } => {
-                FederationEvent::KeyReplaced { member: name(&old_key), key: member.to_string() }
-            }
-            LedgerEvent::ModelGrown { round, size } => FederationEvent::Grown {
-                round,
-                from: self.sizes.get(usize::from(size).checked_sub(1)?)?.parameters(),
-                to: self.sizes.get(usize::from(size))?.parameters(),
-            },
-            LedgerEvent::RolledBack { cancelled, to } => {
-                FederationEvent::RolledBack { cancelled, to }
-            }
-            LedgerEvent::Amended { id, from } => self.amendment(id, from),
             _ => return None,
         })
     }

@@ -250,7 +250,8 @@ impl Reporter {
         self.latest.send_replace(Some(Arc::new(status)));
     }
 
-    fn status(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) -> NodeStatus {
+    /// Updates the members and the audits, and returns the phase of the running node.
+    fn observe(&mut self, view: &NodeView, checks: Option<&ChecksStatus>) -> NodePhase {
         let ledger = view.replica.ledger();
         let deciding = view.replica.is_deciding().then(|| ledger.height());
         let is_halted =
@@ -258,12 +259,14 @@ impl Reporter {
         self.members = self.members(view, is_halted);
         self.work.follow_members(&self.members);
         self.audits.follow(ledger, self.seat, view.orders);
+        self.phase(view, checks, is_halted)
+    }
+
+    fn status(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) -> NodeStatus {
+        let ledger = view.replica.ledger();
         let checks = (view.checks)();
-        let phase = if end.is_some() {
-            NodePhase::Stopped
-        } else {
-            self.phase(view, checks.as_ref(), is_halted)
-        };
+        let phase = self.observe(view, checks.as_ref());
+        let phase = if end.is_some() { NodePhase::Stopped } else { phase };
         let rules = ledger.rules();
         let state = view.inventory.states.keys().next_back().copied();
         let snapshot = view.orders.training.as_ref().map(|order| order.snapshot);
