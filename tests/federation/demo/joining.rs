@@ -362,7 +362,11 @@ fn the_new_key_of_a_sole_validator_joins_from_the_old_node() {
     // A retired key could forge a last block that seats the true validators.
     federation.start_joining_with(successor, &invitation, &["--trust", &federation.fingerprint(0)]);
     federation.expect_exit(successor, 1, "do not have the fingerprint");
-    federation.start_joining_with(successor, &invitation, &["--trust", &signers]);
+    // The old node may end before it has served the dataset.
+    let genesis = fs::read_to_string(federation.path(0).join("genesis.toml")).unwrap();
+    let genesis: toml::Table = genesis.parse().unwrap();
+    let data = format!("--set=data.dir={}", genesis["data"]["dir"].as_str().unwrap());
+    federation.start_joining_with(successor, &invitation, &["--trust", &signers, &data]);
     federation.expect_exit(0, 1, "has replaced this member's key");
     federation.start_trainer(successor);
     federation.wait_until_counted(successor);

@@ -61,7 +61,7 @@ fn the_demo_narrows_a_dispute_down_and_a_member_continues_from_it() {
     let text = member.text();
     assert_in_order(
         &text,
-        &["anna ", "parameters", "Stopped by Ctrl-C", "federation start demo/anna"],
+        &["member      anna", "parameters", "Stopped by Ctrl-C", "federation start demo/anna"],
     );
     assert!(!member.written().contains("\x1b[0m"));
     assert!(!text.contains("caught cheating") && !text.contains("phase: training"), "{text}");

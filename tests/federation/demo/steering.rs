@@ -149,8 +149,8 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
         federation.wait_for_log("node.log", 0, words);
     }
     let page = federation.get("/");
-    for words in ["<b>1</b> optim.lr = 0.0005", "<b>3</b> roll back to round"] {
-        assert!(page.contains(words), "{words}");
+    for (number, words) in [(1, "optim.lr = 0.0005"), (3, "roll back to round")] {
+        assert!(page.contains(&format!(">{number}</text></svg><span>{words}")), "{words}");
     }
     assert!(federation.shows(0, |it| it.rounds.last().unwrap().lr <= 1.1e-12));
 
