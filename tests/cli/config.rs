@@ -60,7 +60,7 @@ fn plan_and_train_derive_the_same_defaults() {
     let started = printed(&["train"]);
     let stored = fs::read_to_string(dir.join("config.toml")).unwrap();
     let plan = ["plan", "--hardware=flops=1,memory-bandwidth=1"];
-    let text = printed(&plan);
+    let text = printed(&[&plan[..], &["--verbose"]].concat());
     let json: serde_json::Value =
         serde_json::from_str(&printed(&[&plan[..], &["--json"]].concat())).unwrap();
     let mut stored: toml::Table = stored.parse().unwrap();

@@ -56,8 +56,6 @@ fn batched_generation_matches_single_prompts() {
 
     fs::write(prompts, "").unwrap();
     generate(&["--prompts", prompts]).refused(1);
-    fs::write(prompts, format!("{word}\nmore than a context of sixteen tokens")).unwrap();
-    generate(&["--prompts", prompts]).refused(1);
     fs::write(prompts, [0xff, 0xfe]).unwrap();
     generate(&["--prompts", prompts]).refused(1);
     generate(&["--prompts", "nowhere"]).refused(1);

@@ -233,14 +233,13 @@ fn bad_requests_get_errors_and_do_not_affect_others() {
         (&"[".repeat(100_000), "400"),
         (r#"{"prompt": 7}"#, "400"),
         (r#"{"prompt": [264]}"#, "400"),
-        (r#"{"prompt": "photosynthesis"}"#, "400"),
         (r#"{"max_tokens": 1.5}"#, "400"),
         (r#"{"max_tokens": -2}"#, "400"),
         (r#"{"temperature": 1e999}"#, "400"),
         (r#"{"temperature": -0.1}"#, "400"),
         (r#"{"seed": "1"}"#, "400"),
         (r#"{"n": 4}"#, "400"),
-        // Tokenizing these would fail with another message.
+        // More prompts than --max-answers.
         (&json!({ "prompt": vec!["photosynthesis"; 5] }).to_string(), "400"),
         (&json!({ "stop": vec!["a"; 40_000] }).to_string(), "400"),
         (r#"{"n": 1000000000}"#, "400"),

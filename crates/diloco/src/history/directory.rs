@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::{Hash, PeerId};
@@ -343,18 +344,34 @@ fn read_in(storage: &Storage, path: &Path, max_bytes: u64) -> Result<Option<Vec<
     }
 }
 
-/// Atomically makes `to` a hard link to `from`, or a copy on file systems without links.
+/// Atomically makes `to` a hard link to `from`, or a copy on file systems without links, and where
+/// a link would hide the file from the group that shares its directory.
 pub(super) fn link(from: &Path, to: &Path) -> Result<(), Error> {
     let draft = files::draft_path(to);
     files::retry(to, || {
         remove(&draft)?;
-        let copy = |_| fs::copy(from, &draft).and_then(|_| File::open(&draft)?.sync_all());
-        let linked =
-            fs::hard_link(from, &draft).or_else(copy).and_then(|()| fs::rename(&draft, to));
+        let copy = || {
+            let mut file = File::create_new(&draft)?;
+            io::copy(&mut File::open(from)?, &mut file)?;
+            file.sync_all()
+        };
+        let is_linked = !would_hide_from_group(from, to) && fs::hard_link(from, &draft).is_ok();
+        let drafted = if is_linked { Ok(()) } else { copy() };
+        let linked = drafted.and_then(|()| fs::rename(&draft, to));
         // Renaming onto another link to the same file does nothing.
         remove(&draft)?;
         Ok(linked.map_err(files::Error::new("write", to))?)
     })
+}
+
+/// A link keeps the permissions of `from`, while a new file in a setgid directory gets its group.
+fn would_hide_from_group(from: &Path, to: &Path) -> bool {
+    let (Ok(file), Some(Ok(dir))) = (fs::metadata(from), to.parent().map(fs::metadata)) else {
+        return false;
+    };
+    let is_shared = dir.mode() & 0o2040 == 0o2040;
+    let read_bit = if file.gid() == dir.gid() { 0o040 } else { 0o004 };
+    is_shared && file.mode() & read_bit == 0
 }
 
 pub(super) fn remove(path: &Path) -> Result<(), Error> {
