@@ -12,10 +12,18 @@ use tokio_rustls::rustls::{self, AlertDescription};
 
 use super::endpoint::{IDENTIFY_PROTOCOL, VERSION};
 
-/// The start of the error of a peer that has another genesis file or protocol.
-pub const INCOMPATIBLE: &str = "it has another";
 /// The release of this program.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// Why a connection could not be opened.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DialError {
+    /// The peer has another genesis file or protocol version, as the text explains.
+    #[error("it has another {0}")]
+    Incompatible(String),
+    #[error("{0}")]
+    Failed(String),
+}
 
 /// Answers the identify protocol by closing the connection, so a stranger occupies nothing.
 #[derive(Clone, Debug)]
@@ -41,9 +49,9 @@ impl NodeIdentity {
         error: &ConnectError,
         endpoint: &Endpoint,
         peer: EndpointAddr,
-    ) -> String {
+    ) -> DialError {
         if !is_protocol_refused(error) {
-            return one_line(error);
+            return DialError::Failed(one_line(error));
         }
         let ask = async {
             match endpoint.connect(peer, IDENTIFY_PROTOCOL).await.ok()?.closed().await {
@@ -57,41 +65,42 @@ impl NodeIdentity {
     }
 
     /// How a peer's identity differs from this one.
-    pub fn compare(&self, identity: &str) -> Option<String> {
+    pub fn compare(&self, identity: &str) -> Option<DialError> {
         let mut fields = identity.split(' ');
         let release = plain_word(fields.next()?)?;
         let version: u32 = fields.next()?.parse().ok()?;
         let federation = plain_word(fields.next()?)?;
         let own = &self.federation;
         Some(if version != VERSION {
-            format!(
-                "{INCOMPATIBLE} protocol version: {version} (neuroshard {release}), and this node \
-                 {VERSION} (neuroshard {RELEASE}); install the same release on both"
-            )
+            DialError::Incompatible(format!(
+                "protocol version: {version} (neuroshard {release}), and this node {VERSION} \
+                 (neuroshard {RELEASE}); install the same release on both"
+            ))
         } else if federation != own {
-            format!(
-                "{INCOMPATIBLE} genesis file: federation {federation}, and this node {own}; all \
-                 members need the same file"
-            )
+            DialError::Incompatible(format!(
+                "genesis file: federation {federation}, and this node {own}; all members need the \
+                 same file"
+            ))
         } else {
-            "it is not ready for this request".to_owned()
+            DialError::Failed("it is not ready for this request".into())
         })
     }
 }
 
-/// Names the cause if a relay has refused the protocol.
+/// Names the cause if a relay has refused the protocol. The kind is then `Unsupported`.
 pub(super) fn explain_tls_error(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)) => {
-            io::Error::other(unknown_mismatch())
+            io::Error::new(io::ErrorKind::Unsupported, unknown_mismatch())
         }
         _ => error,
     }
 }
 
 /// The error of a peer that refuses the protocol without saying why.
-fn unknown_mismatch() -> String {
-    format!("{INCOMPATIBLE} genesis file or protocol version; compare the files and the releases")
+fn unknown_mismatch() -> DialError {
+    let what = "genesis file or protocol version; compare the files and the releases";
+    DialError::Incompatible(what.into())
 }
 
 /// Sends this program's release as a datagram, a few times because one can be lost.
@@ -140,7 +149,7 @@ mod tests {
     #[test]
     fn another_protocol_is_named_and_hostile_text_is_dropped() {
         let own = NodeIdentity::new(Hash([0; 32]));
-        let newer = own.compare("9.1.0 999 00000000 more").unwrap();
+        let newer = own.compare("9.1.0 999 00000000 more").unwrap().to_string();
         assert!(newer.contains("protocol version: 999 (neuroshard 9.1.0)"), "{newer}");
         assert_eq!(own.compare("\u{1b}[2J 999 00000000"), None);
     }

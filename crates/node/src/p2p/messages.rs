@@ -113,8 +113,8 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
                 ..
             })) => peer.set_error(peer.routes.note_silence(peer.id)),
             Ok(Err(error)) => {
-                peer.set_error(
-                    messages.identity.explain(&error, &messages.endpoint, address).await,
+                peer.set_dial_error(
+                    &messages.identity.explain(&error, &messages.endpoint, address).await,
                 );
             }
             Err(_) => peer.set_error(peer.routes.note_silence(peer.id)),

@@ -55,7 +55,7 @@ use endpoint::{
 };
 use exposure::Exposure;
 pub use identify::NodeIdentity;
-pub(crate) use identify::{INCOMPATIBLE, RELEASE};
+pub(crate) use identify::RELEASE;
 use iroh::Endpoint;
 pub(crate) use listener::Source;
 use listener::{Listener, ListenerSetup};

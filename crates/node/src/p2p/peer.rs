@@ -13,6 +13,7 @@ use neuroshard_base::crypto::PeerId;
 use tokio::sync::{Semaphore, watch};
 
 use super::endpoint::CloseReason;
+use super::identify::DialError;
 use super::lock;
 use super::message_queue::MessageQueue;
 use super::rate_limit::RateLimit;
@@ -37,6 +38,8 @@ pub struct PeerInfo {
     pub dropped_messages: u64,
     /// Why the last connection, or the last attempt, failed.
     pub last_error: Option<String>,
+    /// Whether that was because it has another genesis file or protocol version.
+    pub is_incompatible: bool,
     /// The release of its program, as it last reported it.
     pub release: Option<String>,
 }
@@ -95,6 +98,7 @@ struct Connections {
     connected_since: Option<SystemTime>,
     reached_us: Option<SystemTime>,
     last_error: Option<String>,
+    is_incompatible: bool,
     release: Option<String>,
 }
 
@@ -214,9 +218,15 @@ impl Peer {
     }
 
     pub(super) fn set_error(&self, error: String) {
-        let error = printable(&error);
-        tracing::debug!("peer {}: {error}", self.id);
-        lock(&self.connections).last_error = Some(error);
+        self.set_dial_error(&DialError::Failed(error));
+    }
+
+    pub(super) fn set_dial_error(&self, error: &DialError) {
+        let text = printable(&error.to_string());
+        tracing::debug!("peer {}: {text}", self.id);
+        let mut connections = lock(&self.connections);
+        connections.last_error = Some(text);
+        connections.is_incompatible = matches!(error, DialError::Incompatible(_));
     }
 
     pub(super) fn info(&self) -> PeerInfo {
@@ -231,6 +241,7 @@ impl Peer {
         // The connection's task records this only when it next runs. Read after the path, so that
         // a lost route always comes with its cause.
         let error = current.as_ref().and_then(close_error);
+        let has_incompatible_relay = self.routes.has_incompatible_relay(self.id);
         let connections = lock(&self.connections);
         PeerInfo {
             route: path.and_then(|(route, _)| route),
@@ -241,6 +252,8 @@ impl Peer {
             sent_bytes: self.sent_bytes.load(Ordering::Relaxed),
             dropped_messages: self.queue.dropped(),
             last_error: error.or_else(|| connections.last_error.clone()),
+            is_incompatible: current.is_none()
+                && (connections.is_incompatible || has_incompatible_relay),
             release: connections.release.clone(),
         }
     }
@@ -267,6 +280,7 @@ impl Drop for Attached<'_> {
             tracing::debug!("peer {}: {error}", self.peer.id);
             connections.last_error = Some(error);
         }
+        connections.is_incompatible = false;
         self.peer.current.send_replace(newest);
     }
 }

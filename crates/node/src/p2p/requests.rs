@@ -128,7 +128,7 @@ pub(super) async fn ask(
         Ok(connection) => connection,
         Err(error) => {
             let why = network.messages.identity.explain(&error, endpoint, address).await;
-            return Err(unreachable(&why));
+            return Err(unreachable(&why.to_string()));
         }
     };
     let response = receive_response(&connection, request, limit, &blobs.download_limit);

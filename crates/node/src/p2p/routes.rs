@@ -1,6 +1,7 @@
 //! The routes to other nodes: their UDP addresses, and the relays that members run.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ type Entry = (Arc<Remote>, JoinSet<()>);
 struct Remote {
     addresses: Mutex<Vec<NodeAddress>>,
     /// Why there is no link to the relay that it announces.
-    relay_error: Mutex<Option<String>>,
+    relay_error: Mutex<Option<io::Error>>,
     /// It did not answer, or has announced a relay.
     wants_link: Notify,
 }
@@ -117,15 +118,22 @@ impl Routes {
         let Some((remote, _)) = nodes.get(&id) else { return message };
         remote.wants_link.notify_one();
         let remotes = [remote].into_iter().chain(nodes.values().map(|(other, _)| other));
-        let relay_error = remotes.filter_map(|remote| lock(&remote.relay_error).clone()).next();
-        if let Some(error) = relay_error {
-            message += &format!("; {error}");
+        let describe = |remote: &Arc<Remote>| Some(one_line(lock(&remote.relay_error).as_ref()?));
+        if let Some(error) = remotes.filter_map(describe).next() {
+            message += &format!("; relay: {error}");
         }
         let addresses = lock(&remote.addresses);
         if let Some(name) = addresses.iter().find(|it| self.resolver.is_unknown(it.host())) {
             message += &format!("; cannot resolve {}", name.host());
         }
         message
+    }
+
+    /// Whether a node's relay has refused the protocol.
+    pub(super) fn has_incompatible_relay(&self, id: PeerId) -> bool {
+        let kind =
+            |(remote, _): &(Arc<Remote>, _)| Some(lock(&remote.relay_error).as_ref()?.kind());
+        lock(&self.nodes).get(&id).and_then(kind) == Some(io::ErrorKind::Unsupported)
     }
 
     /// Links to a node's relay whenever it is wanted. Never returns.
@@ -150,9 +158,7 @@ impl Routes {
                     let Err(error) = self.switch.run_uplink(id, stream).await;
                     tracing::debug!("the link to the relay of {id} has ended: {error}");
                 }
-                Err(error) if is_announced => {
-                    *lock(&remote.relay_error) = Some(format!("relay: {}", one_line(&error)));
-                }
+                Err(error) if is_announced => *lock(&remote.relay_error) = Some(error),
                 Err(_) => {}
             }
             let longest = if is_announced { MAX_PAUSE } else { MAX_GUESS_PAUSE };

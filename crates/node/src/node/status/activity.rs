@@ -45,7 +45,7 @@ impl NodeStatus {
             }
             Some(route) if route.starts_with("relay") => return state("connected through a relay"),
             Some(_) => return state("connected"),
-            None if member.is_incompatible() => {
+            None if member.is_incompatible => {
                 state("incompatible").with_severity(Severity::Critical)
             }
             None if self.is_offline(member) => state("offline").with_severity(absence),

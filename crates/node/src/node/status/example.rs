@@ -172,6 +172,7 @@ fn member(index: u64, name: &str, route: Option<&str>) -> MemberStatus {
         epsilon: (index == 2).then_some(0.75),
         route: route.map(str::to_owned),
         is_silent: false,
+        is_incompatible: false,
         withholds_vote: false,
         lacks_update: false,
         round_trip: route.map(|_| 0.01),

@@ -7,8 +7,6 @@ use neuroshard_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::p2p::INCOMPATIBLE;
-
 /// A member, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MemberStatus {
@@ -57,6 +55,9 @@ pub struct MemberStatus {
     pub sent_bytes: u64,
     /// Why the last connection failed.
     pub last_error: Option<String>,
+    /// Whether it cannot connect because it has another genesis file or protocol version.
+    #[serde(default)]
+    pub is_incompatible: bool,
     /// The release of its program, as it last reported it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
@@ -154,6 +155,7 @@ impl MemberStatus {
             received_bytes: 0,
             sent_bytes: 0,
             last_error: None,
+            is_incompatible: false,
             version: None,
         }
     }
@@ -167,11 +169,6 @@ impl MemberStatus {
         });
         let rate = if member.is_trainer() && has_auditor { ledger.audit_rate(member) } else { 0 };
         rate as f64 / AuditLot::CERTAIN as f64
-    }
-
-    /// Whether it cannot connect because it has another genesis file or protocol.
-    pub(super) fn is_incompatible(&self) -> bool {
-        self.route.is_none() && self.last_error.as_ref().is_some_and(|it| it.contains(INCOMPATIBLE))
     }
 
     /// Its votes and shares in words.

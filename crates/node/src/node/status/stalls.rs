@@ -25,7 +25,7 @@ impl NodeStatus {
         blame("not connected", |it| it.route.is_none());
         blame("not responding", |it| it.is_silent);
         blame("not voting", |it| it.route.is_some() && !it.is_silent && it.withholds_vote);
-        if let Some(member) = validators.clone().find(|it| it.is_incompatible() || it.is_silent) {
+        if let Some(member) = validators.clone().find(|it| it.is_incompatible || it.is_silent) {
             let why = member.last_error.as_deref().filter(|_| !member.is_silent);
             causes.push(format!("{}: {}", member.name, why.unwrap_or(SILENT)));
             return state.detail(causes.join("; "));

@@ -96,7 +96,9 @@ impl RelayDialer {
         }
         let way = if is_proxied { " through HTTPS_PROXY" } else { "" };
         let first = errors.into_iter().min_by_key(|(index, _)| *index);
-        Err(first.map(|(at, error)| io::Error::other(format!("{}{way}: {error}", addresses[at]))))
+        Err(first.map(|(at, error)| {
+            io::Error::new(error.kind(), format!("{}{way}: {error}", addresses[at]))
+        }))
     }
 }
 

@@ -22,9 +22,10 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::endpoint::{WATCH_PROTOCOL, shared_protocol_name, transport};
+use super::identify::DialError;
 use super::messages::CONNECT_TIMEOUT;
 use super::peer::{describe, printable};
-use super::{INCOMPATIBLE, Network, PeerAddress, Source, TrafficMeter};
+use super::{Network, PeerAddress, Source, TrafficMeter};
 
 /// A watch that another node has opened.
 #[derive(Debug)]
@@ -165,13 +166,10 @@ async fn dial_routed(network: &Network, to: &PeerAddress) -> Result<Link, WatchE
     match timeout(CONNECT_TIMEOUT, dial).await {
         Ok(Ok(connection)) => Ok(Link::Routed(connection)),
         Ok(Err(error)) if is_other_key(&error) => Err(WatchError::OtherKey),
-        Ok(Err(error)) => {
-            let why = messages.identity.explain(&error, endpoint, address).await;
-            Err(match why.starts_with(INCOMPATIBLE) {
-                true => WatchError::OtherVersion(why),
-                false => WatchError::Unreachable(printable(&why)),
-            })
-        }
+        Ok(Err(error)) => Err(match messages.identity.explain(&error, endpoint, address).await {
+            DialError::Failed(why) => WatchError::Unreachable(printable(&why)),
+            incompatible => WatchError::OtherVersion(incompatible.to_string()),
+        }),
         Err(_) => Err(WatchError::Unreachable(routes.note_silence(to.peer))),
     }
 }

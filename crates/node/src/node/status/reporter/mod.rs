@@ -355,6 +355,7 @@ impl Reporter {
                 received_bytes: peer.received_bytes,
                 sent_bytes: peer.sent_bytes,
                 last_error: peer.last_error.clone(),
+                is_incompatible: peer.is_incompatible,
                 version: peer.release.clone(),
                 ..member
             }
