@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use neuroshard_base::plot::format_duration;
+use neuroshard_base::units::format_duration;
 use serde_json::json;
 
 use super::model_args::{ModelArgs, describe_source};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::event::{Event, Notice};
 use neuroshard_base::metrics::StepRecord;
-use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_page::SampleLog;
 use neuroshard_train::collective;
 use neuroshard_train::train::TrainEvent;

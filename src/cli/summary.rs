@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use neuroshard_base::metrics::{SourceEvalRecord, StepRecord};
-use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_page::Sample;

@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use neuroshard_base::metrics::StepRecord;
-use neuroshard_base::plot::format_number;
+use neuroshard_base::units::format_number;
 
 use super::difference;
 use super::difference::FlatSettings;

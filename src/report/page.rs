@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_page::{
     Fact, Page, PageBlock, PageProgress, PageSection, SampleLog, Series, Severity, format_count,
 };

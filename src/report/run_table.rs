@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use neuroshard_base::metrics::{EvalRecord, StepRecord};
-use neuroshard_base::plot::{format_duration, format_number, format_si};
+use neuroshard_base::units::{format_duration, format_number, format_si};
 use neuroshard_page::{PageBlock, Table};
 
 use super::difference;

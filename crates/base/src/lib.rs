@@ -14,9 +14,9 @@ pub mod json_lines;
 pub mod limits;
 pub mod metrics;
 pub mod nearest;
-pub mod plot;
 pub mod rng;
 pub mod shell;
+pub mod units;
 pub mod validation;
 
 /// The target of a position that does not count towards the loss, like PyTorch's `ignore_index`.

@@ -2,7 +2,7 @@
 //!
 //! Single losses are noisy, so the rule compares the medians of windows.
 
-use neuroshard_base::plot::format_number;
+use neuroshard_base::units::format_number;
 
 use crate::{Answer, Series, Severity};
 

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
-use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_base::shell::quote;
+use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, RoundTimes};
 
 use super::datasets::DatasetPrinter;

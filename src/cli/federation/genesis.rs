@@ -1,6 +1,6 @@
 //! Prints what the members of a federation agree to in its genesis file.
 
-use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::{Amount, ByzantineFraction, Grant};
 use neuroshard_train::parallel::{JobShape, RankMemory, RankPosition};

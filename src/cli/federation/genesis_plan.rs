@@ -1,7 +1,7 @@
 //! `neuroshard plan --members`: the traffic and storage of federations of different sizes.
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::aggregate::MAX_PEERS;
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast, UpdateFormat};
 use neuroshard_diloco::history::frozen_file_bytes;

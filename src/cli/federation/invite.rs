@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::genesis::UpdateFormat;
 use neuroshard_node::node::NodeStatus;
 

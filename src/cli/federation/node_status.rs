@@ -1,6 +1,6 @@
 //! The text of a member's status.
 
-use neuroshard_base::plot::format_duration;
+use neuroshard_base::units::format_duration;
 use neuroshard_node::node::validator_fingerprint;
 use neuroshard_protocol::Validator;
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::address::NodeAddress;
-use neuroshard_base::plot::format_duration;
+use neuroshard_base::units::format_duration;
 use neuroshard_diloco::history::History;
 use neuroshard_node::node::FederationRecord;
 use neuroshard_node::pool::LeaderStatus;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::event::Notice;
-use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_node::node::{NodeStatus, round_amount};
 use neuroshard_protocol::CodeKind;
 use serde_json::json;

@@ -1,6 +1,6 @@
 //! The text that `plan` prints: what everybody wants to know and, with `--verbose`, the details.
 
-use neuroshard_base::plot::{format_bytes, format_duration, format_number, format_si};
+use neuroshard_base::units::{format_bytes, format_duration, format_number, format_si};
 use neuroshard_train::model::ActivationMode;
 use neuroshard_train::parallel::{
     FastestPlacement, MachineSpeeds, RankMemory, SaveMode, gpu_slowdown,

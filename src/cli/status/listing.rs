@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_data::Manifest;
 use serde_json::json;
 

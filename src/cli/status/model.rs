@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::{Parent, PrivacyStatement, saved_dims};

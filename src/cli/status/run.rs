@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::metrics::RunDir;
-use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_data::{Manifest, list_names};
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, Weak};
 
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_train::train::StopSignal;
 
 use super::appearance::{Appearance, Tone, width};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::diagnostic::{Blame, Diagnostic};
-use neuroshard_base::plot::format_duration;
+use neuroshard_base::units::format_duration;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole};
 use neuroshard_node::node::{self, NodeStatus, unix_time};
 use neuroshard_train::train::StopSignal;

@@ -6,7 +6,7 @@
 use std::env;
 use std::time::{Duration, Instant};
 
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_kernels::backend::tuning::Launches;
 use neuroshard_kernels::backend::{self, DeviceKind, Unavailable};
 use neuroshard_train::parallel::gpu_slowdown;

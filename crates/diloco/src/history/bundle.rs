@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_data::{Manifest, TOKENIZER_CONFIG};
 use neuroshard_protocol::BlobRef;
 use serde::{Deserialize, Serialize};

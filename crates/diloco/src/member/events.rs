@@ -5,7 +5,7 @@ use std::time::Duration;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::event::Notice;
 use neuroshard_base::metrics::EvalRecord;
-use neuroshard_base::plot::format_duration;
+use neuroshard_base::units::format_duration;
 use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 use neuroshard_protocol::{Action, AuditFinding, DisputeId, SpanId};
 use neuroshard_train::train::StopReasons;

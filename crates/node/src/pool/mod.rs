@@ -41,7 +41,7 @@ pub use leader::{Candidate, Leader};
 pub use link::{Formation, read_messages};
 pub use machine::{Machine, MachineEnding};
 use neuroshard_base::event::{Event, Notice};
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 pub use probe::{KnownAnswer, ProbeFn};
 pub use status::{LeaderStatus, request_removal};
 pub use wire::{FailureOrigin, MachineId, Offer, StageFailure};

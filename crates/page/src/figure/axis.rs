@@ -1,6 +1,6 @@
 //! Maps values to positions on an axis, and chooses its ticks.
 
-use neuroshard_base::plot::{format_number, format_si};
+use neuroshard_base::units::{format_number, format_si};
 
 use crate::Scale;
 use crate::text::format_count;

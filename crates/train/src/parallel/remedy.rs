@@ -3,7 +3,7 @@
 use std::fmt;
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic, Section};
-use neuroshard_base::plot::format_bytes;
+use neuroshard_base::units::format_bytes;
 use neuroshard_kernels::ops::Precision;
 
 use super::budget::MemoryBudget;

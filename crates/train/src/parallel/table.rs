@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use neuroshard_base::plot::format_bytes;
+use neuroshard_base::units::format_bytes;
 
 use super::budget::MemoryBudget;
 use super::memory::RankMemory;

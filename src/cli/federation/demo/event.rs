@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 
 use neuroshard_base::event::{Event, Notice};
-use neuroshard_base::plot::{format_bytes, format_duration, format_si};
 use neuroshard_base::shell::quote;
+use neuroshard_base::units::{format_bytes, format_duration, format_si};
 
 use super::schedule::PATIENCE;
 

@@ -1,6 +1,6 @@
 //! `demo --pool`: adds machines to the members' pools, and records how the model grows.
 
-use neuroshard_base::plot::{format_bytes, format_si};
+use neuroshard_base::units::{format_bytes, format_si};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::NodeStatus;
 use neuroshard_node::pool::NETWORK_BYTES;

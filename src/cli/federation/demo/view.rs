@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
-use neuroshard_base::plot::{format_bytes, format_duration, format_si};
+use neuroshard_base::units::{format_bytes, format_duration, format_si};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
 use neuroshard_node::node::{FederationEvent, NodeStatus, unix_time};

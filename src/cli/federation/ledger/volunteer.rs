@@ -2,7 +2,7 @@
 
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_base::error_chain::one_line;
-use neuroshard_base::plot::format_duration;
+use neuroshard_base::units::format_duration;
 use serde_json::json;
 
 use super::payment::{OWN_ACCOUNT, new_key};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_node::node::{NodePhase, NodeStatus, Severity, StartCommands};
 
 use super::Narrator;

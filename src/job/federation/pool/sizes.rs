@@ -1,7 +1,7 @@
 //! Which of a pool's machines train which of the model's sizes.
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
 use neuroshard_node::pool::{Candidate, NETWORK_BYTES};
 use neuroshard_train::parallel::{HostState, JobShape, MachineProfile, Pipeline};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use neuroshard_base::metrics::RunDir;
-use neuroshard_base::plot::format_bytes;
+use neuroshard_base::units::format_bytes;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole, TrainingEvent};
 use neuroshard_diloco::spool::Spool;

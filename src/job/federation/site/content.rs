@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_base::shell::quote;
+use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_node::node::{
     FederationRecord, NodePhase, NodeStatus, RoundWait, VolunteerEntry, WorkTotals, unix_time,
 };

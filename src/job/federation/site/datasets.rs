@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;

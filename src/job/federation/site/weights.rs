@@ -11,7 +11,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use neuroshard_base::files;
-use neuroshard_base::plot::format_bytes;
+use neuroshard_base::units::format_bytes;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_node::node::{NodeStatus, RoundWait};

@@ -1,6 +1,6 @@
 //! The host memory that rank 0 needs for a move in a dispute.
 
-use neuroshard_base::plot::format_bytes;
+use neuroshard_base::units::format_bytes;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::train::Plan;
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
-use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_data::Batch;
 use neuroshard_diloco::genesis::{Genesis, VolunteerForecast};
 use neuroshard_kernels::backend::{self, malloc};

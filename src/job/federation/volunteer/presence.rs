@@ -10,7 +10,7 @@ use std::{panic, thread};
 use chrono::TimeDelta;
 use neuroshard_base::event::{Event, Level, Notice};
 use neuroshard_base::files;
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_node::node::{
     Readiness, VolunteerPageServer, VolunteerView, round_amount, unix_time,
 };

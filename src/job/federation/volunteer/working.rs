@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::BundleState;
 use neuroshard_diloco::member::MemberEnding;

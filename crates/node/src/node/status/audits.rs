@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::event::{Event, Level, Notice};
-use neuroshard_base::plot::format_duration;
 use neuroshard_base::shell::quote;
+use neuroshard_base::units::format_duration;
 use neuroshard_diloco::dispute::DisputedPart;
 use neuroshard_protocol::participant::Orders;
 use neuroshard_protocol::{

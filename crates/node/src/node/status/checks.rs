@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_protocol::participant::{CheckCounts, Checks, VolunteerRecord};
 use neuroshard_protocol::{Amount, Ledger, VolunteerTotals};
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::event::Event;
 use neuroshard_base::files;
-use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_base::units::{format_duration, format_si};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The human-readable status, shared by the dashboard and `status`.
 
 use neuroshard_base::event::Event;
-use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_base::units::{format_duration, format_si};
 pub use neuroshard_page::{Fact, Severity};
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 

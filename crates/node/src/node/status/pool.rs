@@ -1,6 +1,6 @@
 //! The human-readable status of the member's pool.
 
-use neuroshard_base::plot::{format_bytes, format_si};
+use neuroshard_base::units::{format_bytes, format_si};
 use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
 
 use super::NodeStatus;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use neuroshard_base::plot::format_duration;
+use neuroshard_base::units::format_duration;
 use neuroshard_protocol::quorum::includes_honest;
 
 use super::activity::SILENT;

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use chrono::{Local, NaiveDateTime, NaiveTime, TimeDelta, Timelike};
 use data_volume::DataVolume;
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_node::p2p::TrafficMeter;
 use sensors::{IdleWatch, is_on_battery};
 use serde::{Deserialize, Serialize};

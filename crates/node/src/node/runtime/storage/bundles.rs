@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::{self, free_bytes};
-use neuroshard_base::plot::format_si;
 use neuroshard_base::shell::quote;
+use neuroshard_base::units::format_si;
 use neuroshard_data::{DataError, Manifest};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{self, Bundle, BundleFile, BundleState, History, verify_blob};

@@ -1,7 +1,7 @@
 //! The events that concern only one node and its operator.
 
 use neuroshard_base::event::{Event, Notice};
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_diloco::history::BundleState;
 use neuroshard_protocol::{Amount, Offence};
 use serde::{Deserialize, Serialize};

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use local::LocalEvent;
 use neuroshard_base::event::{Event, Level, Notice};
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_diloco::dispute::{DisputedPart, TraceLevel};
 use neuroshard_protocol::Amount;
 use neuroshard_protocol::participant::CheckOutcome;

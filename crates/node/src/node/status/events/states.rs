@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::event::{Event, Level, Notice};
-use neuroshard_base::plot::format_duration;
+use neuroshard_base::units::format_duration;
 use serde::{Deserialize, Serialize};
 
 use crate::node::{Fact, NodePhase, NodeStatus, Severity, StartCommands};

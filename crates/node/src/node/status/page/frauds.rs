@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use neuroshard_base::event::Event;
 use neuroshard_base::files;
-use neuroshard_base::plot::format_si;
 use neuroshard_base::shell::quote;
+use neuroshard_base::units::format_si;
 use neuroshard_page::{FraudBanner, PageLink};
 
 use super::FederationRecord;

@@ -1,6 +1,6 @@
 //! The page for the operator of a member.
 
-use neuroshard_base::plot::format_duration;
+use neuroshard_base::units::format_duration;
 use neuroshard_page::{Page, PageBlock, PageProgress, PageSection, Table, count};
 
 use super::FederationRecord;

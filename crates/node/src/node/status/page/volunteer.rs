@@ -1,6 +1,6 @@
 //! The page for the owner of a volunteer's computer.
 
-use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_page::{Answer, Page, PageBlock, PageSection, count};
 use neuroshard_protocol::Amount;
 

@@ -12,7 +12,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::metrics::{MetricsRecord, StepRecord};
-use neuroshard_base::plot::format_si;
+use neuroshard_base::units::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::consensus::Tendermint;

@@ -1,4 +1,4 @@
-//! Human-readable number formatting.
+//! Numbers, sizes and durations as people read them.
 
 /// `12.3 G` and the unit. Three digits, or more if the integer part is longer.
 pub fn format_si(x: f64, unit: &str) -> String {
