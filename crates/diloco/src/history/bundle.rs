@@ -8,9 +8,7 @@
 //! * `bundles/HASH.SIZE.state`: the node's [`BundleState`], for whoever waits.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -202,7 +200,7 @@ impl History {
             let from = files::retry(&from, || fs::canonicalize(&from))
                 .map_err(|error| Error::from_io(&from, error))?;
             if file.is_bulk() {
-                link_for_group(&from, staged.dir(), &file.name)?;
+                link(&from, &staged.dir().join(&file.name))?;
             } else {
                 let bytes = read(&from, file.blob.size_bytes)?.unwrap_or_default();
                 staged.write(&file.name, &bytes).map_err(failed)?;
@@ -258,26 +256,6 @@ impl History {
     }
 }
 
-/// Links `from` into `dir`. A link keeps the file's permissions, so if a group shares `dir` and
-/// cannot read the file, this makes a copy for its trainers instead.
-fn link_for_group(from: &Path, dir: &Path, name: &str) -> Result<(), Error> {
-    let to = dir.join(name);
-    let inspect =
-        |path| files::retry(path, || fs::metadata(path)).map_err(|it| Error::from_io(path, it));
-    let source = inspect(from)?;
-    let shared = inspect(dir)?;
-    let read_bits = if source.gid() == shared.gid() { 0o040 } else { 0o004 };
-    if shared.mode() & SETGID == 0 || source.mode() & read_bits != 0 {
-        return link(from, &to);
-    }
-    let copy = || {
-        let mut copy = File::create(&to)?;
-        io::copy(&mut File::open(from)?, &mut copy)?;
-        copy.sync_all()
-    };
-    Ok(files::retry(&to, copy).map_err(files::Error::new("write", &to))?)
-}
-
 const BUNDLES: &str = "bundles";
 /// No file of a bundle can have this name.
 pub(super) const INDEX_FILE: &str = ".index";
@@ -287,7 +265,6 @@ const FORMAT: [u8; 4] = *b"NSB1";
 const MAX_NAME_BYTES: usize = 200;
 const MAX_REPEATED_BYTES: u128 = 1 << 30;
 const MAX_SMALL_FILES: usize = 32;
-const SETGID: u32 = 0o2000;
 
 #[cfg(test)]
 mod tests {
