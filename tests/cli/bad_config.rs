@@ -74,7 +74,7 @@ fn toml_syntax_errors_show_their_line() {
 #[test]
 fn usage_errors_exit_with_2() {
     for args in [&["trian"][..], &["train", "--stes", "4"], &["eval", "--logits"], &["eval"], &[]] {
-        neuroshard(args).refused(2);
+        neuroshard(args).exited(2);
     }
 }
 

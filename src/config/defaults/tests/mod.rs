@@ -2,6 +2,7 @@
 
 mod laws;
 
+use neuroshard_data as data;
 use neuroshard_train::optim::{self, InnerOptimizer, Schedule};
 
 use super::*;
@@ -77,7 +78,13 @@ fn a_private_run_has_the_constants_that_were_evaluated() {
 /// The calibration runs only on valid settings, and `train.tokens` is not among those.
 #[test]
 fn a_private_run_with_a_token_budget_is_calibrated() {
-    let delta = |length| new_run(&["privacy.noise=1", length]).privacy.delta.unwrap();
+    let temp = tempfile::tempdir().unwrap();
+    let [text, dir] = ["text.txt", "data"].map(|name| temp.path().join(name));
+    std::fs::write(&text, &data::generate_stories()[..100_000]).unwrap();
+    let options = data::Options { vocab_size: data::MIN_VOCAB, ..data::Options::default() };
+    data::prepare(&[text], &dir, &options, &|_| {}).unwrap();
+    let dataset = format!("data.dir={}", dir.display());
+    let delta = |length| new_run(&["privacy.noise=1", &dataset, length]).privacy.delta.unwrap();
     assert_eq!(delta("train.tokens=40960"), delta("train.steps=10"));
 }
 

@@ -311,7 +311,8 @@ mod tests {
 
     use super::*;
     use crate::config::{GenesisFile, load_genesis};
-    use crate::job::federation::agreed::federation_settings;
+    use crate::job::federation::agreed::{federation_settings, set_dataset};
+    use crate::job::prepare_stories;
 
     /// Reporting more would let the model grow beyond what its auditors can replay.
     #[test]
@@ -321,7 +322,10 @@ mod tests {
             "federation = {{ max_growths = 2, round_s = 8 }}\nmodel.preset = \
              'nano'\noptim.schedule = 'constant'\n[[members]]\nname = 'a'\nkey = '{key}'\n"
         );
-        let genesis = load_genesis(&GenesisFile::from_text("test", &text), &[]).unwrap();
+        let mut genesis = load_genesis(&GenesisFile::from_text("test", &text), &[]).unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        genesis.data.dir = Some(prepare_stories(&temp.path().join("run"), 512, 256).unwrap());
+        set_dataset(&mut genesis, None, None).unwrap();
         let config = federation_settings(&genesis, Path::new("test"));
         let rank = Rank::default();
         let history = History::new(Path::new("test"));
