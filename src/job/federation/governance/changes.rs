@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_protocol::{
     Amendment, ByzantineFraction, Economy, LearningRate, Ledger, MemberChange,
 };
@@ -94,8 +95,7 @@ fn next_size(ledger: &Ledger) -> Result<u8, Error> {
     Ok(size)
 }
 
-/// The newest restore point at or before `round` whose file this node can serve, or else the
-/// initial weights.
+/// The newest restore point at or before `round` whose file this node can serve.
 fn restore_point(view: &LedgerView<'_>, round: u64) -> Result<u64, Error> {
     let open = view.ledger.open_round();
     if round > open {
@@ -103,7 +103,20 @@ fn restore_point(view: &LedgerView<'_>, round: u64) -> Result<u64, Error> {
         return Err(Error::invalid("--rollback", reason));
     }
     let points = view.stored_restore_points();
-    Ok(points.into_iter().rfind(|point| *point <= round).unwrap_or(0))
+    choose_restore_point(&points, round, view.ledger.rules().snapshot_rounds)
+}
+
+/// The initial weights stand in only for the rounds before the first snapshot. Otherwise, asking
+/// for a point that is no longer kept would undo all training.
+fn choose_restore_point(points: &[u64], round: u64, snapshot_rounds: u64) -> Result<u64, Error> {
+    let mut snapshots = points.iter().copied().filter(|point| *point > 0);
+    let found = snapshots.clone().rfind(|point| *point <= round);
+    found.or((round < snapshot_rounds).then_some(0)).ok_or_else(|| {
+        let oldest = snapshots.next().map(|it| format!("its oldest is --rollback {it}, and "));
+        let message = format!("this node has no snapshot from round {round} or earlier");
+        let remedy = format!("{}--rollback 0 undoes all training", oldest.unwrap_or_default());
+        Diagnostic::new(message).with_remedy(remedy).into()
+    })
 }
 
 /// Adds `key=value` to an amendment.
@@ -178,5 +191,16 @@ impl Setting<'_> {
         *field =
             if field.is_number() { self.parse::<u8>("0 to 50")?.into() } else { self.text.into() };
         serde_json::from_value(values).map_err(invalid)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_that_is_gone_is_not_replaced_by_the_initial_weights() {
+        let choose = |round| choose_restore_point(&[0, 900, 960], round, 12).ok();
+        assert_eq!([0, 11, 12, 880, 950].map(choose), [Some(0), Some(0), None, None, Some(900)]);
     }
 }

@@ -24,7 +24,9 @@ impl PoolLeader {
         if let Some(fault) = hardware_fault(&error) {
             return if self.blame_hardware(placed, fault) { Ok(()) } else { Err(error) };
         }
-        if matches!(error, Error::Train(train::Error::NonFinite { .. })) {
+        // To the other machines, the leader is the peer that keeps their files.
+        let is_own_disk = *error.diagnose().blame() == Blame::Peer;
+        if is_own_disk || matches!(error, Error::Train(train::Error::NonFinite { .. })) {
             return Err(error);
         }
         let present = ids(&self.leader.machines(&[]));
@@ -70,8 +72,8 @@ impl PoolLeader {
     pub(super) fn retry_after(&self, error: Error) -> Result<(), Error> {
         let retries = self.retries.fetch_add(1, Ordering::Relaxed);
         let failure = error.diagnose();
-        if retries >= MAX_RETRIES || *failure.blame() != Blame::Machine || self.stop.is_requested()
-        {
+        let may_pass = matches!(failure.blame(), Blame::Machine | Blame::Peer);
+        if retries >= MAX_RETRIES || !may_pass || self.stop.is_requested() {
             return Err(error);
         }
         let pause = FIRST_PAUSE * (1 << retries.min(MAX_DOUBLINGS));

@@ -72,13 +72,25 @@ impl NodeStatus {
             // An amendment must change something, and this adds a single batch.
             let tokens = self.total_tokens.saturating_add(1);
             let amend = format!("{} --set federation.tokens={tokens}", commands.propose);
-            let lacking = self.members.iter().filter(|member| member.lacks_update);
-            let lacking = list(lacking.map(|member| member.name.clone()));
-            let detail = format!("{why}; the upload has not reached {lacking}; {UPLOAD_STALLED}");
-            fact.detail(detail).fix_with(&amend)
+            let is_lost = awaits(AwaitedPart::LostUpdate);
+            let why = if is_lost { why } else { format!("{why}; {}", self.explain_upload()) };
+            fact.detail(format!("{why}; {UPDATE_LOST}")).fix_with(&amend)
         } else {
             fact.detail(format!("{why}; {TRAINER_STALLED}"))
         })
+    }
+
+    /// At which end an upload is stuck. Only a validator that has the update clears its author.
+    fn explain_upload(&self) -> String {
+        let is_author = |id| self.missing.contains(&(id, AwaitedPart::Upload));
+        let validators = self.members.iter().filter(|member| member.votes > 0);
+        let lacking = validators.clone().filter(|member| member.lacks_update);
+        let has_arrived = validators.clone().any(|it| !it.lacks_update && !is_author(it.id));
+        let place = if has_arrived { "there" } else { "at either end, the author's first" };
+        format!(
+            "the upload has not reached {}; look for a full disk or a bad link {place}",
+            list(lacking.map(|member| member.name.clone()))
+        )
     }
 
     /// What the open round waits for.
@@ -142,8 +154,7 @@ fn firewall_command(port: u16) -> Option<String> {
 pub(super) const FRACTION: &str = "members that trust each other need fewer trainers after \
     `federation propose --set federation.byzantine_fraction=0`";
 const TRAINER_STALLED: &str = "read the output of those members, and restart one that hangs";
-const UPLOAD_STALLED: &str = "look for a full disk or a bad link there. If an update is lost for \
-    good, any amendment ends the round without it";
+const UPDATE_LOST: &str = "if an update is lost for good, any amendment ends the round without it";
 const ALL_CONNECTED: &str = "a validator that does not vote may be behind or may have lost its \
     files, and its own status says which";
 const VALIDATORS_GONE: &str = "if they were replaced while this node was offline, it needs a new \

@@ -300,6 +300,19 @@ fn a_flapping_peer_cannot_flood_the_log() {
 }
 
 #[test]
+fn neither_can_a_peer_whose_absence_is_harmless() {
+    let watch = &mut StateWatch::default();
+    let mut status = example();
+    status.members[3].votes = 0;
+    let mut count = 0;
+    for time in 0..3600 {
+        status.members[3].route = (time % 2 == 0).then(String::new);
+        count += changes(watch, &status, time).concat().matches("member david").count();
+    }
+    assert!(count < 20, "{count}");
+}
+
+#[test]
 fn a_halt_names_the_validators_at_fault_even_if_they_are_connected() {
     let mut status = NodeStatus { phase: NodePhase::TooFewMembers, ..example() };
     status.members[3].route = Some(String::new());
@@ -321,6 +334,10 @@ fn an_update_that_cannot_arrive_is_named_with_its_remedy_on_both_sides() {
     other.members[2].name = "clara".into();
     other.members[2].lacks_update = true;
     assert!(fact(&other, "phase").detail.contains("the upload has not reached clara;"));
+    assert!(fact(&other, "phase").detail.contains("a bad link there"));
+    assert!(!fact(&own, "phase").detail.contains("has not reached"));
+    other.members.iter_mut().for_each(|member| member.lacks_update = true);
+    assert!(fact(&other, "phase").detail.contains("the author's first"));
     for (status, words) in [(own, "has lost its update"), (other, "david (uploading; offline)")] {
         let state = fact(&status, "phase");
         assert!(state.severity >= Severity::Warning && state.detail.contains(words), "{state:?}");

@@ -59,6 +59,9 @@ struct Watched {
     /// The problems that were reported in a row with less than [`CALM_SECONDS`] between them.
     flaps: u32,
     last_problem_at: u64,
+    /// The changes between two good states that were reported since a calm, and when the last was.
+    routine_changes: u32,
+    last_routine_at: u64,
 }
 
 impl StateWatch {
@@ -122,7 +125,7 @@ impl Watched {
             self.flaps = 0;
         }
         let since = self.current.1;
-        if now < since + self.delay_seconds(&fact) {
+        if now < since + self.delay_seconds(&fact) || self.is_noise(&subject, &fact, now) {
             return None;
         }
         if is_problem {
@@ -141,6 +144,25 @@ impl Watched {
         let remark =
             before.map(|(it, since)| format!(", after {} of \"{}\"", lasted(since), it.value));
         Some(StateChange::new(subject, &fact, level, &remark.unwrap_or_default()))
+    }
+
+    /// Counts a change between two good states of a member, such as a connection that nobody needs.
+    /// After a few in a row they are noise, until the new state has held for a while.
+    fn is_noise(&mut self, subject: &StateSubject, fact: &Fact, now: u64) -> bool {
+        let was_good = self.reported.as_ref().is_some_and(|it| it.0.severity == Severity::Good);
+        let is_member = matches!(subject, StateSubject::Member(_));
+        if !(is_member && was_good && fact.severity == Severity::Good) {
+            return false;
+        }
+        if now >= self.last_routine_at + CALM_SECONDS {
+            self.routine_changes = 0;
+        }
+        if self.routine_changes >= ROUTINE_CHANGES && now < self.current.1 + FIRST_REPEAT_SECONDS {
+            return true;
+        }
+        self.routine_changes += 1;
+        self.last_routine_at = now;
+        false
     }
 
     /// How long a state must have held. Every node starts without connections, trainers take breaks
@@ -170,5 +192,6 @@ impl StateChange {
 }
 
 const CALM_SECONDS: u64 = 3600;
+const ROUTINE_CHANGES: u32 = 8;
 const FIRST_REPEAT_SECONDS: u64 = 300;
 const MAX_REPEAT_SECONDS: u64 = 6 * 3600;
