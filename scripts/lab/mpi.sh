@@ -157,7 +157,7 @@ same_bits() {
     hashes+=("$(state_hash "$dir/run" 50)")
     rm -rf "$dir/run"
   done
-  rmdir "$dir"
+  rm -rf "$dir"
   [[ ${hashes[0]} && ${hashes[0]} = "${hashes[1]}" ]] || fail "the state hashes differ: ${hashes[*]}"
   echo "both builds reach the state ${hashes[0]}"
 }
