@@ -97,7 +97,12 @@ impl Args {
             Dtype::Q8_0 => ExportedWeights::Rounded(ExportDtype::Q8_0),
             Dtype::Master => ExportedWeights::Master,
         };
-        let implied = if self.out.extension().is_some_and(|it| it.eq_ignore_ascii_case("gguf")) {
+        let extension = self.out.extension().unwrap_or_default().to_string_lossy().to_lowercase();
+        if self.format.is_none() && OTHER_FORMATS.contains(&extension.as_str()) {
+            let failure = Failure::new(format!("cannot write a model as one .{extension} file"));
+            return Err(failure.with_remedy("name a directory for transformers, or a .gguf file"));
+        }
+        let implied = if extension == "gguf" {
             FormatName::Gguf
         } else {
             FormatName::Hf { max_file_bytes: DEFAULT_FILE_BYTES }
@@ -176,6 +181,8 @@ fn transformers_command(dir: &str) -> String {
     format!("python3 -c {}", quote(&script))
 }
 
+/// A directory with such a name would pass for a file of that format.
+const OTHER_FORMATS: [&str; 5] = ["bin", "onnx", "pt", "pth", "safetensors"];
 const AFTER_HELP: &str = "\
 Examples:
   neuroshard export runs/book book.gguf

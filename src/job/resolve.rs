@@ -319,14 +319,17 @@ fn has_checkpoint(run: &RunDir) -> bool {
 fn run_exists(dir: PathBuf) -> Error {
     let run = dir.display().to_string();
     let new = free_name(&dir);
-    let (purpose, flags) = match newest_checkpoint(&dir) {
+    let (purpose, words) = match newest_checkpoint(&dir) {
+        // Only its curves tell whether more training would help.
         Ok(Some((_, manifest))) if is_finished(&manifest) => {
-            ("It has finished. To train it further", vec!["--from", &run, "--out", &new])
+            ("It has finished. To see how it went, and what to do next", vec!["status", &run])
         }
-        _ if has_checkpoint(&RunDir::new(&dir)) => ("To continue it", vec!["--resume", &run]),
-        _ => ("To start it again", vec!["--out", &run, "--resume-or-start"]),
+        _ if has_checkpoint(&RunDir::new(&dir)) => {
+            ("To continue it", vec!["train", "--resume", &run])
+        }
+        _ => ("To start it again", vec!["train", "--out", &run, "--resume-or-start"]),
     };
-    let command = command_line(["train"].into_iter().chain(flags));
+    let command = command_line(words);
     let remedy = format!("for a new one, use --out {}. {purpose}:\n  {command}", quote(&new));
     Error::RunExists { dir, remedy }
 }

@@ -160,15 +160,15 @@ fn act(verdict: &str, detail: &str, severity: Severity, command: Option<String>)
     Answer { question, verdict: verdict.into(), detail: detail.into(), severity, command }
 }
 
-/// The answers for several runs, whose curves are `losses`, with the lowest first.
-pub(super) fn of_comparison(runs: &[TrainingRun], losses: &[Series]) -> Vec<Answer> {
+/// The answers for several runs, whose curves of this `kind` are `losses`, the lowest first.
+pub(super) fn of_comparison(runs: &[TrainingRun], losses: &[Series], kind: &str) -> Vec<Answer> {
     let findings: Vec<_> = runs.iter().map(TrainingRun::diagnosis).collect();
     let judged = runs.iter().zip(&findings).map(|(run, findings)| learning(run, findings).0);
     let improving = judged.filter(|answer| answer.severity == Severity::Good).count();
     let best = losses.iter().find_map(|series| Some((&series.name, series.points.last()?.y)));
     let lowest = best.filter(|(_, loss)| loss.is_finite()).map(|(name, loss)| {
         format!(
-            "The lowest loss is {}, of {name}. Losses are only comparable on the same data.",
+            "The lowest {kind} is {}, of {name}. Losses are only comparable on the same data.",
             format_loss(loss)
         )
     });

@@ -151,7 +151,7 @@ impl<'a> Curve<'a> {
             true => "The training loss is much lower, so the model is overfitting: add more text.",
             false => "Add more text, or try a lower --lr.",
         };
-        (is_over && last.loss > before).then(|| {
+        (is_over && last.loss > VISIBLE_RISE * before).then(|| {
             format!(
                 "The held-out loss is {}, but it was {} for the model that this run started from. \
                  {remedy}",
@@ -246,6 +246,8 @@ const LEAST_STEPS: usize = 10;
 const RISE: f64 = 1.05;
 /// The noise of held-out losses is lower: they are means over the same text each time.
 const HELD_OUT_RISE: f64 = 1.01;
+/// Any less, and two losses may be printed alike.
+const VISIBLE_RISE: f64 = 1.001;
 /// Skipping more than one step in this many is reported.
 const MOST_SKIPPED: usize = 50;
 const NOT_LEARNT: f64 = 0.97;

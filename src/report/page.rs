@@ -41,7 +41,8 @@ pub(super) fn of_run(run: &TrainingRun, condition: &RunCondition, title: &str) -
 
 /// The page that compares runs. A member's directory counts as a run whose steps are rounds.
 pub(super) fn of_comparison(runs: &[TrainingRun], title: &str) -> Page {
-    let is_held_out = runs.iter().all(|run| run.steps.evals.len() > 1);
+    // The training loss flatters a run that overfits, so a few runs without evaluations yield.
+    let is_held_out = 2 * runs.iter().filter(|run| run.steps.evals.len() > 1).count() > runs.len();
     let curve = |run: &TrainingRun| {
         let [training, held_out] = run.losses();
         Series { name: run.name.clone(), ..if is_held_out { held_out } else { training } }
@@ -60,7 +61,7 @@ pub(super) fn of_comparison(runs: &[TrainingRun], title: &str) -> Page {
             _ => format!("A comparison of {} runs.", format_count(runs.len() as u64)),
         },
         time: now(),
-        answers: answers::of_comparison(runs, &losses),
+        answers: answers::of_comparison(runs, &losses, &loss_title.to_lowercase()),
         loss: training::loss_over_tokens(loss_title, losses),
         sections: vec![section("Runs", run_table::blocks(runs)), warning_section(warnings)],
         details: vec![charts(runs), settings(runs)],

@@ -36,7 +36,9 @@ fn judge(name: &str, losses: &[f64]) -> Answer {
     let recent = medians[0];
     let halfway = medians[medians.len() / 2];
     let best = medians.iter().copied().fold(recent, f64::min);
-    let start = median(&losses[..window.min(FIRST_LOSSES)]);
+    // A run that diverges at once has only its very first loss to show where it began.
+    let has_exploded = recent - losses[0] > (EXPLOSION * losses[0].abs()).max(3.0 * noise(losses));
+    let start = if has_exploded { losses[0] } else { median(&losses[..window.min(FIRST_LOSSES)]) };
     let chance = 3.0 * noise(losses) / (window as f64).sqrt();
     let first = format_loss(losses[0]);
     let now = format_loss(losses[losses.len() - 1]);
@@ -97,6 +99,8 @@ const WINDOWS: usize = 10;
 const FIRST_LOSSES: usize = 5;
 /// A rise by this fraction of the lowest loss is reported, unless noise explains it.
 const RISE: f64 = 0.05;
+/// A single batch is hardly ever easier than the others by this fraction.
+const EXPLOSION: f64 = 0.25;
 /// A model has learned something once its loss has fallen by this fraction.
 const LEAST_FALL: f64 = 0.01;
 /// A loss has leveled off if it fell by less than this fraction in the second half.
@@ -124,6 +128,12 @@ mod tests {
         assert_eq!(verdict([6.2, 1.7]), "Yes: loss 1.70");
         assert_eq!(verdict([6.0, 3.0, 4.0]), "Not any more: loss 4.00");
         assert_eq!(verdict([6.0, 3.0, 9.0]), "No: loss 9.00");
+    }
+
+    #[test]
+    fn recovering_from_an_explosion_is_not_learning() {
+        let after = (0..29).map(|step| 40.0 - f64::from(step));
+        assert_eq!(verdict([6.25].into_iter().chain(after)), "No: loss 12.00");
     }
 
     #[test]

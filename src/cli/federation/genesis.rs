@@ -8,25 +8,14 @@ use neuroshard_train::parallel::{JobShape, RankMemory, RankPosition};
 use super::node_status::shown_name;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
+use crate::cli::status::describe_dims;
 use crate::job::check_gpu_heads;
 use crate::job::federation::FaultTolerance;
 
 /// Prints the size of the model and of its rounds.
 pub fn print_model(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     let dims = genesis.model.dims()?;
-    out.line(format_args!(
-        "model       {:.2}M parameters, {} layers, vocabulary {}",
-        dims.parameters() as f64 / 1e6,
-        dims.layers,
-        dims.vocab
-    ))?;
-    if let Some(lora) = dims.lora {
-        out.line(format_args!(
-            "            frozen; members train a LoRA adapter of rank {}, with {:.2}M parameters",
-            lora.rank,
-            dims.trainable_parameters() as f64 / 1e6
-        ))?;
-    }
+    out.line(format_args!("model       {}", describe_dims(&dims)))?;
     show_growth(genesis, out)?;
     out.line(format_args!(
         "rounds      {} with the founders alone, each of {} inner steps of {} tokens per batch",
@@ -183,8 +172,8 @@ fn show_growth(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         let job = JobShape { dims: *dims, ..job.clone() };
         let memory = RankMemory::predict(&job, &RankPosition::single_rank(dims)).total();
         out.line(format_args!(
-            "may grow to {:.2}M parameters, {} layers; a trainer with one rank needs {} MiB",
-            dims.parameters() as f64 / 1e6,
+            "may grow to {} parameters, {} layers; a trainer with one rank needs {} MiB",
+            format_si(dims.parameters() as f64, ""),
             dims.layers,
             memory >> 20
         ))?;

@@ -9,6 +9,7 @@ use neuroshard_train::parallel::{
 use super::PlannedRun;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
+use crate::cli::status::describe_dims;
 use crate::cli::summary::SYNCHRONOUS_SAVING;
 use crate::config::preset_name;
 use crate::job::{DataUse, Explanation, PrivacyBudget, RunPreview};
@@ -43,22 +44,12 @@ pub fn print(planned: &PlannedRun, is_verbose: bool, out: &mut Stdout) -> Result
 fn print_model(preview: &RunPreview, out: &mut Stdout) -> Result<(), Failure> {
     let dims = &preview.plan.dims;
     out.line(format_args!(
-        "model       {}{} parameters, {} layers of width {}, vocabulary {}",
+        "model       {}{}",
         preset_name(dims).map_or(String::new(), |name| format!("{name}: ")),
-        format_count(dims.parameters() as f64),
-        dims.layers,
-        dims.width,
-        dims.vocab
+        describe_dims(dims)
     ))?;
     if let Some(parent) = &preview.config.run.parent {
         out.line(format_args!("from        {parent}"))?;
-    }
-    if let Some(lora) = dims.lora {
-        out.line(format_args!(
-            "adapter     LoRA of rank {}: {:.2} M parameters are trained",
-            lora.rank,
-            dims.trainable_parameters() as f64 / 1e6
-        ))?;
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ mod run;
 
 use std::path::{Path, PathBuf};
 
+pub(super) use model::describe_dims;
 use neuroshard_data::{DOCUMENT_START, MASKED, Manifest, check_proof, token_id};
 use serde_json::{Value, json};
 

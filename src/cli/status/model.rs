@@ -76,14 +76,16 @@ pub fn print_provenance(saved: &SavedCheckpoint, out: &mut Stdout) -> Result<(),
 
 /// The size and shape of a model.
 pub fn describe_dims(dims: &Dims) -> String {
-    let count = |parameters: u64| format_si(parameters as f64, "");
+    // The field counts parameters in billions.
+    let count = |parameters: u64| format_si(parameters as f64, "").replace('G', "B");
     let Dims { layers, width, vocab, .. } = dims;
     let size = count(dims.parameters());
     let adapter = dims.lora.map_or(String::new(), |lora| {
         let trained = count(dims.trainable_parameters());
         format!("; a LoRA adapter of rank {} with {trained} parameters", lora.rank)
     });
-    format!("{size} parameters, {layers} layers of width {width}, vocabulary {vocab}{adapter}")
+    let layers = neuroshard_page::count(*layers as u64, "layer");
+    format!("{size} parameters, {layers} of width {width}, vocabulary {vocab}{adapter}")
 }
 
 /// Prints a value after its label.

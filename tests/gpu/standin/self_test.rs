@@ -128,7 +128,8 @@ fn a_worker_that_hangs_dies_with_its_parent() {
             kill -0 $parent || exit 2
             sleep 0.1
         done
-        worker=$(grep -ls "^PPid:.$parent$" /proc/[0-9]*/status) || exit 3
+        worker=$(grep -ls "^PPid:.$parent$" /proc/[0-9]*/status)
+        [ -n "$worker" ] || exit 3
         kill -KILL $parent
         for _ in $(seq 300); do
             grep -qs '^State:.[^Z]' $worker || exit 0

@@ -125,12 +125,12 @@ impl Diagnose for Error {
     fn diagnose(&self) -> Diagnostic {
         match self {
             Self::NonFinite { step, place } => Diagnostic::new(format!(
-                "step {step}: {place}: the first value that is not finite. Repeating it gave the \
-                 same bits, so the cause is the data or the optimizer"
+                "step {step}: the first value that is not finite is in {place}. Repeating the step \
+                 gave the same bits, so the cause is the data or the optimizer"
             ))
             .with_remedy(
-                "start a new run with a lower optim.lr or optim.clip. If this one has \
-                 checkpoints, they are intact: use --from",
+                "resuming would fail alike, so start a new run with a lower optim.lr or \
+                 optim.clip. It can start --from any checkpoint of this one",
             )
             .see(Section::Nan),
             Self::Hardware(fault) => Diagnostic::new(fault)

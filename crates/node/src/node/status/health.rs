@@ -106,7 +106,11 @@ impl NodeStatus {
                 ))
             }
             _ if !self.is_alive(now) => {
-                critical("crashed or hung").at(self.time).fix_with(&commands.node)
+                let fact = critical("crashed or hung").at(self.time).fix_with(&commands.node);
+                match self.process.has_exited() {
+                    true => fact,
+                    false => fact.detail(format!("first end its process {}", self.process.pid)),
+                }
             }
             NodePhase::TooFewMembers | NodePhase::CatchingUp if self.has_untrusted_ledger => {
                 critical("needs a new invitation").detail(UNTRUSTED).fix_with(&commands.join)

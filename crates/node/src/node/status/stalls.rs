@@ -42,8 +42,8 @@ impl NodeStatus {
             return state.detail(causes.join("; "));
         }
         causes.push(format!(
-            "if their nodes run, check that UDP port {} is open; where UDP is blocked, one member \
-             needs --relay",
+            "if their nodes run, one side needs an open UDP port, which here is {}; where UDP is \
+             blocked, one member needs --relay",
             self.port
         ));
         Fact { command: firewall_command(self.port), ..state.detail(causes.join("; ")) }
