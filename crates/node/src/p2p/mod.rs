@@ -54,8 +54,8 @@ use endpoint::{
     shared_protocol_name,
 };
 use exposure::Exposure;
-pub use identify::NodeIdentity;
 pub(crate) use identify::RELEASE;
+pub use identify::{DialError, NodeIdentity};
 use iroh::Endpoint;
 pub(crate) use listener::Source;
 use listener::{Listener, ListenerSetup};

@@ -124,8 +124,10 @@ pub fn relay(path: &Path) -> Outcome {
 
 /// What a peer says about its release. The operator's terminal shows the result.
 pub fn identity(path: &Path) -> Outcome {
-    let shown =
-        NodeIdentity::new(*FEDERATION).compare(&fs::read_to_string(path)?).ok_or("malformed")?;
+    let shown = NodeIdentity::new(*FEDERATION)
+        .compare(&fs::read_to_string(path)?)
+        .ok_or("malformed")?
+        .to_string();
     assert!(!shown.contains(char::is_control));
     Ok(())
 }
