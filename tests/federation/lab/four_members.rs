@@ -279,6 +279,10 @@ fn damaged(lab: &Lab, invitation: &str) {
     lab.stop(BASEL, Node, Signal::KILL);
     for path in fs::read_dir(BASEL.path("member/blobs")).unwrap().map(|it| it.unwrap().path()) {
         let mut bytes = fs::read(&path).unwrap();
+        // The dataset's shards are hard links to blobs, and a trainer stops at a damaged shard.
+        if bytes.starts_with(b"NSTOKENS") {
+            continue;
+        }
         if let (None, Some(last)) = (path.extension(), bytes.last_mut()) {
             *last ^= 1;
             fs::write(&path, bytes).unwrap();
