@@ -163,9 +163,14 @@ impl RunArgs {
     }
 }
 
-/// The run that `--resume` means if nothing names one: the only one that `status` lists.
+/// The run that `--resume` means if nothing names one: the current directory, or else the only run
+/// that `status` lists.
 fn only_run() -> Result<Option<PathBuf>, Failure> {
-    let listed = job::list_directory(Path::new("."));
+    let here = Path::new(".");
+    if RunDir::new(here).has_run() {
+        return Ok(Some(here.into()));
+    }
+    let listed = job::list_directory(here);
     let runs = listed.iter().filter(|(_, kind)| *kind == PathKind::Run);
     let runs = Vec::from_iter(runs.map(|(path, _)| path.strip_prefix(".").unwrap_or(path)));
     if runs.len() <= 1 {

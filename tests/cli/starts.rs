@@ -53,7 +53,8 @@ fn resume_needs_a_run_and_suggests_the_nearest() {
     ] {
         run_in(dir, args).refused(1);
     }
-    run_in(&dir.join("runs/books"), &["train", "--resume"]).refused(1);
+    run_in(tempfile::tempdir().unwrap().path(), &["train", "--resume"]).refused(1);
+    run_in(&dir.join("runs/books"), &["train", "--resume"]).ok();
     // The first run, and its dataset.
     assert_eq!(fs::read_dir(dir.join("runs")).unwrap().count(), 2);
     // For job scripts: starts once, then resumes.
