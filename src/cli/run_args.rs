@@ -167,7 +167,8 @@ impl RunArgs {
 /// that `status` lists.
 fn only_run() -> Result<Option<PathBuf>, Failure> {
     let here = Path::new(".");
-    if RunDir::new(here).has_run() {
+    // Any project may have one of the two.
+    if RunDir::new(here).config().is_file() && RunDir::new(here).checkpoints().is_dir() {
         return Ok(Some(here.into()));
     }
     let listed = job::list_directory(here);

@@ -312,7 +312,12 @@ fn damaged_shards_are_found() {
         fs::write(&path, bytes).unwrap();
         let error = read_all(&out).expect_err(what);
         let message = error.to_string();
-        assert!(matches!(error, DataError::Shard { .. }), "{what}: {message}");
+        let has_other_version = bytes.len() == good.len() && bytes[8..12] != good[8..12];
+        match error {
+            DataError::Version { .. } => assert!(has_other_version, "{what}: {message}"),
+            DataError::Shard { .. } => assert!(!has_other_version, "{what}: {message}"),
+            _ => panic!("{what}: {message}"),
+        }
         assert!(message.contains("shard-000001.tokens"), "{what}: {message}");
         assert!(message.contains("prepare the data again"), "{what}: {message}");
     };
