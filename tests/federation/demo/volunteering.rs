@@ -182,7 +182,7 @@ fn a_volunteer_gets_the_final_model_and_follows_an_extension_and_a_new_run() {
     federation.wait_for_rounds(0, 2);
     federation.pass_amendment(&[0], &["--set=federation.tokens=1"]);
     process = ada.join(&[]);
-    ada.wait_for("its final model is here: try it with");
+    ada.wait_for("its final model is here");
     ada.run(&["export", "volunteer", "own"], 0);
     ada.run(&["export", &federation.dir(0), "hosts"], 0);
     let weights = |name: &str| fs::read(ada.home.join(name).join("model.safetensors")).unwrap();
@@ -224,8 +224,8 @@ fn limits_are_explained_and_kept_and_a_service_carries_them() {
     let printed = ada.run(&["join", &address, "--dir", &federation.dir(0)], 1);
     assert!(printed.contains("not a volunteer's"), "{printed}");
 
-    // The count of a month's traffic outlasts the process.
-    let mut process = ada.join(&[&address, "--threads=1", "--monthly-data=700kB"]);
+    // The count of a month's traffic outlasts the process. The dataset takes 2 MB of it.
+    let mut process = ada.join(&[&address, "--threads=1", "--monthly-data=2600kB"]);
     ada.wait_for("--monthly-data is used up");
     ada.wait("the place is free", || !has_volunteer(&federation));
     process.signal(Signal::TERM);
@@ -245,7 +245,7 @@ fn limits_are_explained_and_kept_and_a_service_carries_them() {
     assert!(process.0.wait().unwrap().success(), "the service takes over");
     let file = printed.split_once("service ").unwrap().1.split_once(": it runs").unwrap().0;
     let service = fs::read_to_string(file).unwrap();
-    for word in [&address, "--threads=1", "--monthly-data=700000B", "--when=22:00-7:00"] {
+    for word in [&address, "--threads=1", "--monthly-data=2600000B", "--when=22:00-7:00"] {
         assert!(service.contains(word), "no {word} in {service}");
     }
     ada.run(&["federation", "leave"], 0);
