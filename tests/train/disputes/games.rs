@@ -38,6 +38,11 @@ impl PlantedFault {
         Self { at: (0..program.cells(stage)).find_map(find).unwrap(), byte: 3 }
     }
 
+    /// The same fault in another byte of the operation's output.
+    pub fn in_byte(self, byte: usize) -> Self {
+        Self { byte, ..self }
+    }
+
     fn apply(&self, id: OperationId, output: &mut Tensor) {
         if let (true, MemMut::Host(bytes)) = (id == self.at, output.view_mut().into_mem()) {
             bytes[self.byte % bytes.len()] ^= 1;

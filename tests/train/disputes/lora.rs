@@ -78,7 +78,6 @@ fn adapters_equal_the_trainer_and_have_a_judge() {
 
 #[test]
 fn another_base_model_or_a_false_adapter_is_proved() {
-    // In a tied table, every row has an effect.
     let span = Span::small(&[LORA, &["model.tied=true"]].concat(), 1);
     for words in [
         "its copy of the frozen blocks.0.ffn_in",
@@ -86,11 +85,14 @@ fn another_base_model_or_a_false_adapter_is_proved() {
         "v.lora_b matmul",
         "the trained token rows",
     ] {
-        let fault = PlantedFault::named(&span.program(), 2, words);
-        let claim = fault.false_claim(&span).unwrap();
-        let (proof, _) = convict(&span, claim, LAYOUTS[0], &mut |it| fault.answer(&span, it));
-        let finding = proof.verify(cpu()).unwrap().finding;
-        assert!(finding.contains(words), "{words}: {finding}");
+        // A fault in a small or unused element has no effect. The proof is then about a false loss.
+        let proof_of = |element: usize| {
+            let fault = PlantedFault::named(&span.program(), 2, words).in_byte(4 * element + 3);
+            let claim = fault.false_claim(&span).unwrap();
+            convict(&span, claim, LAYOUTS[0], &mut |it| fault.answer(&span, it)).0
+        };
+        let is_about_it = |it: &FraudProof| it.verify(cpu()).unwrap().finding.contains(words);
+        let proof = (0..1000).step_by(50).map(proof_of).find(is_about_it).expect(words);
 
         // A challenger cannot supply other operands.
         let mut forged = proof.to_bytes();

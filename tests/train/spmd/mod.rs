@@ -364,9 +364,9 @@ fn shard_count_determines_results_and_ranks_must_divide_it() {
     };
     let all: Vec<Hash> = [1, 2, 4, 8, 16].map(|shards| hash(shards, 1)).to_vec();
     let distinct: std::collections::BTreeSet<_> = all.iter().collect();
-    assert_eq!(distinct.len(), all.len() - 1, "each other shard count gives different sums");
-    // `grid` adds a shard's sequences one by one, so a shard of two equals two shards of one.
-    assert_eq!(all[3], all[4]);
+    // Even a shard of two sequences differs from two shards of one: the embedding's gradient is one
+    // chain over all tokens of a shard, and the stories repeat tokens.
+    assert_eq!(distinct.len(), all.len(), "each shard count gives different sums");
     assert_eq!(hash(2, 2), all[1]);
     assert_eq!(hash(16, 4), all[4]);
     let refused = Mesh::new(collective::thread_ranks(4).remove(0), 1, 2).unwrap_err().to_string();
