@@ -16,8 +16,7 @@ fn shows_a_running_node_and_notices_when_it_dies() {
     // A single member is a valid federation.
     let mut federation = Federation::with(11, 1, &["train.seq_len=32", "outer.inner_steps=20"]);
     // Once this node is dead, the node of another test would take over the default port.
-    let dashboard = format!("--dashboard={}", federation.address(0));
-    federation.start_node_with(0, &[&federation.publish_flag(), &dashboard]);
+    federation.start_node_with(0, &[&federation.publish_flag(), "--dashboard=127.0.0.1:0"]);
     federation.start_trainer(0);
     federation.wait("four rounds", |this| this.next(0) >= 4);
     let spool = Spool::open(&federation.path(0).join(SPOOL)).unwrap();
