@@ -27,6 +27,8 @@ fi
 host=$NETLAB/host
 cd "$WORK"
 EVIDENCE="*.out"
+# The ranks give up after ten seconds of silence.
+export NEUROSHARD_TIMEOUT_S=0
 # Runs stop after this many steps of a long schedule, so that none finishes before its link is cut.
 STEPS=${STEPS:-60}
 SETS="$(small_run) train.steps=100000"
@@ -44,7 +46,7 @@ WANT=$(alone "$STEPS")
 # Four ranks, two on each host.
 open_mpi() {
   "$host" n1 timeout -k 2 60 mpirun.openmpi --mca plm_rsh_agent "$NETLAB/rsh" --mca btl_tcp_if_include net0 \
-    --mca oob_tcp_if_include net0 -x NETLAB -H n1:2,n2:2 \
+    --mca oob_tcp_if_include net0 -x NETLAB -x NEUROSHARD_TIMEOUT_S -H n1:2,n2:2 \
     "$NEUROSHARD" train --out "$1" "${arguments[@]}" "${@:2}" > "$1.out" 2>&1
 }
 

@@ -127,10 +127,10 @@ impl Rank {
     /// is the only rank. `dir` is a directory that all ranks see, for the rendezvous.
     ///
     /// # Errors
-    /// If the ranks do not connect within two minutes, or no transport is available.
+    /// If the ranks do not connect in time, or no transport is available.
     pub fn connect(dir: &Path) -> Result<Self, Error> {
-        let options =
-            StartOptions { run_dir: dir.to_owned(), timeout: CONNECT_TIMEOUT, mpi: Self::MPI };
+        let timeout = collective::timeout_after(START_TIME);
+        let options = StartOptions { run_dir: dir.to_owned(), timeout, mpi: Self::MPI };
         let ranks = collective::start(&options)?;
         Ok(Self { world: ranks.world.clone(), processes: Some(Arc::new(ranks)), pool: None })
     }
@@ -209,11 +209,8 @@ impl Rank {
         &self,
         read: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        // Verifying the chain or the dataset of a long run can take hours.
-        self.world.set_timeout(Duration::from_secs(86_400));
-        let value = self.agree(self.is_rank_zero().then(read).transpose())?;
         let failed = |error| Error::invalid("the result of rank 0", error);
-        let encode = || serde_json::to_vec(&value).map_err(failed);
+        let encode = || serde_json::to_vec(&read()?).map_err(failed);
         let json = collective::run_on_rank_zero(self.world.as_ref(), encode)?;
         serde_json::from_slice(&json).map_err(failed)
     }
@@ -426,8 +423,8 @@ fn peak_memory_bytes() -> Option<u64> {
     Some(kib << 10)
 }
 
-/// How long the ranks of a job may take to connect.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a launcher may take to start all ranks.
+const START_TIME: Duration = Duration::from_secs(60);
 /// More ranks than this in one process are taken for a typo.
 const MAX_THREAD_RANKS: usize = 64;
 /// The length to which a rank's [`RankDevice::binding`] is padded or truncated.

@@ -55,7 +55,7 @@ fn a_full_disk_loses_nothing() {
     let script = format!(
         "unshare --user --map-root-user --mount sh -c '
            mount -t tmpfs -o size=600k none \"{disk}\" 2>/dev/null || exit 77
-           NEUROSHARD_FILE_RETRY_S=0 \"{PROGRAM}\" \"$@\"; code=$?
+           NEUROSHARD_TIMEOUT_S=0 \"{PROGRAM}\" \"$@\"; code=$?
            cp -r \"{disk}/run\" \"{out}\"; exit $code' sh \"$@\""
     );
     let ran = shell(&script, &args);

@@ -16,6 +16,7 @@ pub mod metrics;
 pub mod nearest;
 pub mod rng;
 pub mod shell;
+pub mod timeout;
 pub mod units;
 pub mod validation;
 

@@ -53,7 +53,8 @@ pub struct Args {
     /// The name that others see. Default: the start of the key; in a pool, the host name.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Use at most this many cores. Default: all, and a volunteer then lowers its priority.
+    /// Compute on this many threads. Default: one per core, and a volunteer then lowers its
+    /// priority.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
     /// Override one of this machine's own settings, such as device.kind=cpu. For a member,

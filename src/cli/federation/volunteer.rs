@@ -10,8 +10,6 @@ use neuroshard_base::shell::quote;
 use neuroshard_kernels::backend::malloc;
 use neuroshard_node::node::{JoinAddress, KEY_FILE};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-#[cfg(target_os = "linux")]
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::join::Args;
 use super::volunteer_report::{Printer, model_commands};
@@ -219,22 +217,14 @@ fn given_or_default(dir: Option<&Path>) -> Result<PathBuf, Failure> {
     Ok(dir.ok_or("you have no home directory; set $HOME, or name a directory")?)
 }
 
-/// Has the kernel confine this thread, and those that it starts, to the limits.
+/// Applies the limits that concern the whole process. Call it before starting threads.
 fn confine(limits: &VolunteerLimits) -> io::Result<()> {
     match limits.threads {
-        // Elsewhere, only the number of compute threads is limited.
-        #[cfg(target_os = "linux")]
-        Some(cores) => {
-            let allowed = sched_getaffinity(None)?;
-            let cpus = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
-            // Several such processes should not all choose the same cores.
-            let first = (std::process::id() % allowed.count()) as usize;
-            let mut chosen = CpuSet::new();
-            cpus.cycle().skip(first).take(cores.into()).for_each(|cpu| chosen.set(cpu));
-            sched_setaffinity(None, &chosen)?;
+        // The kernels get their threads from the settings. Pinning them to cores would not work for
+        // several volunteers on one machine, which cannot see each other from their containers.
+        Some(threads) => {
+            _ = rayon::ThreadPoolBuilder::new().num_threads(threads.into()).build_global();
         }
-        #[cfg(not(target_os = "linux"))]
-        Some(_) => {}
         None => _ = rustix::process::nice(NICE)?,
     }
     // If memory runs out, Linux should end this process before any of the owner's.

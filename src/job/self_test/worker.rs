@@ -13,6 +13,7 @@ use std::panic::{self, AssertUnwindSafe};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::timeout::outage_limit;
 use neuroshard_data::worker::{self, Worker, WorkerRole};
 use neuroshard_data::{PARQUET_WORKER, TEMPLATE_WORKER};
 use neuroshard_kernels::backend;
@@ -91,7 +92,8 @@ impl GpuWorker {
             .map_err(|error| TaskError::Interrupted(format!("cannot send the task: {error}")))?;
         // If the worker has died, the wait says so.
         _ = worker.send(&request);
-        let first_limit = if may_open { START_LIMIT } else { PART_LIMIT };
+        // It also reads the program and the driver, perhaps from a file server.
+        let first_limit = if may_open { START_LIMIT + outage_limit() } else { PART_LIMIT };
         let result = wait(&mut worker, first_limit, self.deadline);
         match &result {
             Ok(_) => self.running = Some(worker),

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::OFlags;
 
 use super::{Error, NO_LINK, kept, list_names, retry, without_retries};
+use crate::timeout::Countdown;
 
 /// An exclusive lock on a directory, released on drop or when the process exits. A process that
 /// loses it, because it was suspended while another took over, exits with an error.
@@ -215,16 +216,17 @@ fn holder(path: &Path, lease: Duration) -> io::Result<Option<Locked>> {
         }
         _ => drop(file),
     }
-    let started = Instant::now();
+    // While the file server is paused, or the job suspended, the holder cannot renew either.
+    let countdown = Countdown::new(lease);
     let mut has_warned = false;
     loop {
-        let is_expired = started.elapsed() >= lease;
+        let left = countdown.left();
         let record = read_record(path)?;
         if record != first {
             return Ok((!record.starts_with(RELEASED)).then(|| Locked { owner: owner(&record) }));
-        } else if is_expired {
+        } else if left.is_zero() {
             return Ok(None);
-        } else if !has_warned && started.elapsed() > 3 * RENEWAL_PERIOD {
+        } else if !has_warned && lease - left > 3 * RENEWAL_PERIOD {
             let path = path.display();
             let owner = owner(&first);
             let seconds = lease.as_secs();

@@ -9,28 +9,24 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
-use std::{env, io, thread};
+use std::{io, thread};
 
 use rustix::io::Errno;
 
 use super::{kept, locked};
 use crate::diagnostic::Diagnostic;
+use crate::timeout::checked_outage_limit;
 
 struct RetryPolicy {
     timeout: Duration,
     is_stopping: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
-/// Makes [`retry`] wait in this process, for `NEUROSHARD_FILE_RETRY_S` seconds, and only briefly
-/// once `is_stopping`. Without it, as in short commands, errors are returned at once. Only the
-/// first call has an effect. Fails if the variable is not a number.
+/// Makes [`retry`] wait in this process, up to the [outage limit](crate::timeout), and only
+/// briefly once `is_stopping`. Without it, as in short commands, errors are returned at once. Only
+/// the first call has an effect. Fails if the limit is not a number.
 pub fn enable_retries(is_stopping: impl Fn() -> bool + Send + Sync + 'static) -> io::Result<()> {
-    let timeout = match env::var(TIMEOUT_VARIABLE) {
-        Ok(text) => Duration::from_secs(text.parse().map_err(|_| {
-            io::Error::other(format!("{TIMEOUT_VARIABLE} is {text:?}; set it to whole seconds"))
-        })?),
-        Err(_) => DEFAULT_TIMEOUT,
-    };
+    let timeout = checked_outage_limit()?;
     _ = POLICY.set(RetryPolicy { timeout, is_stopping: Box::new(is_stopping) });
     Ok(())
 }
@@ -91,19 +87,24 @@ pub fn is_transient(error: &(dyn Error + 'static)) -> bool {
 /// The growing pauses between the attempts at one operation.
 #[derive(Debug, Default)]
 pub struct FileBackoff {
-    first_failure: Option<Instant>,
+    /// The time in attempts, and the pauses as they were planned: a suspension lengthens a pause.
+    waited: Duration,
+    attempt_started: Option<Instant>,
 }
 
 impl FileBackoff {
     /// Sleeps until the next attempt. Returns `false` if it is time to give up.
     pub fn wait(&mut self) -> bool {
         let Some(timeout) = timeout() else { return false };
-        let waited = self.first_failure.get_or_insert_with(Instant::now).elapsed();
-        if waited >= timeout {
+        self.waited += self.attempt_started.take().map_or(Duration::ZERO, |time| time.elapsed());
+        if self.waited >= timeout {
             *locked(&LAST_TIMEOUT) = Some(Instant::now());
             return false;
         }
-        thread::sleep((waited / 4).clamp(MIN_PAUSE, MAX_PAUSE));
+        let pause = (self.waited / 4).clamp(MIN_PAUSE, MAX_PAUSE);
+        thread::sleep(pause);
+        self.waited += pause;
+        self.attempt_started = Some(Instant::now());
         true
     }
 }
@@ -195,10 +196,6 @@ const TRANSIENT: [Errno; 10] = [
     Errno::HOSTDOWN,
     Errno::HOSTUNREACH,
 ];
-const TIMEOUT_VARIABLE: &str = "NEUROSHARD_FILE_RETRY_S";
-/// Above the 90 s grace period of an NFS failover, and below the 600 s that ranks wait for each
-/// other's disk I/O.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// A brief outage must not cost the last checkpoint, and Slurm kills 30 s after its SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_PAUSE: Duration = Duration::from_millis(50);

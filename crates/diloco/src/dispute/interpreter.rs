@@ -22,9 +22,6 @@ use super::{Error, tiles};
 use crate::genesis::Genesis;
 use crate::history::{History, InitialOpening, OuterReader, SequenceOpening};
 
-/// How long the other ranks wait for rank 0, which interprets a whole step by itself.
-pub const INTERPRETER_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
-
 /// Names an operation of a [`TraceProgram`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OperationId {

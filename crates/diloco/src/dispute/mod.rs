@@ -32,7 +32,6 @@ mod value;
 
 pub(crate) use attention::ATTENTION_BACKWARD;
 pub use error::Error;
-pub(crate) use interpreter::INTERPRETER_TIMEOUT;
 pub use interpreter::{Interpreter, InterpreterSetup, OperationId};
 pub use narrowing::{DisputedPart, TraceLevel};
 pub(crate) use optimizer::SpanProgress;

@@ -17,7 +17,7 @@ use super::engine::{Advance, RoundRun, blob_ref};
 use super::resume::TraceProgress;
 use super::{Behavior, Bluff, Error, Honest, SpanEngine, from_rank_zero};
 use crate::dispute::{
-    self, INTERPRETER_TIMEOUT, Interpreter, InterpreterSetup, Need, NextMove, Replayed,
+    self, Interpreter, InterpreterSetup, Need, NextMove, Replayed,
     TraceProgram, TraceState, TrainerState, Turn,
 };
 
@@ -174,7 +174,6 @@ impl SpanEngine<'_> {
             let is_wanted = self.stop_request() == StopReasons::NONE && proceed();
             is_wanted.then_some(()).ok_or(dispute::Error::Cancelled)
         };
-        self.world().set_timeout(INTERPRETER_TIMEOUT);
         let decision = from_rank_zero(self.world(), || {
             let replayed = match (inputs.as_ref().zip(state), need) {
                 (Some(((kernels, loader), state)), _) => {

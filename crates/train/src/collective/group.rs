@@ -228,6 +228,10 @@ impl Communicator for Group {
         self.world.set_timeout(timeout);
     }
 
+    fn has_exited(&self, rank: usize) -> bool {
+        self.world.link.has_exited(self.members[rank])
+    }
+
     fn storage(&self) -> Storage {
         self.world.link.storage()
     }

@@ -26,7 +26,7 @@ pub(super) struct World {
 impl World {
     /// All ranks of `link`.
     pub fn new(link: Arc<dyn Link>, hosts: Vec<u64>) -> Self {
-        let timeout_ns = AtomicU64::new(TIMEOUT.as_nanos() as u64);
+        let timeout_ns = AtomicU64::new(super::default_timeout().as_nanos() as u64);
         Self { link, hosts, next_context: Arc::default(), timeout_ns }
     }
 
@@ -366,9 +366,6 @@ fn split_into_pieces(ranges: &[Range<usize>]) -> Vec<Vec<Range<usize>>> {
     }
     pieces
 }
-
-/// The default timeout.
-const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The most that one level of depth adds to a timeout.
 const GRACE: Duration = Duration::from_secs(2);

@@ -11,8 +11,9 @@
 //! there. Ranks with the same local rank on different hosts add the upper levels over the link.
 //!
 //! All ranks compare every call (number, operation, length, parts) before they use its result, and
-//! every sum counts its contributors. Every wait has a timeout, which follows the longest step so
-//! far. If a rank dies, hangs or makes a different call, the errors of the other ranks name it.
+//! every sum counts its contributors. Every wait has a timeout, which allows for the other rank's
+//! work and for an outage (`timeout`). If a rank dies, hangs or makes a different call, the errors
+//! of the other ranks name it.
 
 mod affinity;
 mod bind;
@@ -39,6 +40,7 @@ pub mod socket;
 mod start;
 mod sum;
 mod threads;
+mod timeout;
 mod topology;
 mod transport;
 mod tree;
@@ -69,6 +71,7 @@ pub use parts::Partition;
 pub use request::{Completer, Request, StallWatch};
 pub use start::{ConnectedRanks, StartOptions, is_rank_zero, launched_processes, start};
 pub use threads::{single_rank, thread_ranks};
+pub use timeout::{default_timeout, disk_timeout, timeout_after};
 pub use topology::{format_list, numa_nodes};
 
 /// The handle of one rank on its group. Every rank must call the same methods in the same order
@@ -147,6 +150,10 @@ pub trait Communicator: Debug + Send + Sync {
     fn timeout(&self) -> Duration;
     /// Sets the timeout of this group and of the groups split from it.
     fn set_timeout(&self, timeout: Duration);
+    /// Whether `rank` is known to have exited, for waits that do not pass through this group.
+    fn has_exited(&self, _rank: usize) -> bool {
+        false
+    }
     /// How this rank reaches the files of the job.
     fn storage(&self) -> Storage {
         Storage::Shared
@@ -170,6 +177,10 @@ pub trait Link: Debug + Send + Sync {
     fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request;
     /// Starts receiving exactly `len` bytes. A length mismatch is an error on both ranks.
     fn receive(&self, from: usize, tag: u32, len: usize) -> Request;
+    /// See [`Communicator::has_exited`]. MPI need not know, because its launcher ends the job.
+    fn has_exited(&self, _rank: usize) -> bool {
+        false
+    }
     /// How this rank reaches the files of the job.
     fn storage(&self) -> Storage {
         Storage::Shared

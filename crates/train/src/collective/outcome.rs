@@ -5,14 +5,17 @@
 //! lowest rank that has failed.
 //!
 //! Outcomes travel in point-to-point messages along a binary tree, with their own timeout, because
-//! that of collectives is tuned to a training step, and not to disk I/O.
+//! that of collectives is tuned to a training step, and not to disk I/O. While rank 0 works alone,
+//! it sends heartbeats down that tree, so its work may take any time.
 
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::thread;
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::diagnostic::{Diagnostic, Origin};
 
-use super::{Communicator, Error, host_name};
+use super::{Communicator, Error, disk_timeout, host_name, timeout_after};
 
 /// An error type whose failures all ranks can share.
 pub trait SharedError: Into<Diagnostic> + From<Diagnostic> + From<Error> {}
@@ -41,7 +44,8 @@ pub fn agree_after_io<T, E: SharedError>(
     value.ok_or_else(|| unexpected(0).into())
 }
 
-/// Runs `job` on rank 0 and broadcasts its result. No rank returns before it finishes.
+/// Runs `job` on rank 0 and broadcasts its result. No rank returns before it finishes, and none
+/// times out as long as rank 0 can be reached.
 pub fn run_on_rank_zero<T: BorshSerialize + BorshDeserialize, E: SharedError>(
     comm: &dyn Communicator,
     job: impl FnOnce() -> Result<T, E>,
@@ -49,8 +53,38 @@ pub fn run_on_rank_zero<T: BorshSerialize + BorshDeserialize, E: SharedError>(
     if comm.size() == 1 {
         return job();
     }
-    let outcome = (comm.rank() == 0).then(|| Outcome::from_result(comm, job()));
-    broadcast(comm, outcome)?.into_result(comm)
+    let result = (comm.rank() == 0).then(|| with_heartbeats(comm, job));
+    broadcast(comm, result.map(|result| Outcome::from_result(comm, result)))?.into_result(comm)
+}
+
+/// Runs `job` while another thread sends heartbeats, which therefore never wait for a file.
+fn with_heartbeats<T>(comm: &dyn Communicator, job: impl FnOnce() -> T) -> T {
+    thread::scope(|scope| {
+        let (_working, finished) = channel::<()>();
+        let beat = move || {
+            while finished.recv_timeout(HEARTBEAT_PERIOD) == Err(RecvTimeoutError::Timeout) {
+                send_heartbeat(comm);
+            }
+        };
+        // Without the thread, the other ranks still wait as long as for a disk.
+        _ = thread::Builder::new().name("heartbeat".into()).spawn_scoped(scope, beat);
+        job()
+    })
+}
+
+/// Tells this rank's children that rank 0 is alive. A dead child is noticed with the outcome.
+fn send_heartbeat(comm: &dyn Communicator) {
+    for child in children(comm) {
+        drop(comm.send(child, TAG, HEARTBEAT.to_le_bytes().to_vec()));
+    }
+}
+
+/// The ranks below this one in the tree, with the largest subtree first.
+fn children(comm: &dyn Communicator) -> impl Iterator<Item = usize> {
+    let rank = comm.rank();
+    let size = comm.size();
+    let levels = if rank == 0 { size.next_power_of_two() } else { rank }.trailing_zeros();
+    (0..levels).rev().map(move |level| rank + (1 << level)).filter(move |child| *child < size)
 }
 
 /// Merges all ranks' values in rank order and broadcasts the result, or the lowest rank's failure.
@@ -130,23 +164,15 @@ fn broadcast<T: BorshSerialize + BorshDeserialize>(
     outcome: Option<Outcome<T>>,
 ) -> Result<Outcome<T>, Error> {
     let rank = comm.rank();
-    let size = comm.size();
-    let (mut step, outcome) = match (rank, outcome) {
-        (0, Some(outcome)) => (size.next_power_of_two(), outcome),
-        (0, None) => return Err(unexpected(rank)),
+    let outcome = match (rank, outcome) {
+        (0, outcome) => outcome.ok_or_else(|| unexpected(rank))?,
         // A failed receive is itself forwarded to the children.
-        _ => {
-            let step = 1 << rank.trailing_zeros();
-            (step, receive(comm, rank - step))
-        }
+        _ => receive(comm, rank - (1 << rank.trailing_zeros())),
     };
     let mut sent = Ok(());
-    while step > 1 {
-        step /= 2;
-        if rank + step < size {
-            // One dead child must not keep the outcome from the others.
-            sent = sent.and(send(comm, rank + step, &outcome));
-        }
+    for child in children(comm) {
+        // One dead child must not keep the outcome from the others.
+        sent = sent.and(send(comm, child, &outcome));
     }
     match outcome {
         Outcome::Done(value) => sent.map(|()| Outcome::Done(value)),
@@ -158,27 +184,39 @@ fn send(comm: &dyn Communicator, to: usize, outcome: &impl BorshSerialize) -> Re
     // Bytes that are missing are an error on the other rank, which must not wait for them.
     let bytes = borsh::to_vec(outcome).unwrap_or_default();
     let len = (bytes.len() as u64).to_le_bytes().to_vec();
-    comm.send(to, TAG, len).wait(TIMEOUT)?;
-    comm.send(to, TAG, bytes).wait(TIMEOUT)?;
+    comm.send(to, TAG, len).wait(disk_timeout())?;
+    comm.send(to, TAG, bytes).wait(disk_timeout())?;
     Ok(())
 }
 
 /// Receives the outcome of rank `from`. A failed receive is an outcome too, and is propagated.
 fn receive<T: BorshDeserialize>(comm: &dyn Communicator, from: usize) -> Outcome<T> {
     let received = || -> Result<Outcome<T>, Error> {
-        let len = comm.receive(from, TAG, 8).wait(TIMEOUT)?;
-        let len = u64::from_le_bytes(len.try_into().map_err(|_| unexpected(from))?);
+        let len = receive_length(comm, from)?;
         // Check the bound before allocating.
         if len > MAX_MESSAGE_BYTES {
             return Err(unexpected(from));
         }
-        let bytes = comm.receive(from, TAG, len as usize).wait(TIMEOUT)?;
+        let bytes = comm.receive(from, TAG, len as usize).wait(disk_timeout())?;
         borsh::from_slice(&bytes).map_err(|_| unexpected(from))
     };
     received().unwrap_or_else(|error| Outcome::Lost {
         what: format!("rank {} on {}", comm.rank(), host_name()),
         cause: error.to_string(),
     })
+}
+
+/// Receives the length of an outcome, and passes on the heartbeats that come before it.
+fn receive_length(comm: &dyn Communicator, from: usize) -> Result<u64, Error> {
+    let mut timeout = disk_timeout();
+    loop {
+        let word = comm.receive(from, TAG, 8).wait(timeout)?;
+        match u64::from_le_bytes(word.try_into().map_err(|_| unexpected(from))?) {
+            HEARTBEAT if from < comm.rank() => send_heartbeat(comm),
+            len => return Ok(len),
+        }
+        timeout = timeout_after(HEARTBEAT_PERIOD);
+    }
 }
 
 fn unexpected(rank: usize) -> Error {
@@ -189,16 +227,16 @@ fn unexpected(rank: usize) -> Error {
 /// The tag of these messages.
 const TAG: u32 = 4_000;
 
-/// How long a rank's own I/O may take, independent of the communicator's per-step timeout. A dead
-/// rank is still detected immediately: by the link or, under MPI, by the launcher.
-const TIMEOUT: Duration = Duration::from_secs(600);
+/// Takes the place of an outcome's length while rank 0 is still working.
+const HEARTBEAT: u64 = u64::MAX;
+const HEARTBEAT_PERIOD: Duration = Duration::from_secs(1);
 
 /// Hash pieces for ten thousand tensors take about 30 MB; more indicates a bug.
 const MAX_MESSAGE_BYTES: u64 = 1 << 30;
 
 #[cfg(test)]
 mod tests {
-    use std::{io, thread};
+    use std::io;
 
     use neuroshard_base::diagnostic::{Blame, Diagnose, Section};
 
@@ -228,6 +266,23 @@ mod tests {
             assert_eq!((origin.rank, origin.is_this_rank), (2, rank == 2));
             assert_eq!((first.remedy(), first.section()), (Some("mend 2"), Some(Section::Gpu)));
             assert_eq!(first.errno().unwrap().raw_os_error(), 3);
+        });
+    }
+
+    #[test]
+    fn heartbeats_reach_every_rank_and_precede_the_result() {
+        on_ranks(6, |comm| {
+            let slow = || {
+                thread::sleep(HEARTBEAT_PERIOD * 3 / 2);
+                Ok::<_, Diagnostic>(7u8)
+            };
+            if comm.rank() != 3 {
+                return assert_eq!(run_on_rank_zero(comm, slow), Ok(7));
+            }
+            // This leaf hears from rank 0 only through rank 2.
+            let first = comm.receive(2, TAG, 8).wait(disk_timeout()).unwrap();
+            assert_eq!(first, HEARTBEAT.to_le_bytes());
+            assert_eq!(run_on_rank_zero(comm, slow), Ok(7));
         });
     }
 

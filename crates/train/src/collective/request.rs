@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError, sync_channel};
 use std::time::Duration;
 
+use neuroshard_base::timeout::Countdown;
+
 use super::Error;
+use super::timeout::{RankWait, outage_allowance};
 
 /// The largest tag of a message.
 pub(super) const LARGEST_TAG: u32 = (1 << 24) - 1;
@@ -26,6 +29,14 @@ pub struct StallWatch {
     pub min_timeout: Duration,
     /// Whether a wait has timed out.
     pub has_fired: AtomicBool,
+}
+
+impl StallWatch {
+    /// The `usual` timeout without its allowance for outages: replacing a rank is faster than
+    /// waiting for it.
+    fn timeout(&self, usual: Duration) -> Duration {
+        usual.saturating_sub(outage_allowance()).max(self.min_timeout)
+    }
 }
 
 /// The other end of a [`Request`], for the code that does the transfer.
@@ -84,18 +95,22 @@ impl Request {
         }
     }
 
-    /// Waits at most `timeout` for the transfer to complete.
+    /// Waits at most `timeout` for the transfer to complete. A suspension does not count.
     pub fn wait(self, timeout: Duration) -> Result<Vec<u8>, Error> {
-        let timeout = self.watch.as_ref().map_or(timeout, |watch| timeout.max(watch.min_timeout));
-        match self.end.recv_timeout(timeout) {
-            Ok(result) => result,
-            Err(RecvTimeoutError::Timeout) => {
+        let timeout = self.watch.as_ref().map_or(timeout, |watch| watch.timeout(timeout));
+        let mut wait = RankWait::new(timeout);
+        let mut sleep = timeout.min(Countdown::MAX_SLEEP);
+        loop {
+            match self.end.recv_timeout(sleep) {
+                Ok(result) => return result,
+                Err(RecvTimeoutError::Disconnected) => return Err(Error::Lost { rank: self.peer }),
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+            sleep = wait.next_sleep(|| vec![self.peer]).inspect_err(|_| {
                 if let Some(watch) = &self.watch {
                     watch.has_fired.store(true, Ordering::Relaxed);
                 }
-                Err(Error::Silent { ranks: vec![self.peer], waited: timeout })
-            }
-            Err(RecvTimeoutError::Disconnected) => Err(Error::Lost { rank: self.peer }),
+            })?;
         }
     }
 }

@@ -11,6 +11,7 @@ use neuroshard_kernels::tensor::DType;
 use super::tree::{self, DeviceTensor, TransferStep, failed};
 use super::{DeviceCommunicator, DeviceEvent, DeviceLink, PartitionedTensor};
 use crate::collective::call::{Call, Operation};
+use crate::collective::timeout::RankWait;
 use crate::collective::{Communicator, Error};
 
 /// Collectives of the ranks of `comm` over `link`. The tensors are on the device of `cuda`.
@@ -207,6 +208,7 @@ impl Group {
         let device = comm_stream.device();
         let end = device.record_event().map_err(|error| failed(&error))?;
         let started = Instant::now();
+        let mut wait = RankWait::new(self.control.timeout());
         let mut pause = SHORTEST_PAUSE;
         loop {
             let passed = device.query_event(&end).map_err(|error| failed(&error))?;
@@ -214,11 +216,13 @@ impl Group {
             if passed {
                 return Ok(());
             }
-            let waited = started.elapsed();
-            let timeout = self.control.timeout();
-            if waited > timeout {
-                return Err(Error::Silent { ranks: self.partners(steps), waited });
+            // NCCL does not notice the exit of a rank whose GPU it reaches without a network.
+            if started.elapsed() > EXIT_GRACE
+                && let Some(rank) = (0..self.size()).find(|rank| self.control.has_exited(*rank))
+            {
+                return Err(Error::Lost { rank: self.names[rank] });
             }
+            wait.next_sleep(|| self.partners(steps))?;
             std::thread::sleep(pause);
             pause = (pause * 2).min(LONGEST_PAUSE);
         }
@@ -299,6 +303,8 @@ impl DeviceCommunicator for Group {
     }
 }
 
+/// A rank may finish its part of a call, and exit, a little before this one.
+const EXIT_GRACE: Duration = Duration::from_secs(1);
 /// The first pause between two checks of the device.
 const SHORTEST_PAUSE: Duration = Duration::from_micros(5);
 const LONGEST_PAUSE: Duration = Duration::from_micros(200);

@@ -3,11 +3,12 @@
 
 use std::ffi::{c_int, c_void};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fmt, mem};
 
 use cudarc::nccl::sys::ncclDataType_t::ncclUint8;
 use cudarc::nccl::sys::{ncclComm_t, ncclConfig_t, ncclResult_t, ncclUniqueId};
+use neuroshard_base::timeout::Countdown;
 use neuroshard_kernels::backend::cuda::device::CudaDevice;
 
 use super::error::Error;
@@ -149,12 +150,11 @@ impl NcclCommunicator {
         timeout: Duration,
     ) -> Result<(), Error> {
         let comm = handle.alive()?;
-        let started = Instant::now();
+        let countdown = Countdown::new(timeout);
         let mut pause = SHORTEST_PAUSE;
         while self.poll_state(call, comm)? == ncclResult_t::ncclInProgress {
-            let waited = started.elapsed();
-            if waited > timeout {
-                return Err(Error::TimedOut { call, seconds: waited.as_secs_f64() });
+            if countdown.left().is_zero() {
+                return Err(Error::TimedOut { call, seconds: timeout.as_secs_f64() });
             }
             std::thread::sleep(pause);
             pause = (pause * 2).min(LONGEST_PAUSE);

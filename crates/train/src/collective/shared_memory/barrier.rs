@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::region::{CALL_WORDS, CORE_WORDS, Region};
 use super::system::{sleep_while, wake_all};
@@ -11,6 +11,7 @@ use crate::collective::affinity::allowed_cpus;
 use crate::collective::call::Call;
 use crate::collective::frame::FailureReport;
 use crate::collective::group_link::World;
+use crate::collective::timeout::RankWait;
 
 /// One rank's handle on the barrier.
 #[derive(Debug)]
@@ -129,9 +130,10 @@ impl HostBarrier {
         timeout: Duration,
     ) -> Result<(), Error> {
         let shared = region.shared();
-        let start = Instant::now();
+        let awaited = || self.awaited(region).iter().map(|rank| self.ranks[*rank]).collect();
+        let mut wait = RankWait::new(timeout);
+        let mut slice = SLICE.min(timeout);
         loop {
-            let slice = SLICE.min(timeout.saturating_sub(start.elapsed()));
             shared.sleepers.fetch_add(1, Ordering::SeqCst);
             // The reason for waking does not matter; only the number does.
             sleep_while(&shared.meeting, meeting, slice);
@@ -140,11 +142,7 @@ impl HostBarrier {
                 return Ok(());
             }
             self.anybody_missing(region, call, meeting)?;
-            if start.elapsed() >= timeout {
-                let waited = start.elapsed();
-                let ranks = self.awaited(region).iter().map(|r| self.ranks[*r]).collect();
-                return Err(Error::Silent { ranks, waited });
-            }
+            slice = SLICE.min(wait.next_sleep(awaited)?);
         }
     }
 

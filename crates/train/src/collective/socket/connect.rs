@@ -8,8 +8,10 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::mpsc::{Sender, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{io, thread};
+
+use neuroshard_base::timeout::Countdown;
 
 use super::addresses;
 use super::handshake::{Failure, Hello, Reply, Token};
@@ -24,9 +26,9 @@ pub fn connect_ranks(
     rendezvous: &Rendezvous,
     timeout: Duration,
 ) -> Result<(Connections, Token), Error> {
-    let deadline = Instant::now() + timeout;
+    let countdown = &Countdown::new(timeout);
     let joining =
-        |token| JoiningRank { rank: rendezvous.rank, ranks: rendezvous.ranks, token, deadline };
+        |token| JoiningRank { rank: rendezvous.rank, ranks: rendezvous.ranks, token, countdown };
     if rendezvous.rank > 0 {
         return connect_as_other_rank(rendezvous, joining, timeout);
     }
@@ -49,16 +51,16 @@ pub fn connect_ranks(
     }
 }
 
-struct JoiningRank {
+struct JoiningRank<'a> {
     rank: usize,
     ranks: usize,
     token: Token,
-    deadline: Instant,
+    countdown: &'a Countdown,
 }
 
-impl JoiningRank {
+impl JoiningRank<'_> {
     fn left(&self) -> Duration {
-        self.deadline.saturating_duration_since(Instant::now())
+        self.countdown.left()
     }
 
     fn hello(&self, addresses: String) -> Hello {
@@ -138,7 +140,7 @@ impl JoiningRank {
 
 /// For rank 0: waits for all ranks, then sends the table of addresses to all.
 fn connect_as_rank_zero(
-    joining: &JoiningRank,
+    joining: &JoiningRank<'_>,
     listener: &TcpListener,
     timeout: Duration,
 ) -> Result<Connections, Error> {
@@ -157,9 +159,9 @@ fn connect_as_rank_zero(
 }
 
 /// For all other ranks.
-fn connect_as_other_rank(
+fn connect_as_other_rank<'a>(
     rendezvous: &Rendezvous,
-    joining: impl Fn(Token) -> JoiningRank,
+    joining: impl Fn(Token) -> JoiningRank<'a>,
     timeout: Duration,
 ) -> Result<(Connections, Token), Error> {
     let listener = listen()?;
@@ -185,13 +187,13 @@ fn connect_as_other_rank(
 }
 
 /// Connects to rank 0, retrying until it responds with the table.
-fn call_rank_zero(
+fn call_rank_zero<'a>(
     rendezvous: &Rendezvous,
-    joining: &impl Fn(Token) -> JoiningRank,
+    joining: &impl Fn(Token) -> JoiningRank<'a>,
     own: &str,
     timeout: Duration,
 ) -> Result<(TcpStream, String, Token), Error> {
-    let mut tried = String::from("no address was tried yet");
+    let mut tried = String::from("this host does not see it; is its directory shared by all hosts?");
     loop {
         let (token, found, whom) = match &rendezvous.endpoint {
             Endpoint::Address(address) => {
@@ -229,7 +231,7 @@ fn call_rank_zero(
 
 /// Connects to a rank between rank 0 and this one. Addresses are separated by spaces.
 fn call(
-    joining: &JoiningRank,
+    joining: &JoiningRank<'_>,
     rank: usize,
     addresses: &str,
     timeout: Duration,
@@ -254,7 +256,7 @@ fn call(
 
 /// Sends a hello and waits for the reply, which arrives when the other rank is ready.
 fn send_hello(
-    joining: &JoiningRank,
+    joining: &JoiningRank<'_>,
     address: SocketAddr,
     own: &str,
     timeout: Duration,
@@ -264,8 +266,11 @@ fn send_hello(
     joining.hello(own.to_owned()).send(&mut stream)?;
     // Rank 0's timeout started a little earlier or later than ours. It knows which ranks are
     // missing.
-    let reply = within(left + timeout.min(SLACK), &mut stream, Reply::receive)?;
-    Ok((stream, reply))
+    let reply = within(left + timeout.min(SLACK), &mut stream, Reply::receive);
+    if matches!(&reply, Err(Failure::Connection(it)) if it.kind() == io::ErrorKind::WouldBlock) {
+        joining.countdown.expire();
+    }
+    Ok((stream, reply?))
 }
 
 /// Receives a message. `timeout` limits the wait between its bytes.
@@ -369,7 +374,7 @@ const LOOK: Duration = Duration::from_millis(10);
 /// Time between attempts to connect.
 const RETRY: Duration = Duration::from_millis(100);
 /// Timeout for one attempt to connect.
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT: Duration = Countdown::MAX_SLEEP;
 /// Timeout for a caller's hello.
 const GREETING: Duration = Duration::from_secs(5);
 /// Grace period beyond the timeout, for rank 0's report of missing ranks.

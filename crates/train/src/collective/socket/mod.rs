@@ -88,6 +88,10 @@ impl Link for Socket {
         })
     }
 
+    fn has_exited(&self, rank: usize) -> bool {
+        self.peers[rank].as_ref().is_some_and(PeerConnection::is_closed)
+    }
+
     fn abort(&self, code: i32) -> ! {
         for peer in self.peers.iter().flatten() {
             peer.abort(code);

@@ -70,6 +70,11 @@ impl PeerConnection {
         self.mailbox.receive(tag, len)
     }
 
+    /// Whether the peer has closed the connection.
+    pub fn is_closed(&self) -> bool {
+        self.mailbox.is_closed()
+    }
+
     /// Terminates the peer process with this exit code.
     pub fn abort(&self, code: i32) {
         if let Some(outgoing) = &self.outgoing {

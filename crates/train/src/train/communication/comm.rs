@@ -9,6 +9,7 @@ use neuroshard_kernels::ops::Kernels;
 use super::bucket_comm::BucketComm;
 use super::pipeline_peers::PipelinePeers;
 use super::weight_gatherer::WeightGatherer;
+use crate::collective::default_timeout;
 use crate::parallel::{Mesh, ZeroLayout};
 use crate::train::Error;
 use crate::train::optimizer::state::State;
@@ -32,7 +33,7 @@ impl Comm {
     ) -> Result<Self, Error> {
         Ok(Self {
             buckets: BucketComm::new(kernels.clone(), mesh, division)?,
-            peers: PipelinePeers::new(kernels, mesh.clone(), FIRST_TIMEOUT)?,
+            peers: PipelinePeers::new(kernels, mesh.clone(), default_timeout())?,
             gatherer: WeightGatherer::default(),
         })
     }
@@ -67,6 +68,3 @@ impl Comm {
         std::mem::take(&mut self.buckets.waited) + std::mem::take(&mut self.peers.waited)
     }
 }
-
-/// The timeout until step times are known.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(600);

@@ -1,9 +1,11 @@
 //! Timeouts between ranks, and the wall-clock limit.
 //!
 //! Step times are not known in advance, so timeouts adapt to the measured steps. A rank that stays
-//! silent much longer than any step so far is reported as hung.
+//! silent much longer than a recent step and an outage together is reported as hung.
 
 use std::time::{Duration, Instant};
+
+use crate::collective;
 
 /// The longest durations seen so far, and when the run must end.
 #[derive(Clone, Copy, Debug)]
@@ -31,9 +33,10 @@ impl Timeouts {
         self.batches_per_step = batches.max(1);
     }
 
-    /// Records the duration of a step.
+    /// Records the duration of a step. Earlier ones fade, or else a step that has waited out an
+    /// outage would make the run stop long before its deadline.
     pub fn record_step(&mut self, took: Duration) {
-        self.longest_batch = self.longest_batch.max(took / self.batches_per_step);
+        self.longest_batch = self.longest_batch.mul_f64(FADING).max(took / self.batches_per_step);
     }
 
     /// Forgets the durations of steps, because the model or the arithmetic changes.
@@ -49,14 +52,14 @@ impl Timeouts {
     /// The timeout for other ranks during a step or an evaluation.
     pub fn step_timeout(&self) -> Duration {
         match self.longest_step() {
-            Duration::ZERO => FIRST_TIMEOUT,
-            longest => (longest * TIMEOUT_FACTOR).max(LEAST_TIMEOUT),
+            Duration::ZERO => collective::default_timeout(),
+            longest => collective::timeout_after(longest * TIMEOUT_FACTOR),
         }
     }
 
     /// The timeout for other ranks during disk I/O, whose speed is unknown.
     pub fn disk_timeout(&self) -> Duration {
-        self.step_timeout().max(DISK_TIMEOUT)
+        self.step_timeout().max(collective::disk_timeout())
     }
 
     /// Whether another step, and a checkpoint after it, might end past the deadline.
@@ -70,32 +73,31 @@ impl Timeouts {
     }
 }
 
-/// Applies until the first step is measured; that step also pages in the memory.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(300);
-/// On an overloaded machine, ranks can be paused for seconds.
-const LEAST_TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT_FACTOR: u32 = 10;
-/// Longer than any disk takes for what one rank writes.
-const DISK_TIMEOUT: Duration = Duration::from_secs(1800);
+/// The share of the longest step that is remembered after each further one.
+const FADING: f64 = 0.875;
 /// The time needed to exit, besides the last step and the checkpoint.
 const LEAST_MARGIN: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::timeout::outage_limit;
+
     use super::*;
+    use crate::collective::timeout_after;
 
     #[test]
     fn the_timeout_follows_the_longest_step() {
         let mut timeouts = Timeouts::new(None);
-        assert_eq!(timeouts.step_timeout(), FIRST_TIMEOUT);
+        assert_eq!(timeouts.step_timeout(), collective::default_timeout());
         timeouts.record_step(Duration::from_millis(5));
-        assert_eq!(timeouts.step_timeout(), LEAST_TIMEOUT);
-        timeouts.record_step(Duration::from_secs(7));
+        assert!(timeouts.step_timeout() > outage_limit());
+        timeouts.record_step(Duration::from_secs(8));
         timeouts.record_step(Duration::from_secs(3));
-        assert_eq!(timeouts.step_timeout(), Duration::from_secs(70));
+        assert_eq!(timeouts.step_timeout(), timeout_after(Duration::from_secs(70)));
         timeouts.set_batches_per_step(3);
-        assert_eq!(timeouts.step_timeout(), Duration::from_secs(210));
-        assert!(timeouts.disk_timeout() >= DISK_TIMEOUT);
+        assert_eq!(timeouts.step_timeout(), timeout_after(Duration::from_secs(210)));
+        assert!(timeouts.disk_timeout() >= collective::disk_timeout());
         assert!(!timeouts.is_time_up());
     }
 
@@ -109,5 +111,8 @@ mod tests {
         assert!(!slow.is_time_up());
         slow.record_save(Duration::from_secs(10));
         assert!(slow.is_time_up());
+        // The slow step was an outage.
+        (0..10).for_each(|_| slow.record_step(Duration::from_secs(1)));
+        assert!(!slow.is_time_up());
     }
 }

@@ -19,8 +19,9 @@ use serde::{Deserialize, Serialize};
 /// What a volunteer may use. `None` means what is free at the time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct VolunteerLimits {
-    /// Cores. The caller has the operating system enforce this and the memory.
+    /// The threads that compute.
     pub threads: Option<u16>,
+    /// The caller has the operating system enforce this.
     pub memory_bytes: Option<u64>,
     /// The size of its directory. `None`: half of what that could reach on its disk.
     pub disk_bytes: Option<u64>,
