@@ -51,10 +51,12 @@ SWEEP=${SWEEP:-}
 MODULES=${MODULES:-}
 # ADAPT: an Apptainer image to run the ranks in: CONTAINER=neuroshard.sif.
 CONTAINER=${CONTAINER:-}
+# Paths that only the config file names and the container must see, one on each line.
+BINDS=${BINDS:-}
 # The launcher: `pmix` or `pmi2` (srun, with the MPI library found at run time; Open MPI uses pmix,
 # MPICH and its derivatives pmi2), `plain` (srun without MPI: the ranks rendezvous using Slurm's
 # environment), or `mpirun`. Empty: pmix if Slurm supports it and an MPI library is installed,
-# otherwise plain.
+# and plain otherwise, or if the ranks cannot start with it.
 LAUNCH=${LAUNCH:-}
 # What to do when the run stops with a checkpoint: `requeue` this job, or `exit` with code 85.
 ON_STOP=${ON_STOP:-requeue}
@@ -88,7 +90,7 @@ export PRTE_MCA_odls_base_sigkill_timeout=$OMPI_MCA_odls_base_sigkill_timeout
 # The command that every rank runs.
 command=("$NEUROSHARD" train)
 # A member keeps its state in its own directory, and `--resume RUN` names the run itself.
-is_member='' names_its_dir=''
+is_member='' names_its_dir='' resumed_dir=''
 if [ "${1:-}" = federation ]; then
   command=("$NEUROSHARD" "$1" "$2")
   shift 2
@@ -100,7 +102,8 @@ while [ $# -gt 0 ]; do
   case $1:${2:-} in
     --out:?* | --set:run.dir=*) RUN_DIR=${2#run.dir=}; shift ;;
     --out=* | --set=run.dir=*) RUN_DIR=${1#*=} RUN_DIR=${RUN_DIR#run.dir=} ;;
-    --resume:[!-]* | --resume=*) names_its_dir=yes; arguments+=("$1") ;;
+    --resume:[!-]*) names_its_dir=yes resumed_dir=$2; arguments+=("$1") ;;
+    --resume=*) names_its_dir=yes resumed_dir=${1#*=}; arguments+=("$1") ;;
     *) arguments+=("$1") ;;
   esac
   shift
@@ -134,31 +137,44 @@ if [[ $given != *" --resume"* && ! $names_its_dir ]]; then
   fi
   resume_on_retry=--resume-or-start
 fi
-if [ -n "$CONTAINER" ]; then
-  # The container sees the job's GPUs, this directory, and the command's paths outside it.
-  container=(apptainer exec ${SLURM_JOB_GPUS:+--nv} --bind "$PWD")
-  for word in "${command[@]}"; do
-    path=${word#*=}
-    [[ $path != ../* ]] || path=$(realpath -s "$path")
-    [[ $path != /* || ! -e $path ]] || container+=(--bind "$path")
+
+# bind PATH: lets the container see the path if it exists, and also where its symlinks lead.
+container=(apptainer exec ${SLURM_JOB_GPUS:+--nv} --bind "$PWD")
+bind() {
+  local path
+  [ -e "$1" ] || return 0
+  for path in "$(realpath -s -- "$1")" "$(realpath -- "$1")"; do
+    [[ $path = / || $path/ = "$PWD"/* || " ${container[*]} " = *" $path "* ]] || container+=(--bind "$path")
   done
+}
+if [ -n "$CONTAINER" ]; then
+  # The run may not exist yet, and its datasets are cached beside it.
+  for run in "$RUN_DIR" "$resumed_dir"; do
+    [ -z "$run" ] || { mkdir -p -- "$(dirname -- "$run")" && bind "$(dirname -- "$run")" && bind "$run"; }
+  done
+  bind "${HF_HUB_CACHE:-${HF_HOME:-${XDG_CACHE_HOME:-${HOME:-}/.cache}/huggingface}/hub}"
+  while IFS= read -r input; do bind "$input"; done <<< "$BINDS"
+  for word in "${command[@]}"; do bind "$word" && bind "${word##*=}"; done
   command=("${container[@]}" "$CONTAINER" "${command[@]}")
 fi
 
 # The launcher.
+is_guessed=''
 if [ -z "$LAUNCH" ]; then
   LAUNCH=plain
-  if srun --mpi=list 2>&1 | grep -w pmix > /dev/null && command -v mpirun > /dev/null; then LAUNCH=pmix; fi
+  if srun --mpi=list 2>&1 | grep -w pmix > /dev/null && command -v mpirun > /dev/null; then LAUNCH=pmix is_guessed=yes; fi
 fi
 # --wait: once a rank exits, the others get 30 s to exit and report their own errors. Killing them
 # at once (--kill-on-bad-exit=1) could interrupt a checkpoint.
-start=(srun --kill-on-bad-exit=0 --wait=30 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}")
+srun=(srun --kill-on-bad-exit=0 --wait=30 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}")
 case $LAUNCH in
-  pmix | pmi2) start+=("--mpi=$LAUNCH") ;;
-  plain) start+=(--mpi=none) ;;
+  pmix | pmi2) start=("${srun[@]}" "--mpi=$LAUNCH") ;;
+  plain) start=("${srun[@]}" --mpi=none) ;;
   mpirun) start=(mpirun -np "$SLURM_NTASKS") ;;
   *) say "LAUNCH=$LAUNCH is none of pmix, pmi2, plain, mpirun"; exit 2 ;;
 esac
+# The ranks need the modules of this script, even after `sbatch --export=NONE`.
+export SLURM_EXPORT_ENV=ALL
 
 # The job ID of an array's first task refers to the whole array, so tasks are named ARRAY_TASK.
 job=$SLURM_JOB_ID
@@ -221,9 +237,19 @@ faulty_nodes() {
   scontrol show hostnames "$SLURM_JOB_NODELIST" |
     grep -xFf <(hardware_fault | grep -oE '\(host [^,]+' | sed -E 's/.* //; p; s/\..*//')
 }
+# Slurm may list a PMIx that does not load, and the ranks may find no MPI library that fits it.
+mpi_failed_to_start() {
+  [[ $code != 0 && $code != 85 && $signals = 0 ]] && this_start | grep -E 'pmix|PMI|MPI|mpi/' > /dev/null &&
+    ! this_start | grep -E '^(ranks |error on rank )|Z step [0-9]+| trainer: ' > /dev/null
+}
 retries=0
 while :; do
   run_ranks
+  if [ -n "$is_guessed" ] && mpi_failed_to_start; then
+    say "the ranks cannot start with PMIx (see $log); starting them without MPI, as LAUNCH=plain does"
+    start=("${srun[@]}" --mpi=none) is_guessed=''
+    continue
+  fi
   cause=$(lost_rank)
   suspects=$(faulty_nodes | wc -l)
   if [[ $(hardware_fault) && $spare -gt 0 && ($suspects = 0 || $suspects -gt $spare) ]]; then

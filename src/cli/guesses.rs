@@ -62,6 +62,10 @@ fn advice_on_flag(command: &clap::Command, flag: &str) -> Option<String> {
     if let Some((_, _, remedy)) = known {
         return Some(format!("{problem}; {remedy}\n"));
     }
+    if name == "launch" {
+        let option = flag.strip_prefix("--")?;
+        return Some(format!("{problem}; if it is an option of sbatch, write --sbatch {option}=VALUE\n"));
+    }
     let set = command.get_arguments().find(|argument| argument.get_long() == Some("set"))?;
     // The commands that run a model take few settings.
     if set.get_value_names()?.iter().any(|name| name.starts_with("device.")) {

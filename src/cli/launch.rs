@@ -16,7 +16,7 @@ use super::settings::key_of;
 use super::{Cli, CommandStatus, Failure, guesses, settings};
 use crate::config::{Devices, GivenSettings, Hardware, RunConfig};
 use crate::job::{JobConfig, ResumeMode};
-use crate::launch::{SlurmJob, SlurmJobArray};
+use crate::launch::{SbatchOption, SlurmJob, SlurmJobArray};
 use crate::{job, launch};
 
 #[derive(Debug, clap::Args)]
@@ -35,7 +35,8 @@ pub struct Args {
     /// CPU cores (and threads) per rank.
     #[arg(long, value_name = "C", default_value = "1", value_parser = count())]
     cpus_per_task: usize,
-    /// GPUs per node. The run fails if it cannot use them.
+    /// GPUs per node. The run fails if it cannot use them. To choose their type, add an option
+    /// such as --sbatch gres=gpu:a100:4.
     #[arg(long, value_name = "G", default_value_t = 0)]
     gpus_per_node: usize,
     /// Slurm partition. Default: the cluster's default partition.
@@ -47,6 +48,9 @@ pub struct Args {
     /// Time limit per job: minutes, H:MM:SS or D-HH. A run may span several jobs.
     #[arg(long, value_name = "TIME", default_value = "01:00:00")]
     time: String,
+    /// Pass any other option to sbatch, such as qos=long, mem=64G or exclusive. Can be repeated.
+    #[arg(long, value_name = "OPTION[=VALUE]", allow_hyphen_values = true)]
+    sbatch: Vec<String>,
     /// Print the script instead of submitting it.
     #[arg(long)]
     dry_run: bool,
@@ -103,11 +107,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         (_, Some(("start", start))) => member_job(args, start)?,
         _ => return Err(NOT_A_JOB.into()),
     };
-    let script = launch::render_script(&slurm_job(args, &workload)?)?;
+    let job = slurm_job(args, &workload)?;
     if args.dry_run {
-        return out.print(&script).map(|()| CommandStatus::Done);
+        return out.print(&launch::render_script(&job)?).map(|()| CommandStatus::Done);
     }
-    let job = launch::submit(&script)?;
+    let job = launch::submit(&job)?;
     out.line(format_args!("submitted job {job}"))?;
     let mut commands = vec![("see the queue", format!("squeue --jobs {job}"))];
     if args.array.is_none() {
@@ -137,10 +141,10 @@ fn slurm_job(args: &Args, workload: &Workload) -> Result<SlurmJob, Failure> {
         tasks_per_node: args.tasks_per_node,
         cpus_per_task: args.cpus_per_task,
         gpus_per_node: args.gpus_per_node,
-        partition: args.partition.clone(),
-        account: args.account.clone(),
+        options: sbatch_options(args)?,
         time: args.time.clone(),
         container: args.container.clone(),
+        inputs: workload.config.as_ref().map(inputs).unwrap_or_default(),
         modules: args.modules.clone(),
         program: std::env::current_exe()?,
         run_dir: (!workload.is_member).then(|| workload.dir.clone()),
@@ -294,6 +298,26 @@ fn job_array(args: &Args, job: &JobConfig, file: &Path) -> Result<SlurmJobArray,
     Ok(SlurmJobArray { file: file.to_owned(), lines: 1..=lines })
 }
 
+/// The options that only Slurm needs to understand.
+fn sbatch_options(args: &Args) -> Result<Vec<SbatchOption>, Failure> {
+    let named = [("partition", &args.partition), ("account", &args.account)].into_iter();
+    let named = named.filter_map(|(name, value)| Some(SbatchOption::new(name, value.as_ref()?)));
+    let given = args.sbatch.iter().map(|text| SbatchOption::parse(text));
+    let options = named.chain(given).collect::<Result<Vec<_>, _>>()?;
+    if args.gpus_per_node == 0 && options.iter().any(SbatchOption::requests_gpus) {
+        tracing::warn!("the job is checked as one on CPUs; add --gpus-per-node for its GPUs");
+    }
+    Ok(options)
+}
+
+/// The files and directories that `config` names.
+fn inputs(config: &RunConfig) -> Vec<PathBuf> {
+    let mut paths = Vec::from_iter(config.data.dirs().map(Path::to_owned));
+    paths.extend(config.data.validation.iter().chain(&config.device.tuning).cloned());
+    paths.extend(config.run.parent.iter().map(PathBuf::from));
+    paths
+}
+
 /// Parses a node, task or GPU count.
 fn count() -> clap::builder::RangedU64ValueParser<usize> {
     (1..=MAX_COUNT).into()
@@ -304,6 +328,7 @@ Examples:
   neuroshard launch --nodes 2 --dry-run train books/
   neuroshard launch --nodes 4 --gpus-per-node 8 --tasks-per-node 8 --time 12:00:00 \\
       --dry-run train --config run.toml
+  neuroshard launch --sbatch qos=long --sbatch mem=64G --dry-run train books/
   neuroshard launch --cpus-per-task 8 --time 24:00:00 \\
       --dry-run federation start member --only trainer
 

@@ -1,19 +1,24 @@
 //! Generates and submits job scripts for a cluster scheduler.
 
+mod options;
 mod slurm;
 
 use std::io;
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 
+pub use options::SbatchOption;
 pub use slurm::{SlurmJob, SlurmJobArray, render_script};
 
-/// Submits `script`. Returns the scheduler's number for the job.
-pub fn submit(script: &str) -> Result<String, Diagnostic> {
+/// Submits `job`. Returns the scheduler's number for it.
+pub fn submit(job: &SlurmJob) -> Result<String, Diagnostic> {
     use std::io::Write;
     use std::process::{Command, Stdio};
+    let script = render_script(job)?;
     let mut sbatch = Command::new("sbatch")
         .arg("--parsable")
+        // A site's SBATCH_* variables would override the same options in the script.
+        .args(slurm::sbatch_options(job)?.iter().map(ToString::to_string))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -26,7 +31,8 @@ pub fn submit(script: &str) -> Result<String, Diagnostic> {
         })?;
     let failed = |error: io::Error| error.diagnose().context("cannot communicate with sbatch");
     if let Some(mut stdin) = sbatch.stdin.take() {
-        stdin.write_all(script.as_bytes()).map_err(failed)?;
+        // sbatch exits without reading if it rejects an option, and then says why.
+        _ = stdin.write_all(script.as_bytes());
     }
     let output = sbatch.wait_with_output().map_err(failed)?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
@@ -39,5 +45,8 @@ pub fn submit(script: &str) -> Result<String, Diagnostic> {
     }
     // `JOB` or `JOB;CLUSTER`.
     let stdout = text(&output.stdout);
+    if stdout.is_empty() {
+        return Err(Diagnostic::new(format!("sbatch named no job: {}", text(&output.stderr))));
+    }
     Ok(stdout.split(';').next().unwrap_or_default().to_owned())
 }

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::shell::quote;
 
+use super::SbatchOption;
+
 /// The requests and settings of a job.
 #[derive(Clone, Debug)]
 pub struct SlurmJob {
@@ -23,14 +25,14 @@ pub struct SlurmJob {
     pub cpus_per_task: usize,
     /// Number of GPUs on each host; 0: none.
     pub gpus_per_node: usize,
-    /// The partition (queue). `None`: the cluster's default.
-    pub partition: Option<String>,
-    /// The account that pays. `None`: the user's default.
-    pub account: Option<String>,
+    /// Further options. They replace the job's own options of the same names.
+    pub options: Vec<SbatchOption>,
     /// The time limit in Slurm's format: `30`, `12:00:00`, `2-00`.
     pub time: String,
     /// The container image in which the ranks run.
     pub container: Option<PathBuf>,
+    /// What the ranks read, and the container must see. The script adds the paths in `arguments`.
+    pub inputs: Vec<PathBuf>,
     /// Environment modules to load, in order.
     pub modules: Vec<String>,
     pub program: PathBuf,
@@ -57,8 +59,8 @@ pub fn render_script(job: &SlurmJob) -> Result<String, Diagnostic> {
     let program = env!("CARGO_PKG_NAME");
     let version = env!("CARGO_PKG_VERSION");
     let _ = writeln!(text, "# Written by `{program} launch`, version {version}.\n");
-    for directive in directives(job)? {
-        let _ = writeln!(text, "#SBATCH --{directive}");
+    for option in sbatch_options(job)? {
+        let _ = writeln!(text, "{}", option.directive());
     }
     text.push('\n');
     let settings = settings(job)?;
@@ -94,36 +96,33 @@ const TEMPLATE: &str = include_str!("../../slurm/train.sbatch");
 /// The first line of the part that is copied verbatim.
 const BODY: &str = "# ---- What runs.";
 
-/// The job's requests, without `#SBATCH --`.
-fn directives(job: &SlurmJob) -> Result<Vec<String>, Diagnostic> {
-    let mut lines = vec![
-        format!("job-name={}", word("the job's name", &job.name)?),
-        format!("nodes={}", job.nodes),
-        format!("ntasks-per-node={}", job.tasks_per_node),
-        format!("cpus-per-task={}", job.cpus_per_task),
+/// All options of the job.
+pub(super) fn sbatch_options(job: &SlurmJob) -> Result<Vec<SbatchOption>, Diagnostic> {
+    let mut options = vec![
+        SbatchOption::new("job-name", word("the job's name", &job.name)?)?,
+        SbatchOption::new("nodes", job.nodes)?,
+        SbatchOption::new("ntasks-per-node", job.tasks_per_node)?,
+        SbatchOption::new("cpus-per-task", job.cpus_per_task)?,
+        SbatchOption::new("time", time(&job.time)?)?,
+        SbatchOption::new("signal", "B:USR1@120")?,
+        SbatchOption::flag("requeue"),
+        SbatchOption::new("open-mode", "append")?,
     ];
     if job.gpus_per_node > 0 {
-        lines.push(format!("gpus-per-node={}", job.gpus_per_node));
+        options.push(SbatchOption::new("gpus-per-node", job.gpus_per_node)?);
     }
-    if let Some(partition) = &job.partition {
-        lines.push(format!("partition={}", word("--partition", partition)?));
-    }
-    if let Some(account) = &job.account {
-        lines.push(format!("account={}", word("--account", account)?));
-    }
-    lines.push(format!("time={}", time(&job.time)?));
-    lines.push("signal=B:USR1@120".into());
-    lines.push("requeue".into());
     let output = match &job.job_array {
-        None => "output=%x-%j.out",
-        Some(job_array) => {
-            lines.push(format!("array={}-{}", job_array.lines.start(), job_array.lines.end()));
-            "output=%x-%A-%a.out"
+        None => "%x-%j.out",
+        Some(SlurmJobArray { lines, .. }) => {
+            let range = format!("{}-{}", lines.start(), lines.end());
+            options.push(SbatchOption::new("array", range)?);
+            "%x-%A-%a.out"
         }
     };
-    lines.push(output.into());
-    lines.push("open-mode=append".into());
-    Ok(lines)
+    options.push(SbatchOption::new("output", output)?);
+    options.retain(|own| !job.options.iter().any(|given| given.replaces(own)));
+    options.extend(job.options.iter().cloned());
+    Ok(options)
 }
 
 /// The settings of the template, by name.
@@ -134,6 +133,8 @@ fn settings(job: &SlurmJob) -> Result<Vec<(&'static str, String)>, Diagnostic> {
         Some(path) => utf8(field, path),
     };
     let job_array = job.job_array.as_ref().map(|job_array| job_array.file.clone());
+    let binds = job.inputs.iter().filter(|_| job.container.is_some());
+    let binds: Result<Vec<_>, _> = binds.map(|input| utf8("--container", input)).collect();
     Ok(vec![
         ("NEUROSHARD", utf8("the program's path", &job.program)?),
         // The arguments below contain the config file and its settings.
@@ -143,6 +144,7 @@ fn settings(job: &SlurmJob) -> Result<Vec<(&'static str, String)>, Diagnostic> {
         ("SWEEP", path("--array", &job_array)?),
         ("MODULES", modules?.join(" ")),
         ("CONTAINER", path("--container", &job.container)?),
+        ("BINDS", binds?.join("\n")),
     ])
 }
 
@@ -187,10 +189,10 @@ mod tests {
             tasks_per_node: 2,
             cpus_per_task: 1,
             gpus_per_node: 2,
-            partition: Some("gpu".into()),
-            account: Some("project".into()),
+            options: vec![SbatchOption::parse("partition=gpu").unwrap()],
             time: "01:00:00".into(),
             container: None,
+            inputs: vec![],
             modules: vec![],
             program: "neuroshard".into(),
             run_dir: Some("runs/a".into()),
@@ -206,8 +208,8 @@ mod tests {
         assert!(script.contains("\nLAUNCH=${LAUNCH:-}\n"), "{script}");
         assert!(script.contains("\nON_STOP=${ON_STOP:-requeue}\n"), "{script}");
         // The job has its own name and directory.
-        for line in directives(&job).unwrap().iter().skip(1) {
-            assert!(TEMPLATE.contains(&format!("#SBATCH --{line}\n")), "{line}");
+        for option in sbatch_options(&job).unwrap().iter().skip(1) {
+            assert!(TEMPLATE.contains(&format!("#SBATCH {option}\n")), "{option}");
         }
     }
 

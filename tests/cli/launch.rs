@@ -18,7 +18,10 @@ fn run_script(script: &str, dir: &Path, variables: &[(&str, &str)], code: i32) -
         fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     };
-    program("srun", &format!("printf '%s\\n' \"$@\"; exit {code}"));
+    // Like Debian's Slurm without libpmix-dev.
+    let pmix = "case $* in *=list) echo pmix; exit;; *=pmix*) echo mpi/pmix is broken; exit 1; esac";
+    program("srun", &format!("{pmix}; printf '%s\\n' \"$@\"; exit {code}"));
+    program("mpirun", "");
     program("scontrol", "echo \"scontrol $*\" >> calls; echo JobId=7 JobState=RUNNING");
     program("sinfo", "echo n1 alloc; echo n2 alloc");
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
@@ -108,6 +111,55 @@ fn the_script_passes_arguments_verbatim() {
         "data.dir=my $books; 'x'",
     ];
     assert_eq!(ranks_arguments(temp.path()), want);
+}
+
+#[test]
+fn any_option_reaches_sbatch_and_replaces_the_default() {
+    let options = ["qos=long", "--mem 64G", "no-requeue", "gres=gpu:a100:1", "comment=a \"b\" #c"];
+    let options = options.map(|option| format!("--sbatch={option}"));
+    let options = options.each_ref().map(String::as_str);
+    let args = [&["launch", "--dry-run", "--gpus-per-node", "1"][..], &options, &["train"]];
+    let script = neuroshard(&args.concat()).ok().stdout;
+    let lines = Vec::from_iter(script.lines().filter_map(|line| line.strip_prefix("#SBATCH --")));
+    let want =
+        ["qos=long", "mem=64G", "no-requeue", "gres=gpu:a100:1", r#"comment="a \"b\" #c""#];
+    assert!(lines.ends_with(&want), "{lines:?}");
+    assert!(!lines.contains(&"requeue") && !lines.contains(&"gpus-per-node=1"), "{lines:?}");
+}
+
+#[test]
+fn a_container_sees_what_the_job_reads_and_writes() {
+    let temp = tempfile::tempdir().unwrap();
+    let root = fs::canonicalize(temp.path()).unwrap();
+    let path = |name: &str| root.join(name).display().to_string();
+    for dir in ["project", "scratch", "hf/hub", "books"] {
+        fs::create_dir_all(path(dir)).unwrap();
+    }
+    std::os::unix::fs::symlink(path("scratch"), path("project/link")).unwrap();
+    fs::write(path("books/a.txt"), "One sentence after another. ".repeat(2000)).unwrap();
+    neuroshard(&["prepare", &path("books"), "--out", &path("data")]).ok();
+    let config = path("project/run.toml");
+    fs::write(&config, format!("[data]\ndir = {:?}\n[train]\nseq_len = 16", path("data"))).unwrap();
+    let mut launch = Command::new(PROGRAM);
+    launch.current_dir(path("project")).args(["launch", "--dry-run", "--container", "image.sif"]);
+    launch.args(["train", "--config", &config, "--out", "link/runs/new"]);
+    let script = Ran::run(&mut launch).ok().stdout;
+    let project = root.join("project");
+    let (code, words) = run_script(&script, &project, &[("HF_HOME", &path("hf"))], 0);
+    assert_eq!(code, 0, "{words}");
+    let log = fs::read_to_string(project.join("job-7.ranks.log")).unwrap();
+    let binds = log.split("--bind\n").filter_map(|rest| rest.lines().next());
+    let binds = Vec::from_iter(binds.filter_map(|it| it.strip_prefix(root.to_str().unwrap())));
+    assert_eq!(binds, ["/project", "/scratch/runs", "/hf/hub", "/data"]);
+}
+
+#[test]
+fn ranks_start_without_mpi_if_the_guessed_pmix_fails() {
+    let temp = tempfile::tempdir().unwrap();
+    let script = include_str!("../../slurm/train.sbatch");
+    let run = |launcher| run_script(script, temp.path(), &[("LAUNCH", launcher)], 0).0;
+    assert_eq!(run(""), 0);
+    assert_eq!(run("pmix"), 1);
 }
 
 #[test]
@@ -252,7 +304,10 @@ fn invalid_jobs_are_refused_before_submission() {
     command("launch --nodes 3 train --batch 16").refused(1);
     command("launch train --resume /nowhere").refused(1);
     launch(&["--nodes", "2", "--time", "1h"]).refused(1);
-    launch(&["--nodes", "2", "--partition", "a b"]).refused(1);
+    for option in ["ntasks=8", "--nodes=8", "-C a100", "--qos=long --mem=1G", "comment=a\nb"] {
+        launch(&["--sbatch", option]).refused(1);
+    }
+    command("launch --qos long train").refused(2);
     launch(&["--nodes", "2", "--account", "x\n#SBATCH --uid=0"]).refused(1);
     launch(&["--nodes", "2", "--module", "a;b"]).refused(1);
     launch(&["--nodes", "2", "--set", "train.stepz=1"]).refused(1);
