@@ -19,7 +19,7 @@ if [ "${1:-}" != inside ]; then
   export OMPI_MCA_mpi_yield_when_idle=1
   WORK=$(mktemp -d)
   trap 'rm -rf "$WORK"' EXIT
-  NETLAB_SECS=180 tests/lab/netlab.sh 2 scripts/lab/network.sh inside
+  NETLAB_SECS=240 tests/lab/netlab.sh 2 scripts/lab/network.sh inside
   exit
 fi
 
@@ -109,6 +109,16 @@ cut_off() {
     resumes "$dir" "$@"
 }
 
+# With the default timeout, a link may be down for longer than those ten seconds.
+link_flaps() {
+  local job
+  NEUROSHARD_TIMEOUT_S=300 without_mpi flaps tcp://10.77.0.1:7777 --set train.stop_after=300 &
+  job=$!
+  within 30 test -d flaps/checkpoints/00000050 && "$NETLAB/ctl" cut n1 n2 && sleep 12
+  "$NETLAB/ctl" heal
+  wait $job && grep -q 'has not answered' flaps.out && same_state flaps 300 "$(alone 300)"
+}
+
 # Kill -9 of the rank on the second host.
 killed() {
   local job
@@ -126,5 +136,6 @@ check "without MPI, file rendezvous: same state as one process" trained file wit
 check "without MPI, TCP rendezvous: same state as one process" trained tcp without_mpi tcp tcp://10.77.0.1:7777
 check "Open MPI, link cut: the ranks exit, name an unreachable rank, and resume to the same state" cut_off cut-open open_mpi cut-open
 check "without MPI, link cut: the same" cut_off cut-file without_mpi cut-file "file://$WORK/cut.meet"
+check "a link is down for twelve seconds: the run goes on to the same state" link_flaps
 check "kill -9 of the rank on the other host: named, resumes to the same state" killed
 summary

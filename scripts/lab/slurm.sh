@@ -25,6 +25,7 @@ if [ "${1:-}" != inside ]; then
 fi
 
 . tests/lab/checks.sh
+. tests/lab/slurm-jobs.sh
 project=$PWD
 cd "$2"
 EVIDENCE="*.out *.ranks.log slurm/log/slurmctld.log"
@@ -38,20 +39,7 @@ SHORT_STEPS=60
 SHORT_SETS="$(small_run) train.steps=$SHORT_STEPS"
 
 submit() { timeout 20 sbatch --parsable "$@"; }
-state_of() { timeout 5 scontrol -o show job "$1" 2> /dev/null | grep -o 'JobState=[A-Z_]*' | cut -d= -f2; }
-is() { [ "$(state_of "$1")" = "$2" ]; }
-ended() { case $(state_of "$1") in COMPLETED | FAILED | CANCELLED | TIMEOUT | NODE_FAIL) ;; *) false ;; esac; }
-restarts() { timeout 5 scontrol -o show job "$1" | grep -o 'Restarts=[0-9]*' | cut -d= -f2; }
 output_has() { grep -q "$2" "neuroshard-$1.out"; }
-# A requeued job waits two minutes unless its start time is reset. That must happen after its nodes have
-# cleaned up, and not so often that the scheduler never gets to it.
-runs_again() { [ "$(restarts "$1")" -ge 1 ] && { is "$1" RUNNING || ended "$1"; }; }
-restarted() {
-  sleep 3
-  timeout 5 scontrol update JobId="$1" StartTime=now 2> /dev/null
-  within 4 runs_again "$1"
-}
-resumes_and_completes() { within 30 restarted "$1" && within 60 ended "$1" && is "$1" COMPLETED; }
 train() { submit "$@" "$project/slurm/train.sbatch"; }
 run_of() { echo "runs/neuroshard-$1"; }
 

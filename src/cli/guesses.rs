@@ -64,7 +64,9 @@ fn advice_on_flag(command: &clap::Command, flag: &str) -> Option<String> {
     }
     if name == "launch" {
         let option = flag.strip_prefix("--")?;
-        return Some(format!("{problem}; if it is an option of sbatch, write --sbatch {option}=VALUE\n"));
+        return Some(format!(
+            "{problem}; if it is an option of sbatch, write --sbatch {option}=VALUE\n"
+        ));
     }
     let set = command.get_arguments().find(|argument| argument.get_long() == Some("set"))?;
     // The commands that run a model take few settings.

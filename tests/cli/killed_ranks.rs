@@ -1,5 +1,5 @@
-//! Two-process jobs killed with SIGKILL at any time. No rank may hang, and a resumed run must be
-//! bitwise identical to an undisturbed one.
+//! Two-process jobs killed with SIGKILL at any time, or suspended. No rank may hang, and a resumed
+//! run must be bitwise identical to an undisturbed one.
 
 use std::fs;
 use std::fs::File;
@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::process::{PROGRAM, losses, small_run, state_hash, train};
 use crate::sweep;
@@ -31,6 +33,10 @@ struct Job {
 
 impl Job {
     fn start(temp: &Path, dir: &Path, number: usize) -> Self {
+        Self::start_with_timeout(temp, dir, number, 300)
+    }
+
+    fn start_with_timeout(temp: &Path, dir: &Path, number: usize, timeout_s: u32) -> Self {
         let words = temp.join(format!("{number}.words"));
         let file = File::create(&words).unwrap();
         let meet = format!("file://{}", temp.join(format!("{number}.meet")).display());
@@ -39,6 +45,7 @@ impl Job {
             command.args(small_run(dir, &SETS)).arg("--resume-or-start");
             command.env("NEUROSHARD_RENDEZVOUS", &meet).env("NEUROSHARD_RANKS", "2");
             command.env("NEUROSHARD_RANK", rank.to_string());
+            command.env("NEUROSHARD_TIMEOUT_S", timeout_s.to_string());
             command.stdout(file.try_clone().unwrap()).stderr(file.try_clone().unwrap());
             command.spawn().unwrap()
         });
@@ -91,6 +98,26 @@ fn newest(dir: &Path) -> u64 {
     let names = fs::read_dir(dir.join("checkpoints")).into_iter().flatten();
     let names = names.filter_map(|e| e.ok()?.file_name().to_str()?.parse().ok());
     names.max().unwrap_or(0)
+}
+
+#[test]
+fn a_suspension_may_outlast_the_timeout() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("run");
+    // The ranks give up after ten seconds of silence.
+    let mut job = Job::start_with_timeout(temp.path(), &dir, 0, 0);
+    while lines(&dir) < 10 {
+        assert!(job.runs(), "{}", fs::read_to_string(&job.words).unwrap());
+        sleep(Duration::from_millis(2));
+    }
+    // Rank 0 is suspended while it waits for rank 1, and wakes up first.
+    let script =
+        [(1, Signal::STOP, 1), (0, Signal::STOP, 11), (0, Signal::CONT, 1), (1, Signal::CONT, 0)];
+    for (rank, signal, pause_s) in script {
+        kill_process(Pid::from_child(&job.ranks[rank]), signal).unwrap();
+        sleep(Duration::from_secs(pause_s));
+    }
+    assert_eq!(job.end(), [Some(0); 2], "{}", fs::read_to_string(&job.words).unwrap());
 }
 
 #[test]

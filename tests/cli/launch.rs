@@ -19,7 +19,8 @@ fn run_script(script: &str, dir: &Path, variables: &[(&str, &str)], code: i32) -
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     };
     // Like Debian's Slurm without libpmix-dev.
-    let pmix = "case $* in *=list) echo pmix; exit;; *=pmix*) echo mpi/pmix is broken; exit 1; esac";
+    let pmix =
+        "case $* in *=list) echo pmix; exit;; *=pmix*) echo mpi/pmix is broken; exit 1; esac";
     program("srun", &format!("{pmix}; printf '%s\\n' \"$@\"; exit {code}"));
     program("mpirun", "");
     program("scontrol", "echo \"scontrol $*\" >> calls; echo JobId=7 JobState=RUNNING");
@@ -121,8 +122,7 @@ fn any_option_reaches_sbatch_and_replaces_the_default() {
     let args = [&["launch", "--dry-run", "--gpus-per-node", "1"][..], &options, &["train"]];
     let script = neuroshard(&args.concat()).ok().stdout;
     let lines = Vec::from_iter(script.lines().filter_map(|line| line.strip_prefix("#SBATCH --")));
-    let want =
-        ["qos=long", "mem=64G", "no-requeue", "gres=gpu:a100:1", r#"comment="a \"b\" #c""#];
+    let want = ["qos=long", "mem=64G", "no-requeue", "gres=gpu:a100:1", r#"comment="a \"b\" #c""#];
     assert!(lines.ends_with(&want), "{lines:?}");
     assert!(!lines.contains(&"requeue") && !lines.contains(&"gpus-per-node=1"), "{lines:?}");
 }

@@ -7,6 +7,7 @@
 #
 # Inside SCRIPT:
 #     $NETLAB/host n1 COMMAND...     runs a command on a host
+#     $NETLAB/setup.n1               if SCRIPT writes this file, it runs before each command on n1
 #     $NETLAB/rsh n1 COMMAND...      the same with the interface of ssh, for mpirun
 #     $NETLAB/ctl COMMAND...         set all delay=25 rate=50 loss=0.01 | cut n1 | cut n1 n2 | heal | stat
 #                                    and more: see netsim/command.rs
@@ -43,7 +44,9 @@ shift
 export TMPDIR=$NETLAB/tmp.$name
 mkdir -p "$TMPDIR"
 exec ip netns exec "$name" unshare --uts --ipc --mount \
-  bash -c 'hostname "$0"; mount -t tmpfs tmpfs /dev/shm; exec "$@"' "$name" "$@"
+  bash -c 'hostname "$0"; mount -t tmpfs tmpfs /dev/shm
+    [ ! -e "$NETLAB/setup.$0" ] || . "$NETLAB/setup.$0"
+    exec "$@"' "$name" "$@"
 HOST
 
 cat > "$NETLAB/rsh" <<'RSH'

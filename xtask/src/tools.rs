@@ -39,6 +39,7 @@ const TOOLS: &[(&str, Install)] = &[
     ("slurm", slurm),
     ("network", network),
     ("firewalls", firewalls),
+    ("fuse", fuse),
 ];
 
 const LLAMA_CPP_PROGRAMS: &[&str] =
@@ -335,6 +336,17 @@ fn network() -> Result {
     namespaces()?;
     if !Path::new("/dev/net/tun").exists() {
         return Err("the network lab needs /dev/net/tun".into());
+    }
+    Ok(())
+}
+
+fn fuse() -> Result {
+    namespaces()?;
+    if !Path::new("/dev/fuse").exists() {
+        return Err("the imitation of NFS needs /dev/fuse".into());
+    }
+    if !cmd!("pkg-config", "--exists", "fuse3").succeeds() {
+        apt_install(&["libfuse3-dev", "pkg-config"])?;
     }
     Ok(())
 }

@@ -44,6 +44,8 @@ pub static STEPS: &[Step] = &[
         .uses(&["mpi-headers"]),
     Step::lab("lab-network", "two hosts and a network that fails", &["scripts/lab/network.sh"])
         .uses(&["slurm", "network"]),
+    Step::lab("lab-nfs", "Slurm on hosts with NFS and no internet", &["scripts/lab/nfs.sh"])
+        .uses(&["slurm", "network", "fuse"]),
     Step::lab("lab-federation", "a federation on separate hosts", &["scripts/lab/federation.sh"])
         .uses(&["network", "firewalls", "faketime"]),
     Step::lab("lab-campus", "a federation behind proxies and relays", &["scripts/lab/campus.sh"])

@@ -17,8 +17,8 @@ use super::engine::{Advance, RoundRun, blob_ref};
 use super::resume::TraceProgress;
 use super::{Behavior, Bluff, Error, Honest, SpanEngine, from_rank_zero};
 use crate::dispute::{
-    self, Interpreter, InterpreterSetup, Need, NextMove, Replayed,
-    TraceProgram, TraceState, TrainerState, Turn,
+    self, Interpreter, InterpreterSetup, Need, NextMove, Replayed, TraceProgram, TraceState,
+    TrainerState, Turn,
 };
 
 /// How the computation of a move has ended.

@@ -193,7 +193,8 @@ fn call_rank_zero<'a>(
     own: &str,
     timeout: Duration,
 ) -> Result<(TcpStream, String, Token), Error> {
-    let mut tried = String::from("this host does not see it; is its directory shared by all hosts?");
+    let mut tried =
+        String::from("this host does not see it; is its directory shared by all hosts?");
     loop {
         let (token, found, whom) = match &rendezvous.endpoint {
             Endpoint::Address(address) => {
