@@ -5,6 +5,7 @@ use std::path::Path;
 
 use clap::CommandFactory;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use neuroshard_base::nearest::nearest;
 
 use super::Cli;
 use super::output::print_to_stderr;
@@ -63,7 +64,8 @@ fn advice_on_flag(command: &clap::Command, flag: &str) -> Option<String> {
         return Some(format!("{problem}; {remedy}\n"));
     }
     if name == "launch" {
-        let option = flag.strip_prefix("--")?;
+        let own = || command.get_arguments().filter_map(clap::Arg::get_long);
+        let option = flag.strip_prefix("--").filter(|it| nearest(it, own()).is_none())?;
         return Some(format!(
             "{problem}; if it is an option of sbatch, write --sbatch {option}=VALUE\n"
         ));

@@ -180,7 +180,7 @@ fn a_members_jobs_need_nothing_but_its_directory() {
         let variables = [("SLURM_RESTART_COUNT", "1"), ("SLURM_JOB_GPUS", "0")];
         let (code, words) = run_script(&script, temp.path(), &variables, 0);
         assert_eq!(code, 0, "{words}");
-        assert!(words.contains(" --nv ") && words.contains(&format!("--bind {dir} image.sif")));
+        assert!(words.contains(&format!(" --nv --bind {} ", temp.path().display())), "{words}");
         let want = ["federation", "start", "--set", "device.threads=3", &dir, "--only", part];
         assert_eq!(ranks_arguments(temp.path()), want);
     }
