@@ -1,92 +1,87 @@
-//! One model's folder in the cache that Python's `huggingface_hub` uses too
+//! One repository's folder in the cache that Python's `huggingface_hub` uses too
 //! (<https://huggingface.co/docs/huggingface_hub/guides/manage-cache>).
 //!
 //! ```text
-//! models--OWNER--MODEL/refs/REVISION           the commit that a branch or tag last pointed to
-//!                      blobs/ETAG              a file's contents; ETAG.incomplete while it arrives
-//!                      snapshots/COMMIT/FILE   a link to a blob
-//!                      .no_exist/COMMIT/FILE   an empty file: the commit has no such file
-//! .locks/models--OWNER--MODEL/ETAG.lock        locked by whoever downloads the blob
+//! KINDs--OWNER--NAME/refs/REVISION           the commit that a branch or tag last pointed to
+//!                    blobs/ETAG              a file's contents
+//!                    snapshots/COMMIT/FILE   a link to a blob
+//!                    listings/COMMIT.json    all files of the commit; only this program has it
+//! .locks/KINDs--OWNER--NAME/ETAG/            locked by whoever downloads the blob
 //! ```
 
-use std::fs::{self, File, TryLockError};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::files::{self, Error};
+use neuroshard_base::files::{self, DirLock, Error};
+use serde::{Deserialize, Serialize};
 
-use super::name::{HubName, is_commit};
-use crate::progress;
+use super::name::{HubName, RepositoryKind, is_commit, is_safe_path};
 
-pub(super) struct ModelCache {
+/// What a commit holds. Once this is cached, choosing among its files needs no network.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Listing {
+    /// The bytes of each file, by its path.
+    pub sizes: BTreeMap<String, u64>,
+    /// The subsets that the card of a dataset declares.
+    pub configs: serde_json::Value,
+}
+
+pub(super) struct RepositoryCache {
     dir: PathBuf,
     locks: PathBuf,
 }
 
-impl ModelCache {
-    pub fn new(cache: &Path, name: &HubName) -> Self {
-        let folder = format!("models--{}", name.repository.replace('/', "--"));
+impl RepositoryCache {
+    pub fn new(cache: &Path, kind: RepositoryKind, name: &HubName) -> Self {
+        let folder = format!("{kind}s--{}", name.repository.replace('/', "--"));
         Self { dir: cache.join(&folder), locks: cache.join(".locks").join(folder) }
     }
 
     /// The commit that `revision` pointed to when it was last looked up.
     pub fn commit_of(&self, revision: &str) -> Option<String> {
-        let bytes = files::read_regular(&self.dir.join("refs").join(revision), 64).ok()?;
+        let bytes = read(&self.dir.join("refs").join(revision), 64)?;
         Some(String::from_utf8(bytes).ok()?.trim().to_owned()).filter(|text| is_commit(text))
     }
 
     pub fn remember_commit(&self, revision: &str, commit: &str) -> Result<(), Error> {
-        if is_commit(revision) || self.commit_of(revision).as_deref() == Some(commit) {
-            return Ok(());
-        }
-        // Ranks that start together would otherwise share the file's draft.
-        let _lock = self.lock("refs", None)?;
         let path = self.dir.join("refs").join(revision);
-        create_parent(&path)?;
-        files::replace(&path, commit.as_bytes())
+        files::store_in_cache(&path, &self.locks.join("refs"), commit.as_bytes())
+    }
+
+    pub fn listing(&self, commit: &str) -> Option<Listing> {
+        let json = read(&self.listing_path(commit), MAX_LISTING_BYTES)?;
+        let listing: Listing = serde_json::from_slice(&json).ok()?;
+        listing.sizes.keys().all(|path| is_safe_path(path)).then_some(listing)
+    }
+
+    pub fn remember_listing(&self, commit: &str, listing: &Listing) -> Result<(), Error> {
+        let json = serde_json::to_vec(listing).expect("its keys are strings");
+        files::store_in_cache(&self.listing_path(commit), &self.locks.join("listings"), &json)
+    }
+
+    fn listing_path(&self, commit: &str) -> PathBuf {
+        self.dir.join("listings").join(format!("{commit}.json"))
     }
 
     pub fn snapshot(&self, commit: &str) -> PathBuf {
         self.dir.join("snapshots").join(commit)
     }
 
-    pub fn is_known_missing(&self, commit: &str, file: &str) -> bool {
-        self.missing_marker(commit, file).exists()
+    pub fn blob(&self, etag: &str) -> PathBuf {
+        self.dir.join("blobs").join(etag)
     }
 
-    /// The marker only saves a request, so a read-only cache does without it.
-    pub fn remember_missing(&self, commit: &str, file: &str) {
-        let path = self.missing_marker(commit, file);
-        _ = create_parent(&path).map(|()| File::create(&path));
-    }
-
-    fn missing_marker(&self, commit: &str, file: &str) -> PathBuf {
-        self.dir.join(".no_exist").join(commit).join(file)
-    }
-
-    /// The path of a blob, in a directory that exists.
-    pub fn blob(&self, etag: &str) -> Result<PathBuf, Error> {
-        let path = self.dir.join("blobs").join(etag);
-        create_parent(&path).map(|()| path)
-    }
-
-    /// Waits for the lock `name`, which is held until the file is dropped or the process ends.
-    pub fn lock(&self, name: &str, waiting_note: Option<&str>) -> Result<File, Error> {
-        let path = self.locks.join(format!("{name}.lock"));
-        create_parent(&path)?;
-        let opened = File::options().create(true).append(true).open(&path);
-        let file = opened.map_err(Error::new("create", &path))?;
-        match file.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                if let Some(text) = waiting_note {
-                    progress::note(text);
-                }
-                file.lock().map_err(Error::new("lock", &path))?;
-            }
-            Err(TryLockError::Error(error)) => return Err(Error::new("lock", &path)(error)),
-        }
-        Ok(file)
+    /// Waits until the blob exists, or until this process is the one that must download it.
+    pub fn lock_missing_blob(
+        &self,
+        etag: &str,
+        notify: impl FnOnce(&str),
+    ) -> Result<Option<DirLock>, Error> {
+        let blob = self.blob(etag);
+        let lock =
+            files::lock_unless_done(&blob, &self.locks.join(etag), || blob.is_file(), notify);
+        create_parent(&blob).and(lock)
     }
 
     /// Makes the blob `etag` the `file` of a snapshot.
@@ -95,12 +90,26 @@ impl ModelCache {
         create_parent(&path)?;
         let root = "../".repeat(2 + file.matches('/').count());
         match std::os::unix::fs::symlink(format!("{root}blobs/{etag}"), &path) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.exists() => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && is_file(&path) => Ok(()),
             linked => linked.map_err(Error::new("create", &path)),
         }
     }
 }
 
-fn create_parent(path: &Path) -> Result<(), Error> {
-    path.parent().map_or(Ok(()), |dir| fs::create_dir_all(dir).map_err(Error::new("create", dir)))
+/// Whether the cache has this file, even if another host has only just written it.
+pub(super) fn is_file(path: &Path) -> bool {
+    path.is_file() || {
+        files::revalidate(path);
+        path.is_file()
+    }
 }
+
+fn read(path: &Path, max_bytes: u64) -> Option<Vec<u8>> {
+    is_file(path).then(|| files::read_regular(path, max_bytes).ok())?
+}
+
+fn create_parent(path: &Path) -> Result<(), Error> {
+    path.parent().map_or(Ok(()), |dir| files::create_dir(dir, 0o777))
+}
+
+const MAX_LISTING_BYTES: u64 = 256 << 20;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
+use neuroshard_base::units::format_bytes;
 use reqwest::StatusCode;
 use sha2::{Digest, Sha256};
 
@@ -23,11 +24,29 @@ pub(super) fn download(
     remote: &RemoteFile,
     blob: &Path,
 ) -> Result<(), HubError> {
-    let mut download = Download::open(server, file, remote, blob.with_extension("incomplete"))?;
-    download.check_free_space()?;
+    // Python's clients do not see our lock, so their `.incomplete` file is not ours to continue.
+    let mut download = Download::open(server, file, remote, files::draft_path(blob))?;
+    check_free_space(server, remote.size_bytes.saturating_sub(download.done_bytes))?;
     download.receive_all()?;
     download.verify()?;
     Ok(files::publish_file(&download.partial, &download.path, blob)?)
+}
+
+/// Fails if the disk of the cache has no room for another `needed_bytes`.
+pub(super) fn check_free_space(server: &HubServer, needed_bytes: u64) -> Result<(), HubError> {
+    let cache = &server.environment.cache;
+    match files::free_bytes(cache) {
+        Ok(free_bytes) if free_bytes < needed_bytes => Err(Diagnostic::new(format!(
+            "{} needs another {} in {}, but only {} are free",
+            server.name,
+            format_bytes(needed_bytes),
+            cache.display(),
+            format_bytes(free_bytes)
+        ))
+        .with_remedy("set HF_HOME to a directory on a larger disk")
+        .into()),
+        _ => Ok(()),
+    }
 }
 
 struct Download<'a> {
@@ -51,21 +70,6 @@ impl<'a> Download<'a> {
         let partial = opened.map_err(files::Error::new("create", &path))?;
         let done_bytes = partial.metadata().map_err(files::Error::new("read", &path))?.len();
         Ok(Self { server, file, remote, partial, path, done_bytes })
-    }
-
-    fn check_free_space(&self) -> Result<(), HubError> {
-        let cache = self.server.environment.cache.clone();
-        let needed_bytes = self.remote.size_bytes.saturating_sub(self.done_bytes);
-        match files::free_bytes(&cache) {
-            Ok(free_bytes) if free_bytes < needed_bytes => Err(Diagnostic::new(format!(
-                "{} needs another {needed_bytes} bytes in {}, but only {free_bytes} are free",
-                self.server.name,
-                cache.display()
-            ))
-            .with_remedy("set HF_HOME to a directory on a larger disk")
-            .into()),
-            _ => Ok(()),
-        }
     }
 
     /// Reconnects for as long as that brings progress, since large files outlive connections.
@@ -155,7 +159,7 @@ fn sha256_of(path: &Path) -> Result<String, files::Error> {
 
 const BUFFER_BYTES: usize = 1 << 20;
 /// Smaller files arrive too quickly to be worth a message.
-const MIN_REPORTED_BYTES: u64 = 4 << 20;
+pub(super) const MIN_REPORTED_BYTES: u64 = 4 << 20;
 /// Attempts in a row that bring no new byte, before the download fails.
 const MAX_FAILURES: u32 = 4;
 /// Multiplied by the number of those attempts.

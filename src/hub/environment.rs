@@ -9,7 +9,7 @@ use neuroshard_base::files;
 
 use super::HubError;
 
-/// Where models come from, and where they are kept.
+/// Where models and datasets come from, and where they are kept.
 #[derive(Clone)]
 pub(super) struct Environment {
     /// The server's URL, without a final slash.

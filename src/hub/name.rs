@@ -1,8 +1,25 @@
-//! The name of a model on the Hub.
+//! The name of a model or a dataset on the Hub.
 
 use std::fmt;
+use std::path::Path;
 
-/// `OWNER/MODEL`, with an optional `@REVISION`: a branch, a tag or a commit.
+/// The Hub has a namespace for each kind of repository.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RepositoryKind {
+    Model,
+    Dataset,
+}
+
+impl fmt::Display for RepositoryKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Model => "model",
+            Self::Dataset => "dataset",
+        })
+    }
+}
+
+/// `OWNER/NAME`, with an optional `@REVISION`: a branch, a tag or a commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HubName {
     pub(super) repository: String,
@@ -17,10 +34,10 @@ impl HubName {
             Some((repository, revision)) => (repository, Some(revision)),
             None => (text, None),
         };
-        let (owner, model) = repository.split_once('/')?;
+        let (owner, name) = repository.split_once('/')?;
         // The cache writes the slash as `--`, and the Hub forbids that in a name.
         let is_valid = is_plain_name(owner)
-            && is_plain_name(model)
+            && is_plain_name(name)
             && !repository.contains("--")
             && revision.is_none_or(|revision| revision.split('/').all(is_plain_name));
         is_valid.then(|| Self {
@@ -29,7 +46,20 @@ impl HubName {
         })
     }
 
-    /// `OWNER/MODEL`.
+    /// `path` as a name on the Hub. If its first component is a directory here, as in `runs/typo`,
+    /// it is a path instead, unless it has a revision.
+    pub fn from_path(path: &Path) -> Option<Self> {
+        let text = path.to_str()?;
+        let (owner, _) = text.split_once('/')?;
+        Self::parse(text).filter(|_| text.contains('@') || !Path::new(owner).is_dir())
+    }
+
+    /// The commit, if the revision is one.
+    pub fn commit(&self) -> Option<&str> {
+        self.revision.as_deref().filter(|revision| is_commit(revision))
+    }
+
+    /// `OWNER/NAME`.
     pub fn repository(&self) -> &str {
         &self.repository
     }
@@ -54,6 +84,11 @@ pub(super) fn is_plain_name(name: &str) -> bool {
     (1..=MAX_NAME_BYTES).contains(&name.len())
         && !name.starts_with(['.', '-'])
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+}
+
+/// Whether a server's `path` of a file stays within its repository, and is safe to print.
+pub(super) fn is_safe_path(path: &str) -> bool {
+    !path.contains(char::is_control) && path.split('/').all(|part| !matches!(part, "" | "." | ".."))
 }
 
 /// Whether `text` is the full hash of a git commit.

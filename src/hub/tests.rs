@@ -1,50 +1,50 @@
 //! The client against a server on a real socket, which answers as the Hub does.
 
-use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+#[path = "../../tests/support/hub.rs"]
+mod stand_in;
+
+use std::path::Path;
+use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use sha2::{Digest, Sha256};
+use neuroshard_base::files;
+use stand_in::{COMMIT, StandInHub, sha256};
 
+use super::environment::Environment;
+use super::model::INDEX_FILE;
 use super::*;
 
-const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
-
-/// What the server has, how it misbehaves, and what it was asked.
-#[derive(Default)]
-struct ServerState {
-    files: BTreeMap<&'static str, Vec<u8>>,
-    /// Closes each connection after this many bytes of weights.
-    cut_after: Option<usize>,
-    corrupts: bool,
-    /// Answers for missing files without the error code of the Hub, as a proxy does.
-    is_proxy: bool,
-    /// Request lines, each followed by its range and its token, if any.
-    log: Vec<String>,
-}
-
+/// A server with the model `a/b`, and a client's home.
 struct TestHub {
-    state: Arc<Mutex<ServerState>>,
+    server: StandInHub,
     environment: Environment,
-    _home: tempfile::TempDir,
+    temp: tempfile::TempDir,
 }
 
 impl TestHub {
     fn start() -> Self {
-        let files = [("config.json", b"{}".to_vec()), ("model.safetensors", weights())].into();
-        let state = Arc::new(Mutex::new(ServerState { files, ..ServerState::default() }));
-        let storage = listen(&state, None);
-        let endpoint = listen(&state, Some(storage));
-        let home = tempfile::tempdir().unwrap();
-        fs::write(home.path().join("token"), "secret\n").unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        let server = StandInHub::start(&temp.path().join("served"));
+        fs::write(temp.path().join("token"), "secret\n").unwrap();
         let environment = Environment::read(|variable| match variable {
-            "HF_HOME" => Some(home.path().display().to_string()),
-            "HF_ENDPOINT" => Some(format!("{endpoint}/")),
+            "HF_HOME" => Some(temp.path().display().to_string()),
+            "HF_ENDPOINT" => Some(format!("{}/", server.endpoint)),
             _ => None,
         });
-        Self { state, environment: environment.unwrap(), _home: home }
+        let hub = Self { server, environment: environment.unwrap(), temp };
+        hub.upload("a/b/config.json", b"{}");
+        hub.upload("a/b/model.safetensors", &weights());
+        hub
+    }
+
+    fn upload(&self, path: &str, bytes: &[u8]) {
+        let path = self.temp.path().join("served").join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, bytes).unwrap();
+    }
+
+    fn remove(&self, path: &str) {
+        fs::remove_file(self.temp.path().join("served").join(path)).unwrap();
     }
 
     fn open(&self, name: &str) -> Result<HubSnapshot, HubError> {
@@ -58,72 +58,28 @@ impl TestHub {
         Ok(fs::read(snapshot.dir().join("model.safetensors")).unwrap())
     }
 
+    /// Downloads a dataset, and returns the contents of its files.
+    fn download_dataset(&self, name: &str) -> Result<String, HubError> {
+        let dataset =
+            HubDataset::open_in(self.environment.clone(), &HubName::parse(name).unwrap())?;
+        let paths = dataset.download(&dataset.split(None, None)?.files)?;
+        Ok(paths.iter().map(|path| fs::read_to_string(path).unwrap()).collect())
+    }
+
     fn requests(&self, part: &str) -> Vec<String> {
-        self.state.lock().unwrap().log.iter().filter(|line| line.contains(part)).cloned().collect()
+        self.server.requests(part)
+    }
+
+    /// Makes it impossible to lock, and so to write, even for root.
+    fn forbid_writing(&self) {
+        let locks = self.environment.cache.join(".locks");
+        fs::remove_dir_all(&locks).unwrap();
+        fs::write(locks, "").unwrap();
     }
 }
 
 fn weights() -> Vec<u8> {
     (0..10_000u32).map(|index| (index % 251) as u8).collect()
-}
-
-fn sha256(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Starts a server that redirects weights to `storage`, or the storage server. Returns its URL.
-fn listen(state: &Arc<Mutex<ServerState>>, storage: Option<String>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let state = Arc::clone(state);
-    thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            answer(stream, &mut state.lock().unwrap(), storage.as_deref());
-        }
-    });
-    url
-}
-
-fn answer(mut stream: TcpStream, state: &mut ServerState, storage: Option<&str>) {
-    let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-    let lines: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-    let header = |name| lines.iter().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-    let range = header("range: bytes=");
-    let Some(request) = lines.first() else { return };
-    let (method, path) = request.trim_end_matches(" HTTP/1.1").split_once(' ').unwrap();
-    state.log.push(format!("{method} {path} {range} {}", header("authorization: ")));
-    let file = path.rsplit('/').next().unwrap();
-    let mut body = Vec::new();
-    let refusal = |status, code| format!("{status} No\r\nx-error-code: {code}");
-    let head = match (state.files.get(file), storage) {
-        _ if path.contains("/gated/") => refusal(401, "GatedRepo"),
-        _ if path.contains("/missing/") => refusal(401, "RepoNotFound"),
-        _ if path.contains("/resolve/v9/") => refusal(404, "RevisionNotFound"),
-        (None, _) if state.is_proxy => "404 Not Found".to_owned(),
-        (None, _) => refusal(404, "EntryNotFound"),
-        (Some(bytes), Some(storage)) if file.ends_with(".safetensors") => format!(
-            "302 Found\r\nlocation: {storage}/storage/{file}\r\nx-repo-commit: {COMMIT}\r\n\
-             x-linked-etag: \"{}\"\r\nx-linked-size: {}",
-            sha256(bytes),
-            bytes.len()
-        ),
-        (Some(bytes), _) => {
-            let offset = range.trim_end_matches('-').parse().unwrap_or(0);
-            body = bytes[offset..].to_vec();
-            let status = if offset > 0 { 206 } else { 200 };
-            let etag = &sha256(bytes)[..40];
-            format!("{status} OK\r\nx-repo-commit: {COMMIT}\r\netag: W/\"{etag}\"")
-        }
-    };
-    _ = write!(stream, "HTTP/1.1 {head}\r\n");
-    _ = write!(stream, "content-length: {}\r\nconnection: close\r\n\r\n", body.len());
-    if storage.is_none() {
-        body[0] ^= u8::from(state.corrupts);
-        body.truncate(state.cut_after.unwrap_or(usize::MAX));
-    }
-    if method == "GET" {
-        _ = stream.write_all(&body);
-    }
 }
 
 #[test]
@@ -156,12 +112,9 @@ fn the_cache_has_the_layout_of_python() {
 fn listed_licenses_and_templates_are_downloaded_but_no_code() {
     let hub = TestHub::start();
     let wanted = ["README.md", "LICENSE-MODEL", "additional_chat_templates/rag.jinja"];
-    let others = ["model.py", "a/../../LICENSE-X", "additional_chat_templates/../b.jinja"];
-    let paths = [wanted, others].concat();
-    let siblings = Vec::from_iter(paths.iter().map(|it| serde_json::json!({ "rfilename": it })));
-    let list = serde_json::json!({ "siblings": siblings }).to_string();
-    let files = paths.iter().map(|&path| (path.rsplit('/').next().unwrap(), Vec::from(path)));
-    hub.state.lock().unwrap().files.extend(files.chain([(COMMIT, list.into_bytes())]));
+    for path in wanted.into_iter().chain(["model.py", "old/LICENSE-X"]) {
+        hub.upload(&format!("a/b/{path}"), path.as_bytes());
+    }
     let snapshot = hub.open("a/b").unwrap();
     for path in wanted {
         assert_eq!(fs::read_to_string(snapshot.dir().join(path)).unwrap(), path);
@@ -174,15 +127,16 @@ fn the_token_goes_to_the_hub_and_not_to_its_storage() {
     let hub = TestHub::start();
     hub.download("a/b").unwrap();
     assert!(hub.requests("/resolve/").iter().all(|line| line.ends_with("Bearer secret")));
-    assert_eq!(hub.requests("/storage/"), ["GET /storage/model.safetensors  "]);
+    assert_eq!(hub.requests("/storage/"), ["GET /storage/a/b/model.safetensors  "]);
 }
 
 #[test]
 fn a_download_continues_after_an_earlier_process_and_after_broken_connections() {
     let hub = TestHub::start();
-    let blob = hub.open("a/b").unwrap().cache.blob(&sha256(&weights())).unwrap();
-    fs::write(blob.with_extension("incomplete"), &weights()[..1000]).unwrap();
-    hub.state.lock().unwrap().cut_after = Some(4000);
+    hub.open("a/b").unwrap();
+    let blob = hub.environment.cache.join("models--a--b/blobs").join(sha256(&weights()));
+    fs::write(files::draft_path(&blob), &weights()[..1000]).unwrap();
+    hub.server.state().cut_after = Some(4000);
     assert_eq!(hub.download("a/b").unwrap(), weights());
     let ranges = hub.requests("/storage/");
     assert!(ranges[0].contains(" 1000- ") && ranges.len() >= 3, "{ranges:?}");
@@ -191,9 +145,9 @@ fn a_download_continues_after_an_earlier_process_and_after_broken_connections() 
 #[test]
 fn corrupt_weights_never_enter_the_cache() {
     let hub = TestHub::start();
-    hub.state.lock().unwrap().corrupts = true;
+    hub.server.state().corrupts = true;
     assert!(hub.download("a/b").unwrap_err().to_string().contains("wrong size or hash"));
-    hub.state.lock().unwrap().corrupts = false;
+    hub.server.state().corrupts = false;
     assert_eq!(hub.download("a/b").unwrap(), weights());
 }
 
@@ -202,8 +156,9 @@ fn split_weights_are_downloaded_but_cannot_leave_their_directory() {
     for (shard, is_safe) in [("part-1.safetensors", true), ("../part-1.safetensors", false)] {
         let hub = TestHub::start();
         let index = format!(r#"{{"weight_map": {{"a": "{shard}"}}}}"#).into_bytes();
-        let files = [(INDEX_FILE, index), ("part-1.safetensors", weights())];
-        hub.state.lock().unwrap().files.extend(files);
+        hub.remove("a/b/model.safetensors");
+        hub.upload(&format!("a/b/{INDEX_FILE}"), &index);
+        hub.upload(&format!("a/b/{shard}"), &weights());
         let snapshot = hub.open("a/b").unwrap();
         assert_eq!(snapshot.download_weights().is_ok(), is_safe);
         assert_eq!(snapshot.dir().join(shard).exists(), is_safe);
@@ -217,7 +172,7 @@ fn each_failure_has_its_own_advice() {
     assert!(advice(&hub, "a/gated").contains("accept its terms"));
     assert!(advice(&hub, "a/missing").contains("check the spelling"));
     assert!(advice(&hub, "a/b@v9").contains("no such revision"));
-    hub.state.lock().unwrap().files.remove("model.safetensors");
+    hub.remove("a/b/model.safetensors");
     assert!(advice(&hub, "a/b").contains("has no model.safetensors"));
     hub.environment.endpoint = "http://127.0.0.1:1".to_owned();
     assert!(advice(&hub, "a/b").contains("HTTPS_PROXY"));
@@ -226,18 +181,20 @@ fn each_failure_has_its_own_advice() {
 }
 
 #[test]
-fn a_proxy_that_lacks_a_file_for_a_while_does_not_spoil_the_cache() {
+fn a_mirror_that_lacks_a_file_for_a_while_does_not_spoil_the_cache() {
     let hub = TestHub::start();
-    hub.state.lock().unwrap().is_proxy = true;
-    hub.state.lock().unwrap().files.remove("model.safetensors");
+    hub.server.state().is_mirror = true;
+    hub.remove("a/b/model.safetensors");
     assert!(hub.download("a/b").is_err());
-    hub.state.lock().unwrap().files.insert("model.safetensors", weights());
+    hub.upload("a/b/model.safetensors", &weights());
     assert_eq!(hub.download("a/b").unwrap(), weights());
 }
 
 #[test]
 fn a_pinned_commit_is_never_replaced() {
-    let error = TestHub::start().download(&format!("a/b@{}", "a".repeat(40))).unwrap_err();
+    let hub = TestHub::start();
+    hub.server.state().ignores_revisions = true;
+    let error = hub.download(&format!("a/b@{}", "a".repeat(40))).unwrap_err();
     assert!(error.to_string().contains("another commit"), "{error}");
 }
 
@@ -252,4 +209,66 @@ fn a_cached_model_needs_no_network() {
     hub.environment.is_offline = false;
     hub.environment.endpoint = "http://127.0.0.1:1".to_owned();
     assert_eq!(hub.download("a/b").unwrap(), weights());
+}
+
+#[test]
+fn a_cache_that_python_has_filled_needs_neither_a_network_nor_write_access() {
+    let mut hub = TestHub::start();
+    hub.download("a/b").unwrap();
+    fs::remove_dir_all(hub.environment.cache.join("models--a--b/listings")).unwrap();
+    hub.upload("a/b/README.md", b"which Python does not download");
+    hub.forbid_writing();
+    assert_eq!(hub.download("a/b").unwrap(), weights());
+    hub.environment.is_offline = true;
+    assert_eq!(hub.download("a/b").unwrap(), weights());
+}
+
+#[test]
+fn a_read_only_cache_that_lacks_a_file_names_the_variable_to_set() {
+    let hub = TestHub::start();
+    hub.open("a/b").unwrap();
+    hub.forbid_writing();
+    assert!(hub.download("a/b").unwrap_err().to_string().contains("HF_HOME"));
+}
+
+#[test]
+fn every_kind_of_request_is_repeated_while_the_server_is_busy() {
+    let hub = TestHub::start();
+    hub.upload("datasets/a/b/train.parquet", b"rows");
+    hub.server.state().failures = vec![
+        ("/revision/main", "429 Slow down\r\nratelimit: \"api\";r=0;t=2"),
+        ("/tree/", "503 Busy\r\nretry-after: 1"),
+        ("HEAD", ""),
+        ("GET /storage", "502 Bad gateway"),
+    ];
+    let started = Instant::now();
+    assert_eq!(hub.download_dataset("a/b").unwrap(), "rows");
+    assert!(hub.server.state().failures.is_empty());
+    assert!(started.elapsed() >= Duration::from_secs(2 + 1 + 1 + 1));
+}
+
+#[test]
+fn waiting_for_a_busy_server_is_bounded_and_then_the_cache_serves() {
+    let hub = TestHub::start();
+    hub.server.state().failures = vec![("", "429 Slow down\r\nretry-after: 1"); 7];
+    assert!(matches!(hub.download("a/b"), Err(HubError::Busy { .. })));
+    hub.download("a/b").unwrap();
+    hub.server.state().failures = vec![("", "503 Down for today\r\nretry-after: 86400")];
+    assert_eq!(hub.download("a/b").unwrap(), weights());
+}
+
+#[test]
+fn a_dataset_is_listed_over_pages_and_then_needs_only_its_cache() {
+    let mut hub = TestHub::start();
+    for index in 0..10 {
+        hub.upload(&format!("datasets/a/b/data/part #{index}?.txt"), index.to_string().as_bytes());
+    }
+    assert_eq!(hub.download_dataset("a/b").unwrap(), "0123456789");
+    assert_eq!(hub.requests("/tree/").len(), 3);
+    hub.forbid_writing();
+    let before = hub.requests("").len();
+    assert_eq!(hub.download_dataset(&format!("a/b@{COMMIT}")).unwrap(), "0123456789");
+    assert_eq!(hub.requests("").len(), before);
+    hub.environment.endpoint = "http://127.0.0.1:1".to_owned();
+    assert_eq!(hub.download_dataset("a/b").unwrap(), "0123456789");
 }

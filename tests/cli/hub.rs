@@ -1,11 +1,7 @@
 //! Models that are named as on the Hugging Face Hub, against a local server that answers like it.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
-use std::path::Path;
+use std::fs;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
-use std::{fs, thread};
 
 use neuroshard::job::Model;
 use serde_json::{Value, json};
@@ -14,47 +10,34 @@ use sha2::{Digest, Sha256};
 use crate::fine_tuning::pretrained;
 use crate::process::{PROGRAM, Ran, state_hash};
 use crate::serve::Server;
+use crate::stand_in_hub::{COMMIT, StandInHub};
 use crate::transcript::Transcript;
 
-const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
-
-/// A working directory, and a server for the models in its `hub/OWNER/MODEL`. It has `lab/tiny`.
-struct FakeHub {
-    temp: tempfile::TempDir,
-    endpoint: String,
-    requests: Arc<Mutex<Vec<String>>>,
+/// A working directory, and a server for the repositories in its `hub/`. It has `lab/tiny`.
+pub struct FakeHub {
+    pub temp: tempfile::TempDir,
+    pub server: StandInHub,
 }
 
 impl FakeHub {
-    fn start() -> Self {
+    pub fn start() -> Self {
         let temp = pretrained(&[]);
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let requests = Arc::new(Mutex::new(Vec::new()));
-        let log = Arc::clone(&requests);
-        let root = temp.path().join("hub");
-        thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                answer(stream, &root, &log);
-            }
-        });
-        let hub = Self { temp, endpoint, requests };
+        let hub = Self { server: StandInHub::start(&temp.path().join("hub")), temp };
         hub.run("export r hub/lab/tiny").ok();
         hub
     }
 
-    fn run(&self, line: &str) -> Ran {
+    pub fn run(&self, line: &str) -> Ran {
         let mut command = Command::new(PROGRAM);
         command.args(line.split(' ')).current_dir(self.temp.path());
-        command.env("HF_ENDPOINT", &self.endpoint).env("NO_PROXY", "127.0.0.1");
+        command.env("HF_ENDPOINT", &self.server.endpoint).env("NO_PROXY", "127.0.0.1");
         command.env("HF_HOME", self.temp.path().join("cache"));
         Ran::run(command.env_remove("HF_HUB_CACHE").env_remove("HF_HUB_OFFLINE"))
     }
 
-    /// The number of requests whose first line has all of `parts`.
-    fn count(&self, parts: &[&str]) -> usize {
-        let requests = self.requests.lock().unwrap();
-        requests.iter().filter(|line| parts.iter().all(|part| line.contains(part))).count()
+    /// The number of requests that contain `part`.
+    pub fn count(&self, part: &str) -> usize {
+        self.server.requests(part).len()
     }
 
     fn edit(&self, file: &str, key: &str, value: &str) {
@@ -65,38 +48,13 @@ impl FakeHub {
     }
 }
 
-/// Answers a request for `/OWNER/MODEL/resolve/REVISION/FILE`.
-fn answer(mut stream: TcpStream, root: &Path, log: &Mutex<Vec<String>>) {
-    let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-    let lines: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-    let Some(request) = lines.first() else { return };
-    log.lock().unwrap().push(request.clone());
-    let parts: Vec<_> = request.split(' ').nth(1).unwrap().split('/').collect();
-    let model = root.join(parts[1]).join(parts[2]);
-    let body = fs::read(model.join(parts[5]));
-    let head = match &body {
-        Ok(bytes) => {
-            let etag = String::from_iter(Sha256::digest(bytes).iter().map(|b| format!("{b:02x}")));
-            format!("200 OK\r\nx-repo-commit: {COMMIT}\r\netag: \"{etag}\"")
-        }
-        Err(_) if model.exists() => "404 No\r\nx-error-code: EntryNotFound".to_owned(),
-        Err(_) => "401 No\r\nx-error-code: RepoNotFound".to_owned(),
-    };
-    let body = body.unwrap_or_default();
-    let length = body.len();
-    _ = write!(stream, "HTTP/1.1 {head}\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n");
-    if request.starts_with("GET") {
-        _ = stream.write_all(&body);
-    }
-}
-
 #[test]
 fn weights_are_not_requested_unless_they_can_be_used() {
     let _transcript = Transcript::start();
     let hub = FakeHub::start();
     fs::create_dir(hub.temp.path().join("runs")).unwrap();
     hub.run("chat runs/typo a").refused(1);
-    assert_eq!(hub.count(&[]), 0);
+    assert_eq!(hub.count(""), 0);
     hub.run("chat lab/typo a").refused(1);
     hub.run("plan chats --from lab/tiny --lora 2").ok();
     hub.run("export r hub/lab/other").ok();
@@ -105,7 +63,7 @@ fn weights_are_not_requested_unless_they_can_be_used() {
         hub.run(command).refused(1);
     }
     hub.run("prepare text.txt --tokenizer lab/other --out data").ok();
-    assert_eq!(hub.count(&[".safetensors "]), 0);
+    assert_eq!(hub.count(".safetensors "), 0);
 }
 
 #[test]
@@ -115,17 +73,17 @@ fn two_ranks_download_once_and_their_run_outlives_the_cache() {
     let job = "train chats --lora 2 --steps 4 --batch 2 --set parallel.shards=2";
     let ranks = "--ranks 2 --set train.stop_after=2 --set parallel.oversubscribe=true";
     hub.run(&format!("{job} --from lab/tiny --out tuned {ranks}")).ok();
-    assert_eq!(hub.count(&["GET", "/model.safetensors "]), 1);
+    assert_eq!(hub.count("GET /storage/"), 1);
     let config = fs::read_to_string(dir.join("tuned/config.toml")).unwrap();
     assert!(config.contains(&format!("parent = \"lab/tiny@{COMMIT}\"")), "{config}");
     let mut entries = fs::read_dir(dir.join("tuned")).unwrap().flatten();
     assert!(!entries.any(|it| it.file_name().to_string_lossy().starts_with(".converted")));
 
     fs::remove_dir_all(dir.join("cache")).unwrap();
-    let before = hub.count(&[]);
+    let before = hub.count("");
     hub.run("train --resume tuned --set train.stop_after=0").ok();
     hub.run("audit tuned --all").ok();
-    assert_eq!(hub.count(&[]), before);
+    assert_eq!(hub.count(""), before);
     hub.run(&format!("{job} --from hub/lab/tiny --out local")).ok();
     assert_eq!(state_hash(&dir.join("tuned")), state_hash(&dir.join("local")));
 }

@@ -69,6 +69,8 @@ mod settings;
 mod shared_libraries;
 mod shell;
 mod simulate;
+#[path = "../support/hub.rs"]
+mod stand_in_hub;
 mod starts;
 mod status;
 mod structured_output;

@@ -10,10 +10,8 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
-use std::{fs, thread};
 
-use neuroshard_base::files::{self, DirLock};
+use neuroshard_base::files;
 use neuroshard_data::{
     self as data, CACHE_DIR, DataError, Fingerprint, Manifest, Options, PrepareProgress,
     PrepareStage,
@@ -38,10 +36,7 @@ pub(crate) fn prepare_cached(
 pub(super) fn store(beside: &Path, name: &str, bytes: &[u8]) -> Result<PathBuf, Error> {
     let cache = cache_beside(beside);
     let path = cache.join(name);
-    let is_stored = || fs::read(&path).is_ok_and(|found| found == bytes);
-    if let Some(_lock) = lock_unless_done(&cache.join(WORK_DIR).join(name), is_stored)? {
-        files::replace(&path, bytes)?;
-    }
+    files::store_in_cache(&path, &cache.join(WORK_DIR).join(name), bytes)?;
     Ok(path)
 }
 
@@ -113,7 +108,11 @@ impl<'a> CacheEntry<'a> {
     fn fill_as(&self, name: &Path, hash: Option<&str>) -> Result<PathBuf, Error> {
         let dir = self.cache.join(name);
         let work = self.cache.join(WORK_DIR).join(name);
-        let Some(_lock) = lock_unless_done(&work, || data::is_prepared(&dir))? else {
+        let notify = |owner: &str| {
+            progress::note(format_args!("waiting for {owner} to prepare the text"));
+        };
+        let is_prepared = || data::is_prepared(&dir);
+        let Some(_lock) = files::lock_unless_done(&dir, &work, is_prepared, notify)? else {
             return Ok(dir);
         };
         let draft = work.join("dataset");
@@ -165,27 +164,6 @@ impl<'a> CacheEntry<'a> {
     }
 }
 
-/// Waits for the lock in `work`. Returns `None` as soon as another holder has done the work.
-fn lock_unless_done(work: &Path, is_done: impl Fn() -> bool) -> Result<Option<DirLock>, Error> {
-    // Ranks may be threads of this process, and then the user sees the progress already.
-    let this_process = format!("process {} ", std::process::id());
-    let mut has_waited = false;
-    while !is_done() {
-        fs::create_dir_all(work).map_err(files::Error::new("create", work))?;
-        match DirLock::take(work)? {
-            Ok(lock) => return Ok((!is_done()).then_some(lock)),
-            Err(holder) if holder.owner.starts_with(&this_process) => {}
-            Err(holder) if !has_waited && collective::is_rank_zero() => {
-                progress::note(format_args!("waiting for {} to prepare the text", holder.owner));
-            }
-            Err(_) => {}
-        }
-        has_waited = true;
-        thread::sleep(POLL_PERIOD);
-    }
-    Ok(None)
-}
-
 /// Shows the stages of a preparation, one bar after the other.
 struct Report<'a> {
     what: &'a str,
@@ -214,4 +192,3 @@ impl Report<'_> {
 const WORK_DIR: &str = ".work";
 /// Hashing this much takes long enough to show progress.
 const LARGE_TEXT_BYTES: u64 = 1 << 30;
-const POLL_PERIOD: Duration = Duration::from_millis(200);

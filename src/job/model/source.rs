@@ -93,7 +93,8 @@ impl HfFiles {
         let pinned = revision.map_or_else(|| name.clone(), |it| format!("{name}@{it}"));
         // A stranger's adapter on the Hub must not choose among the models of this machine.
         let is_local = matches!(location, HfLocation::Local(_));
-        let on_hub = if is_local { hub_name(pinned.as_ref()) } else { HubName::parse(&pinned) };
+        let on_hub =
+            if is_local { HubName::from_path(pinned.as_ref()) } else { HubName::parse(&pinned) };
         let base = if is_local && Path::new(&name).is_dir() {
             HfLocation::open(name.as_ref())?
         } else if let Some(name) = on_hub {
@@ -122,7 +123,8 @@ impl HfFiles {
     pub fn base_of_adapter(&self) -> BaseModelName {
         let dir = self.adapter.as_ref().unwrap_or(&self.base).dir();
         let named = BaseModelName::from_adapter(dir).unwrap_or_default();
-        let on_hub = named.base_model_name_or_path.as_ref().and_then(|it| hub_name(it.as_ref()));
+        let on_hub =
+            named.base_model_name_or_path.as_ref().and_then(|it| HubName::from_path(it.as_ref()));
         match (&self.base, on_hub) {
             (HfLocation::Local(_), Some(_)) => named,
             _ => self.base.name_as_base(),
@@ -150,7 +152,7 @@ impl HfFiles {
 
 impl HfLocation {
     fn open(name: &Path) -> Result<Self, ModelError> {
-        if let Some(name) = hub_name(name).filter(|_| !name.exists()) {
+        if let Some(name) = HubName::from_path(name).filter(|_| !name.exists()) {
             return Ok(Self::Hub(Box::new(HubSnapshot::open(&name)?)));
         }
         check_directory(name)?;
@@ -219,18 +221,10 @@ pub(super) fn directory_name(dir: &Path) -> String {
     dir.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// `name` as a name on the Hub. If its first component is a directory here, as in `runs/typo`, it
-/// is a mistyped path instead, unless it has a revision.
-fn hub_name(name: &Path) -> Option<HubName> {
-    let text = name.to_str()?;
-    let (owner, _) = text.split_once('/')?;
-    HubName::parse(text).filter(|_| text.contains('@') || !Path::new(owner).is_dir())
-}
-
 /// Splits `BASE+ADAPTER`, either of which may contain a plus sign too.
 fn split_at_plus(name: &Path) -> Option<(&Path, &Path)> {
     let text = name.to_str()?;
-    let is_known = |part: &Path| part.exists() || hub_name(part).is_some();
+    let is_known = |part: &Path| part.exists() || HubName::from_path(part).is_some();
     let split = |(at, _)| (Path::new(&text[..at]), Path::new(&text[at + 1..]));
     let splits = text.match_indices('+').map(split);
     // With one unknown part, the error names that part.

@@ -223,10 +223,8 @@ impl SelfTest {
         let Some(path) = self.cache_path(profile) else { return };
         if self.check(profile).is_ok() {
             let lines = self.fallbacks(profile).into_iter().map(|op| format!("{op}\n"));
-            if let Some(dir) = path.parent() {
-                _ = fs::create_dir_all(dir);
-            }
-            _ = files::replace(&path, (lines.collect::<String>() + PASSED).as_bytes());
+            let text = lines.collect::<String>() + PASSED;
+            _ = files::store_in_cache(&path, &path.with_file_name(".lock"), text.as_bytes());
         } else if !self.ops_with(EntryStatus::Failed, profile).is_empty() {
             _ = fs::remove_file(path);
         }

@@ -267,7 +267,7 @@ fn lock_path(dir: &Path, generation: u64) -> PathBuf {
     dir.join(format!("{PREFIX}{generation}"))
 }
 
-fn this_process() -> String {
+pub(super) fn this_process() -> String {
     format!("process {} on {}", std::process::id(), host())
 }
 

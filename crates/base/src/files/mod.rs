@@ -6,6 +6,7 @@
 //! These functions [`retry`] transient errors. Code that uses a [`File`] itself wraps the whole
 //! operation in [`retry`], or in [`optional`].
 
+mod cache;
 mod dir;
 mod journaled;
 mod kept;
@@ -21,6 +22,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use cache::{lock_unless_done, revalidate, store_in_cache};
 pub use dir::{
     ScratchDir, StagedDir, create_dir, follow_link, grant, is_group_shared, is_occupied,
     is_unfinished, list_names, publish_dir, remove_dir, remove_unfinished, replace_dir, retire_dir,

@@ -30,7 +30,7 @@ impl NamedSplit {
     }
 
     /// The split of the last keyword in the name of a file.
-    pub(super) fn from_name(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         Self::keywords(name).pop()
     }
 
