@@ -21,6 +21,7 @@ mod federation;
 mod federation;
 mod guesses;
 mod help;
+mod hub_args;
 mod interrupt;
 mod key;
 mod launch;

@@ -16,6 +16,7 @@ use neuroshard_data::{
 use serde_json::json;
 
 use super::events::print_message;
+use super::hub_args::HubArgs;
 use super::next::{command_line, next_commands};
 use super::output::{Stdout, print_to_stderr, printable};
 use super::terminal::{self, StatusLine, StatusPart};
@@ -26,9 +27,15 @@ use crate::job;
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Files and directories: plain text, JSON Lines, JSON, CSV or TSV (also with gzip or zstd),
-    /// Parquet, or the token files of Megatron, llm.c and nanoGPT. Chats are recognized.
+    /// Parquet, or the token files of Megatron, llm.c and nanoGPT. Chats are recognized. Or one
+    /// OWNER/DATASET[@REVISION] on the Hub.
     #[arg(required = true, value_name = "INPUT")]
     inputs: Vec<PathBuf>,
+    #[command(flatten)]
+    hub: HubArgs,
+    /// Take only the start of a dataset on the Hub: enough for this many tokens, such as 100M.
+    #[arg(long, value_name = "N", value_parser = super::run_args::count)]
+    tokens: Option<u64>,
     /// The dataset's directory, which must be empty or not exist.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
@@ -137,8 +144,13 @@ impl Args {
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let text = job::LocatedText::find(&args.inputs, &args.hub.selection(), args.tokens)?;
+    if args.tokens.is_some() && text.paths == args.inputs {
+        return Err("--tokens applies only to a dataset on the Hub, named as OWNER/DATASET".into());
+    }
+    let options = text.options(args.options());
     let display = PrepareDisplay::start();
-    let manifest = job::prepare(&args.inputs, &args.out, &args.options(), |it| display.show(it))?;
+    let manifest = job::prepare(&text.paths, &args.out, &options, |it| display.show(it))?;
     let records = display.printer.records.get().cloned().unwrap_or_default();
     drop(display);
     if args.json {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::shell::quote;
 
+use super::hub_args::HubArgs;
 use super::settings::key_of;
 use super::{Failure, values};
 use crate::config::{parse_count, parse_size};
@@ -12,9 +13,12 @@ use crate::job::{self, JobConfig, PathKind, ResumeMode, command_line};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct RunArgs {
-    /// Text to train on: files, directories, or a prepared dataset. Default: built-in stories.
+    /// Text to train on: files, directories, a prepared dataset, or OWNER/DATASET[@REVISION] on the
+    /// Hub. Default: built-in stories.
     #[arg(value_name = "DATA")]
     pub data: Vec<PathBuf>,
+    #[command(flatten)]
+    pub hub: HubArgs,
     /// Directory of the new run. Default: runs/NAME, after the first DATA.
     #[arg(long, value_name = "RUN")]
     pub out: Option<PathBuf>,
@@ -92,6 +96,7 @@ impl RunArgs {
         let mut config = JobConfig {
             dir: resumed.or_else(|| self.out.clone()),
             data: self.data.clone(),
+            hub: self.hub.selection(),
             file: self.config.clone(),
             overrides,
             flags: self.flags_of_keys()?,
@@ -184,6 +189,9 @@ fn only_run() -> Result<Option<PathBuf>, Failure> {
 
 /// Explains a DATA argument that was probably meant as something else.
 fn check_data(path: &Path) -> Result<(), Failure> {
+    if job::hub_dataset(path).is_some() {
+        return Ok(());
+    }
     let run = RunDir::new(path);
     let text = path.to_string_lossy();
     let key = text.split_once('=').map(|(key, _)| key);

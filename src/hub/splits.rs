@@ -239,7 +239,7 @@ mod tests {
                 let paths = Vec::from_iter(files.into_iter().map(|file| file.path));
                 format!("{subset} {name}: {}", paths.join(" "))
             }
-            Err(error) => error.remedy.unwrap(),
+            Err(error) => error.remedy().unwrap().to_owned(),
         }
     }
 

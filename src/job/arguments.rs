@@ -9,10 +9,24 @@ use crate::config::{RunConfig, parse_size};
 
 /// Each method has the name and the meaning of a flag of `neuroshard train`.
 impl JobConfig {
-    /// Adds a file or a directory of text, or names a prepared dataset.
+    /// Adds a file or a directory of text, or names a dataset: a prepared one, or one on the Hub.
     #[must_use]
     pub fn data(mut self, path: impl Into<PathBuf>) -> Self {
         self.data.push(path.into());
+        self
+    }
+
+    /// The subset of a dataset on the Hub.
+    #[must_use]
+    pub fn subset(mut self, name: &str) -> Self {
+        self.hub.subset = Some(name.to_owned());
+        self
+    }
+
+    /// The split of a dataset on the Hub.
+    #[must_use]
+    pub fn split(mut self, name: &str) -> Self {
+        self.hub.split = Some(name.to_owned());
         self
     }
 
@@ -91,6 +105,9 @@ impl JobConfig {
     /// `runs/NAME`, after the first path of `data`, without its extensions.
     pub(super) fn dir_named_after_data(&self) -> Option<PathBuf> {
         let first = self.data.first()?;
+        if let Some(name) = super::hub_dataset(first) {
+            return Some(Path::new("runs").join(Path::new(name.repository()).file_name()?));
+        }
         // `.` and `..` have no name of their own.
         let path = if first.file_name().is_some() { first } else { &first.canonicalize().ok()? };
         let name = path.file_name()?.to_string_lossy();
@@ -176,6 +193,7 @@ mod tests {
             ("books/", "runs/books"),
             (".notes", "runs/.notes"),
             ("src/job/..", "runs/src"),
+            ("owner/chats.en@refs/pr/1", "runs/chats.en"),
         ] {
             let config = JobConfig::default().data(data).data("other.txt");
             assert_eq!(config.run_dir().unwrap(), Path::new(run));

@@ -14,7 +14,7 @@ use neuroshard_train::{checkpoint, collective, export, run_audit, train};
 
 use super::ModelError;
 use super::model::did_you_mean;
-use crate::config;
+use crate::{config, hub};
 
 /// Why a job could not be opened, trained or audited.
 ///
@@ -164,4 +164,4 @@ macro_rules! other_errors {
 }
 pub(super) use other_errors;
 
-other_errors!(Error: checkpoint::Error, collective::Error, export::Error, files::Error);
+other_errors!(Error: hub::HubError, checkpoint::Error, collective::Error, export::Error, files::Error);

@@ -46,8 +46,8 @@ mod train;
 
 pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};
 pub(crate) use claimed_job::{count_segments, steps_before_receipts};
-pub(crate) use data::is_stories;
-pub use data::{prepare, prepare_stories};
+pub use data::{HubSelection, prepare, prepare_stories};
+pub(crate) use data::{LocatedText, hub_dataset, is_stories};
 pub(crate) use device::{open_device, select_device, verify_device};
 pub use error::Error;
 pub use export_audit::{ExportAudit, ExportAuditOptions, ExportAuditReport};

@@ -33,7 +33,10 @@ pub struct JobConfig {
     /// The text to train on, in place of the setting `data.dir`: one prepared dataset, or files and
     /// directories, which are prepared on first use and kept in `.datasets` beside the run. The
     /// size of the model and the length of the run are then fitted to it, unless they are given.
+    /// In place of paths, it may be one `OWNER/DATASET[@REVISION]` on the Hugging Face Hub.
     pub data: Vec<PathBuf>,
+    /// The subset and the split, if `data` is a dataset on the Hub.
+    pub hub: super::HubSelection,
     /// A config file (TOML). The defaults train a small model on the built-in stories.
     pub file: Option<PathBuf>,
     /// Settings as `section.key=value`.

@@ -14,6 +14,7 @@ use super::start::{publishing, refuse_launcher};
 use super::tolerance::change_lines;
 use super::train::TrainerLaunch;
 use super::{MEMBER_DIR, genesis, node_report, speedup, succession};
+use crate::cli::hub_args::HubArgs;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::run_args::{count, size};
@@ -41,9 +42,12 @@ It prepares the text, starts training, and writes invitation.txt, with which ano
 Every founder gets one vote and one share of the training. To change that, count the members from 0,
 yourself first unless --member lists your key: --set members.1.votes=0 --set members.1.shares=4")]
 pub struct Args {
-    /// The text to train on: files, folders, or a prepared dataset. Default: built-in stories.
+    /// The text to train on: files, folders, a prepared dataset, or OWNER/DATASET[@REVISION] on
+    /// the Hub. Default: built-in stories.
     #[arg(value_name = "DATA")]
     data: Vec<PathBuf>,
+    #[command(flatten)]
+    hub: HubArgs,
     /// Model size: a number of parameters (4m, 125m, 7b) or a preset (nano, tiny). Default: one
     /// that suits the text and this machine's CPU.
     #[arg(long, value_name = "SIZE", value_parser = size)]
@@ -307,6 +311,7 @@ impl Args {
             file: self.config.clone(),
             overrides: self.settings()?,
             data: self.data.clone(),
+            hub: self.hub.selection(),
             speeds,
             slowest: slowest
                 .map(|(mbit, tokens_per_s)| SlowestMember { bits_per_s: mbit * 1e6, tokens_per_s }),

@@ -2,6 +2,8 @@
 //! for [`JobConfig::data`].
 
 mod cache;
+mod hub;
+mod locate;
 mod stories;
 
 use std::path::{Path, PathBuf};
@@ -12,6 +14,8 @@ use neuroshard_data::{self as data, Manifest, Options, PrepareProgress};
 use neuroshard_train::checkpoint;
 
 use self::cache::{CacheEntry, prepare_cached};
+pub use self::hub::HubSelection;
+pub(crate) use self::locate::{LocatedText, hub_dataset};
 pub use self::stories::prepare_stories;
 pub(crate) use self::stories::{is_stories, prepare_stories_for_model, restore_stories};
 use super::start::newest_checkpoint;
@@ -59,14 +63,15 @@ impl JobConfig {
     /// The same request for a new run in `run`, with the prepared form of `data` as `data.dir`.
     pub(super) fn with_prepared_data(&self, run: &RunDir) -> Result<Self, Error> {
         let mut config = self.clone();
-        if self.data.is_empty() {
+        let text = self.locate_text()?;
+        if text.paths.is_empty() {
             return Ok(config);
         }
-        self.check_data_is_named_once()?;
         let dir = match self.prepared_dataset() {
             Some(dir) => dir.to_owned(),
-            None => prepare_cached(&self.data, &self.text_options()?, run.path())?,
+            None => prepare_cached(&text.paths, &text.options(self.text_options()?), run.path())?,
         };
+        config.data = text.pinned_names();
         let dir = toml::Value::from(dir.display().to_string());
         config.overrides.push(format!("data.dir={dir}"));
         Ok(config)

@@ -23,6 +23,7 @@ use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::{DatasetEvent, DatasetObserver, PreparedText, check_name};
 use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir};
+use crate::job::{HubSelection, LocatedText};
 
 /// The members and settings of a new federation: the arguments of `neuroshard federation create`.
 /// docs/reference/configuration.md lists all settings.
@@ -47,6 +48,8 @@ pub struct GenesisConfig {
     /// `neuroshard prepare` reads. Default: the built-in stories, which the founder gets, or else
     /// `.datasets` beside the genesis file.
     pub data: Vec<PathBuf>,
+    /// The subset and the split, if `data` is a dataset on the Hub.
+    pub hub: HubSelection,
     /// The training speed of every member by name, in any unit. Unless this is empty, the grants of
     /// shares are proportional to it, and the slowest member gets one.
     pub speeds: Vec<(String, f64)>,
@@ -256,8 +259,10 @@ impl GenesisConfig {
         }
         let tokenizer = model.and_then(|model| model.tokenizer.clone());
         let options = options_for_text(tokenizer, genesis.model.vocab, Some(genesis.train.seq_len));
-        let prepare = |text| PreparedText::new(text, node, &options, observer);
-        let prepared = (!self.data.is_empty()).then(|| prepare(&self.data)).transpose()?;
+        let text =
+            LocatedText::find(&self.data, &self.hub, genesis.train.tokens.map(|it| it as u64))?;
+        let prepare = || PreparedText::new(&text.paths, node, &text.options(options), observer);
+        let prepared = (!text.paths.is_empty()).then(prepare).transpose()?;
         let dataset = prepared.as_ref().map(|text| text.dir.clone()).or(genesis.data.dir.take());
         if let Some(dir) = &dataset {
             let manifest = Manifest::load(dir)?;

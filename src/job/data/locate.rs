@@ -1,0 +1,87 @@
+//! Finds the text that a user names, on this machine or on the Hub. This is the cheap step before a
+//! preparation: it tokenizes nothing, and so is fit for a login node.
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::files;
+use neuroshard_data::Options;
+
+use super::hub::{HubSample, HubSelection};
+use crate::config::GivenSettings;
+use crate::hub::{self, HubName};
+use crate::job::{Error, JobConfig};
+
+/// Text that is on this machine.
+#[derive(Clone, Debug)]
+pub(crate) struct LocatedText {
+    /// Files and directories, or one prepared dataset. Empty if no text is named.
+    pub paths: Vec<PathBuf>,
+    /// Where the files came from, if from the Hub.
+    pub(super) sample: Option<HubSample>,
+}
+
+impl JobConfig {
+    /// Finds `data`, and downloads what it needs of a dataset on the Hub. After that, the same call
+    /// with [`LocatedText::pinned_names`] needs neither a network nor write access to the cache.
+    pub(crate) fn locate_text(&self) -> Result<LocatedText, Error> {
+        if !self.data.is_empty() {
+            self.check_data_is_named_once()?;
+        }
+        let settings = GivenSettings::load(self.file.as_deref(), &self.overrides)?.config;
+        let set = settings.train.tokens.filter(|_| self.steps.is_none());
+        LocatedText::find(&self.data, &self.hub, self.tokens.or(set.map(|tokens| tokens as u64)))
+    }
+}
+
+impl LocatedText {
+    /// Finds paths, or one `OWNER/DATASET[@REVISION]`, of which a budget of `tokens` takes a sample.
+    pub fn find(
+        names: &[PathBuf],
+        selection: &HubSelection,
+        tokens: Option<u64>,
+    ) -> Result<Self, Error> {
+        if let Some(name) = only_hub_dataset(names)? {
+            return HubSample::choose(&name, selection, tokens);
+        }
+        selection.check_is_unused()?;
+        Ok(Self { paths: names.to_vec(), sample: None })
+    }
+
+    /// Names for the same text that do not depend on what happens on the Hub later.
+    pub fn pinned_names(&self) -> Vec<PathBuf> {
+        match &self.sample {
+            Some(sample) => vec![sample.pinned_name().into()],
+            None => self.paths.clone(),
+        }
+    }
+
+    /// `options`, with what the origin of the text adds to them.
+    pub fn options(&self, options: Options) -> Options {
+        match &self.sample {
+            Some(sample) => sample.options(options),
+            None => options,
+        }
+    }
+}
+
+/// `path` as the name of a dataset on the Hub. An existing path wins, and a name that ends like a
+/// file is taken for a mistyped path, unless it has a revision.
+pub(crate) fn hub_dataset(path: &Path) -> Option<HubName> {
+    let text = path.to_str()?;
+    let is_like_file = !text.contains('@') && hub::is_data_file(text);
+    HubName::from_path(path).filter(|_| !is_like_file && !files::exists(path))
+}
+
+/// The dataset on the Hub that `names` consist of, if they have one.
+pub(super) fn only_hub_dataset(names: &[PathBuf]) -> Result<Option<HubName>, Error> {
+    match names.iter().find_map(|name| hub_dataset(name)) {
+        Some(name) if names.len() > 1 => {
+            let reason = format!(
+                "{name} is not a path here, and a dataset on the Hub cannot be combined with other \
+                 text; prepare each on its own, and set data.mixture"
+            );
+            Err(Error::invalid("DATA", reason))
+        }
+        name => Ok(name),
+    }
+}
