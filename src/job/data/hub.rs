@@ -86,9 +86,10 @@ fn check_is_small(name: &HubName, split: &DatasetSplit) -> Result<(), Diagnostic
         return Ok(());
     }
     let size = format_si(total_bytes as f64, "B");
+    let what = format!("{name} (subset {}, split {})", split.subset, split.name);
     // No real text has less than a byte per token, even when it is compressed.
     let billions = total_bytes.div_ceil(1_000_000_000);
-    Err(Diagnostic::new(format!("{name} has {size} in {} files", split.files.len())).with_remedy(
+    Err(Diagnostic::new(format!("{what} has {size} in {} files", split.files.len())).with_remedy(
         format!(
             "say how much to download: --tokens 100M for a sample, or --tokens {billions}B for all"
         ),
