@@ -12,7 +12,7 @@ if [ "${1:-}" != inside ]; then
   require slurm network fuse || exit 0
   if [ -z "${NEUROSHARD:-}" ]; then
     # Built together, so that they share dependencies with `cargo test`.
-    cargo build --locked --bins --example netsim || exit 1
+    cargo build --locked --bins --example netsim --example hub || exit 1
     NEUROSHARD=$PWD/target/debug/neuroshard
   fi
   export NEUROSHARD WORK
@@ -28,7 +28,7 @@ fi
 . tests/lab/slurm-jobs.sh
 project=$PWD
 cd "$WORK"
-mkdir -p server/home shared local hub/{models/lab,datasets/lab/manual}
+mkdir -p server/home shared local hub/{lab,datasets/lab/manual}
 EVIDENCE="*.out $WORK/*.out"
 unset "${!HF_@}" XDG_CACHE_HOME {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
 export HOME=$WORK/shared/home HF_ENDPOINT=http://127.0.0.1:8080 SLURM_CONF=$WORK/slurm/slurm.conf
@@ -62,9 +62,9 @@ python3 -c 'import json, sys; [print(json.dumps({"text": it})) for it in sys.std
   < "$text" > hub/datasets/lab/manual/train.jsonl
 {
   "$NEUROSHARD" train "$text" --out pretrained --steps 5 --seq-len 16 --set=model.{width=32,layers=2,heads=2,kv_heads=1,ffn=64} &&
-    "$NEUROSHARD" export pretrained hub/models/lab/tiny
+    "$NEUROSHARD" export pretrained hub/lab/tiny
 } >> setup.out 2>&1 || setup_failed
-login python3 "$project/tests/lab/hub_server.py" "$WORK/hub" 8080 2> hub.log &
+login "${STAND_IN_HUB:-$project/target/debug/examples/hub}" "$WORK/hub" 127.0.0.1:8080 >> setup.out 2>&1 &
 within 10 login bash -c ': < /dev/tcp/127.0.0.1/8080' 2> /dev/null || setup_failed
 
 STEPS=${STEPS:-300}

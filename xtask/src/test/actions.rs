@@ -125,8 +125,8 @@ pub fn examples() -> Result {
     for example in build.examples() {
         let mut command = example.command();
         match example.name {
-            // netsim is the labs' network switch. The tests of the network run flood's code.
-            "train" | "netsim" | "flood" => continue,
+            // netsim and hub serve the labs. The tests of the network run flood's code.
+            "train" | "netsim" | "hub" | "flood" => continue,
             "audit" => command.arg(&run),
             "generate" => command.arg(&run).arg("Once upon a time"),
             other => command.arg(temp.path().join(other)),

@@ -153,6 +153,7 @@ fn environment(options: &Options, steps: &[&Step], seed: u64) -> Result<Environm
         ("NEUROSHARD", debug.join("neuroshard").into()),
         ("NEUROSHARD_BIN", debug.join("neuroshard").into()),
         ("NETSIM", debug.join("examples/netsim").into()),
+        ("STAND_IN_HUB", debug.join("examples/hub").into()),
         ("NEUROSHARD_TESTS", build::test_binary_dir().into()),
         ("NEUROSHARD_TEST_SEED", seed.to_string().into()),
         // On a GPU, new runs would default to other arithmetic and miss the hashes
