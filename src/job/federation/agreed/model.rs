@@ -250,6 +250,7 @@ pub(super) fn origin_of(
     FederationOrigin {
         hash: genesis.hash(),
         genesis: genesis.hashed_text(),
+        initial_weights: genesis.federation.initial_weights.map(|weights| weights.hash),
         rounds,
         mixture_round: mixture.map(|mixture| mixture.round),
         is_from_site: false,

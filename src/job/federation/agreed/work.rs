@@ -143,7 +143,11 @@ impl ModelWork {
 
     fn add_conviction(&mut self, conviction: &Conviction, height: u64) {
         if conviction.offence.proves_update_false() {
-            let update = FalseUpdate { author: conviction.member, round: conviction.round };
+            let update = FalseUpdate {
+                author: conviction.member,
+                round: conviction.round,
+                rounds_in_model: Vec::new(),
+            };
             self.false_updates.push((height, update));
         }
     }
@@ -211,7 +215,7 @@ impl ModelWork {
         let rounds = self.rounds_known_from(first_round);
         for (at, update) in &self.false_updates {
             if *at <= height && rounds.iter().any(|range| range.contains(&update.round)) {
-                summary.false_updates.push(*update);
+                summary.false_updates.push(update.clone());
             }
         }
         summary
@@ -234,7 +238,8 @@ mod tests {
     fn a_conviction_is_named_until_a_rollback_undoes_its_round() {
         let named = |rollbacks, first_round, height| {
             let author = neuroshard_base::crypto::PeerId::from_index(1);
-            let false_updates = vec![(50, FalseUpdate { author, round: 5 })];
+            let false_updates =
+                vec![(50, FalseUpdate { author, round: 5, rounds_in_model: vec![] })];
             let work = ModelWork { end: 20, rollbacks, false_updates, ..ModelWork::default() };
             work.summarize(first_round, height).false_updates.len()
         };

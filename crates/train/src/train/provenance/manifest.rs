@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
+use std::ops::Range;
 use std::path::Path;
 
 use neuroshard_base::crypto::{Hash, PeerId};
@@ -98,6 +99,8 @@ pub struct FederationOrigin {
     pub hash: Hash,
     /// The part of the genesis file that the hash covers.
     pub genesis: String,
+    /// The hash of the weights that it began with. `None` if they were random.
+    pub initial_weights: Option<Hash>,
     pub rounds: u64,
     /// The round whose mixture of datasets has supplied the chat template, if any has.
     pub mixture_round: Option<u64>,
@@ -115,18 +118,31 @@ pub struct ChainSummary {
     /// The first round that is counted. It is 0 unless the chain has been pruned.
     pub first_round: u64,
     pub tokens: TokenCounts,
+    /// Every dataset that those tokens have come from, in the order of its first use.
+    pub datasets: Vec<DatasetShare>,
     /// The last snapshot that the model builds on.
     pub snapshot: Option<AgreedSnapshot>,
     /// The convictions whose rounds no rollback has undone, oldest first.
     pub false_updates: Vec<FalseUpdate>,
 }
 
-/// An update in the model for which its author was convicted, by a fraud proof or a concession.
+/// A dataset of a federation, and its part of the tokens in the model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DatasetShare {
+    pub root: Hash,
+    /// The tokens of each round, divided by the weights of that round's mixture.
+    pub tokens: u64,
+}
+
+/// An update for which its author was convicted, by a fraud proof or a concession.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FalseUpdate {
     pub author: PeerId,
     pub round: u64,
+    /// All rounds of that author whose updates are in the model, in order.
+    pub rounds_in_model: Vec<Range<u64>>,
 }
 
 impl FederationOrigin {

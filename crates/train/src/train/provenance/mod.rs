@@ -15,8 +15,8 @@ pub use card::license_metadata;
 pub use lineage::Lineage;
 pub use location::{CARD_FILE, ExportLocation};
 pub use manifest::{
-    AgreedSnapshot, ChainSummary, ExportFormat, ExportManifest, ExportedFile, ExportedWeights,
-    FalseUpdate, FederationOrigin, ModelOrigin, TokenCounts,
+    AgreedSnapshot, ChainSummary, DatasetShare, ExportFormat, ExportManifest, ExportedFile,
+    ExportedWeights, FalseUpdate, FederationOrigin, ModelOrigin, TokenCounts,
 };
 use neuroshard_base::files::{self, StagedDir};
 pub use run_origin::{DatasetIdentity, RunOrigin, public_name};
