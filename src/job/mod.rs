@@ -16,6 +16,7 @@
 
 mod arguments;
 mod arithmetic;
+mod audit;
 mod claimed_job;
 mod conversion;
 mod data;
@@ -45,6 +46,10 @@ mod start;
 mod train;
 
 pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};
+pub use audit::{
+    AuditClaim, AuditFact, AuditInput, AuditReport, AuditSubject, AuditVerdict, ClaimResult,
+    InputBasis, NamedInputs,
+};
 pub(crate) use claimed_job::{count_segments, steps_before_receipts};
 pub use data::{HubSelection, prepare, prepare_stories};
 pub(crate) use data::{LocatedText, hub_dataset, is_stories};
