@@ -9,9 +9,8 @@ fn main() -> Result<ExitCode, Error> {
     let audit = RunAudit::open(dir, RunAuditOptions::default())?;
     println!("replaying steps {:?}", audit.steps());
     let report = audit.replay()?;
-    match &report.finding {
-        None => println!("the replay is bitwise identical to the receipts"),
-        Some(finding) => println!("the run differs: {finding}"),
+    for claim in &report.claims {
+        println!("{}: {:?}", claim.what, claim.result);
     }
     Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

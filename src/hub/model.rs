@@ -126,7 +126,7 @@ impl HubSnapshot {
 }
 
 /// Asks for a file instead of the revision, since not every mirror has the Hub's API.
-fn find_commit(server: &HubServer) -> Result<String, HubError> {
+pub(super) fn find_commit(server: &HubServer) -> Result<String, HubError> {
     for file in CONFIG_FILES {
         if let Some(remote) = server.describe(server.name.revision(), file)? {
             return Ok(remote.commit);

@@ -5,7 +5,7 @@ use std::path::Path;
 
 /// The Hub has a namespace for each kind of repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RepositoryKind {
+pub enum RepositoryKind {
     Model,
     Dataset,
 }
@@ -57,6 +57,16 @@ impl HubName {
     /// The commit, if the revision is one.
     pub fn commit(&self) -> Option<&str> {
         self.revision.as_deref().filter(|revision| is_commit(revision))
+    }
+
+    /// Whether the name has a revision.
+    pub fn has_revision(&self) -> bool {
+        self.revision.is_some()
+    }
+
+    /// The same repository at the [`commit`](Self::commit) of another name.
+    pub fn at_commit(&self, commit: &str) -> Self {
+        Self { repository: self.repository.clone(), revision: Some(commit.to_lowercase()) }
     }
 
     /// `OWNER/NAME`.

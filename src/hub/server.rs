@@ -2,6 +2,7 @@
 //!
 //! A model needs only `HEAD` and `GET` of `OWNER/NAME/resolve/REVISION/FILE`. A dataset also needs
 //! `api/datasets/OWNER/NAME/revision/REVISION` and `api/datasets/OWNER/NAME/tree/COMMIT`.
+//! An audit may also ask for `refs` and `commits/COMMIT` there, or under `api/models`.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -102,7 +103,8 @@ impl HubServer {
 
     /// Looks up a revision.
     pub fn info(&self, revision: &str) -> Result<RevisionInfo, HubError> {
-        let response = self.request(Method::GET, self.api_url("revision", revision)?, 0, |_| false);
+        let response =
+            self.request(Method::GET, self.api_url(&["revision", revision])?, 0, |_| false);
         let info: Option<RevisionInfo> = self.parse(response?)?;
         info.filter(|info| is_commit(&info.commit)).ok_or_else(|| self.no_listing())
     }
@@ -116,7 +118,7 @@ impl HubServer {
             #[serde(default)]
             size: u64,
         }
-        let mut url = self.api_url("tree", commit)?;
+        let mut url = self.api_url(&["tree", commit])?;
         url.set_query(Some("recursive=true"));
         let mut sizes = BTreeMap::new();
         for _ in 0..MAX_PAGES {
@@ -135,6 +137,25 @@ impl HubServer {
         Err(Diagnostic::new(format!("{} has too many files to list", self.name))
             .with_remedy("download those that you need with `hf download`, and name them instead")
             .into())
+    }
+
+    /// Reads the pages of an answer about the history until `is_found` accepts one. Returns whether
+    /// it has.
+    pub fn read_pages<T: DeserializeOwned>(
+        &self,
+        mut url: Url,
+        mut is_found: impl FnMut(T) -> bool,
+    ) -> Result<bool, HubError> {
+        for _ in 0..MAX_PAGES {
+            let response = self.request(Method::GET, url.clone(), 0, |_| false)?;
+            let next = next_page(&response);
+            let Some(page) = self.parse(response)? else { break };
+            match (is_found(page), next) {
+                (false, Some(next)) => url.set_query(next.query()),
+                (is_found, _) => return Ok(is_found),
+            }
+        }
+        Err(self.invalid("the history", "is not listed completely"))
     }
 
     /// The JSON of an answer of the API. `None` from a mirror that serves only files.
@@ -157,10 +178,10 @@ impl HubServer {
         self.url(&self.page(), ["resolve", revision].into_iter().chain(file.split('/')))
     }
 
-    fn api_url(&self, what: &str, revision: &str) -> Result<Url, HubError> {
+    pub fn api_url(&self, segments: &[&str]) -> Result<Url, HubError> {
         let Self { environment, kind, name, .. } = self;
         let base = format!("{}/api/{kind}s/{}", environment.endpoint, name.repository);
-        self.url(&base, [what, revision])
+        self.url(&base, segments.iter().copied())
     }
 
     /// `base`, followed by `segments`, which are escaped.

@@ -5,7 +5,7 @@
 //! * [`PathKind`] says what a path holds, [`RunStatus`] how a run is doing, and [`verify`] checks
 //!   hashes, signatures and proofs.
 //! * [`RunAudit`] replays segments of a run against its receipts, and [`ExportAudit`] trains an
-//!   exported model again.
+//!   exported model again. Both give an [`AuditReport`].
 //! * [`Model`] opens a run or a Hugging Face model, to generate and score text, to hold a
 //!   [`Conversation`], or to export it.
 //! * The module `federation` founds a federation, and runs and steers its members.
@@ -55,7 +55,7 @@ pub use data::{HubSelection, prepare, prepare_stories};
 pub(crate) use data::{LocatedText, hub_dataset, is_stories};
 pub(crate) use device::{open_device, select_device, verify_device};
 pub use error::Error;
-pub use export_audit::{ExportAudit, ExportAuditOptions, ExportAuditReport};
+pub use export_audit::{ExportAudit, ExportAuditOptions};
 #[cfg(feature = "federation")]
 pub use federation::FederationError;
 #[cfg(feature = "federation")]
@@ -85,9 +85,7 @@ pub use neuroshard_kernels::backend::{Config as DeviceConfig, DeviceKind};
 pub use neuroshard_train::defaults::Explanation;
 pub use neuroshard_train::export::{ExportDtype, ExportSummary};
 pub use neuroshard_train::model::{DecodingRequest, Dims, Sampling};
-pub use neuroshard_train::run_audit::{
-    Error as RunAuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments,
-};
+pub use neuroshard_train::run_audit::{Error as RunAuditError, Segments};
 pub use neuroshard_train::train::{
     AnswerEndings, Error as TrainError, Evaluation, Plan, Profile, RunEnding, StopReasons,
     StopSignal, TrainEvent,
@@ -96,7 +94,7 @@ pub(crate) use preview::{DataUse, PrivacyBudget, RunPreview, plan_without_data};
 pub(crate) use ranks::PeakMemory;
 pub use ranks::{Rank, RankMesh};
 pub use resolve::{JobConfig, ResumeMode};
-pub use run_audit::{Finding, RunAudit, RunAuditOptions, RunAuditReport};
+pub use run_audit::{RunAudit, RunAuditOptions};
 pub use self_test::run_worker;
 pub(crate) use self_test::{
     COUNTS_VARIABLE, EntryStatus, GpuReportEntry, describe_driver, describe_gpu, diagnose_gpu,

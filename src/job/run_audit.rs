@@ -25,17 +25,19 @@ use neuroshard_train::train::{
 };
 use neuroshard_train::{collective, parallel, run_audit};
 
-use super::claimed_job::ClaimedJob;
+use super::claimed_job::{ClaimedJob, count_segments, steps_before_receipts};
 use super::inspect::checkpoints_directory;
 use super::model::StoredModel;
-use super::{Error, Rank, attachments, check_plan, place_layers, plan_for};
+use super::{
+    AuditReport, AuditSubject, Error, Rank, attachments, check_plan, place_layers, plan_for,
+};
 use crate::config::{Devices, RunConfig, read_text};
 
 /// An audit of a run, ready to [`replay`](Self::replay).
 #[derive(Debug)]
 pub struct RunAudit {
     pub(crate) receipts: SegmentReceiptLog,
-    pub(crate) chosen: ChosenSegments,
+    chosen: ChosenSegments,
     pub(crate) kernels: Arc<dyn Kernels>,
     options: RunAuditOptions,
     config: RunConfig,
@@ -61,23 +63,9 @@ pub struct RunAuditOptions {
     pub rank: Rank,
 }
 
-/// The result of an audit.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RunAuditReport {
-    /// The first difference; `None` if everything that was replayed is bitwise identical.
-    pub finding: Option<Finding>,
-    /// The starting state, as a segment without steps, and then the replayed segments.
-    pub segments: Vec<SegmentAudit>,
-    /// With [`Segments::All`]: how many steps were skipped for lack of an earlier checkpoint.
-    pub unchecked_steps: u64,
-    /// The checkpoints, and the parts of the model, that the audit could not compare with anything.
-    pub unchecked_parts: Vec<String>,
-}
-
 /// How a run differs from its replay.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Finding {
+#[derive(Debug)]
+enum Finding {
     /// A segment does not end in the state that its receipt claims.
     Segment(SegmentAudit),
     /// A checkpoint is not the state after its steps, or has other settings or another tokenizer.
@@ -191,13 +179,36 @@ impl RunAudit {
         steps_before(self.chosen.start.segment) + 1..=steps_before(self.chosen.last + 1)
     }
 
+    /// What will be replayed, and what the receipts do not cover: the report before the replay.
+    pub fn describe(&self) -> AuditReport {
+        let Self { receipts, chosen, .. } = self;
+        let mut report = AuditReport::new(AuditSubject::Steps);
+        let all = receipts.segments.len();
+        let path = self.run.receipts();
+        let end = receipts.before(all).0;
+        let segments = count_segments(receipts);
+        report.fact("receipts", format!("{}: {segments} up to step {end}", path.display()));
+        if let Some(before) = steps_before_receipts(receipts, self.config.run.parent.as_deref()) {
+            report.fact("before", before);
+        }
+        if let Some(count) = chosen.candidates.filter(|count| *count < all) {
+            report.fact("sampled", format!("from those near a checkpoint: {count} of {all}"));
+        }
+        match &chosen.start.checkpoint {
+            Some(path) => report.fact("from", path.display().to_string()),
+            None => report.fact("from", "the initial weights, which follow from the seed"),
+        }
+        let steps = describe_steps(self.steps());
+        report.fact("replaying", format!("{steps} on {}", self.kernels.describe()));
+        report
+    }
+
     /// Replays the chosen segments, up to the first difference. Collective.
     ///
     /// # Errors
     /// If a step fails, or a checkpoint cannot be used. A difference is not an error: see
-    /// [`RunAuditReport::finding`].
-    pub fn replay(&self) -> Result<RunAuditReport, Error> {
-        let from = self.steps().start() - 1;
+    /// [`AuditReport::verdict`].
+    pub fn replay(&self) -> Result<AuditReport, Error> {
         let saved = SavedStates::list(&self.checkpoints)?;
         let mut trainer = self.trainer()?;
         let mut finding = None;
@@ -213,26 +224,34 @@ impl RunAudit {
         let range = self.chosen.start.segment..self.chosen.last + 1;
         let segments =
             run_audit::replay(&mut trainer, &self.loader, &self.receipts, range, run_step)?;
-        let differing = segments.iter().find(|segment| !segment.differences.is_empty());
-        let finding = finding.or_else(|| differing.cloned().map(Finding::Segment));
-        self.check_is_verdict(finding.as_ref())?;
-        let is_all = self.options.segments == Segments::All;
-        let unchecked_steps = if is_all { from - self.receipts.head.step } else { 0 };
-        let mut report =
-            RunAuditReport { finding, segments, unchecked_steps, unchecked_parts: Vec::new() };
-        if report.finding.is_none() {
-            self.compare_checkpoints(&mut report)?;
+        let differing = segments.into_iter().find(|segment| !segment.differences.is_empty());
+        let mut report = self.describe();
+        self.report_steps(self.steps(), finding.or(differing.map(Finding::Segment)), &mut report);
+        if !report.passed() {
+            return Ok(report);
         }
+        let all =
+            self.receipts.head.step + 1..=self.receipts.before(self.receipts.segments.len()).0;
+        if all != self.steps() && self.options.segments == Segments::All {
+            let skipped = describe_steps(*all.start()..=self.steps().start() - 1);
+            report.not_checked(skipped, "there is no checkpoint before them", None);
+        } else if all != self.steps() {
+            let all = describe_steps(all);
+            report.limit(format!("This is a spot check of {all}. --all replays every step."));
+        }
+        self.compare_checkpoints(&mut report)?;
         Ok(report)
     }
 
     /// Replays `run` from its very beginning, the checkpoint `parent` or random weights, up to its
-    /// exported step. Writes a checkpoint of that step, unless something differs. Collective.
+    /// exported step. If the steps are equal, it writes a checkpoint of that step, and returns true.
+    /// Collective.
     pub(super) fn retrain(
         &self,
         parent: Option<&Path>,
         run: &RunOrigin,
-    ) -> Result<Option<Finding>, Error> {
+        report: &mut AuditReport,
+    ) -> Result<bool, Error> {
         let mut setup = self.setup(parent)?;
         let mut trainer = start_trainer(&mut setup)?;
         // The log may begin after the first step, and end before the exported one.
@@ -250,11 +269,12 @@ impl RunAudit {
             segments.push(SegmentAudit { from, to: run.step, differences });
         }
         let finding = segments.pop().filter(|it| !it.differences.is_empty()).map(Finding::Segment);
-        self.check_is_verdict(finding.as_ref())?;
-        if finding.is_none() {
+        let is_equal = finding.is_none();
+        self.report_steps(run.first_step().saturating_add(1)..=run.step, finding, report);
+        if is_equal {
             trainer.write_checkpoint(&self.checkpoints, &setup.config, &setup.attachments)?;
         }
-        Ok(finding)
+        Ok(is_equal)
     }
 
     fn train_until(&self, trainer: &mut Trainer, step: u64) -> Result<(), Error> {
@@ -287,20 +307,27 @@ impl RunAudit {
         })
     }
 
-    /// An honest run in `bf16` differs on another kind of GPU, and must not be accused for that.
-    fn check_is_verdict(&self, finding: Option<&Finding>) -> Result<(), Error> {
-        let Some(finding) = finding.filter(|_| self.config.numerics.profile == Profile::Bf16)
-        else {
-            return Ok(());
-        };
-        let reason =
-            format!("{finding}. In bf16, that shows a fault only on the run's kind of GPU");
-        Err(Error::invalid("no verdict", reason))
+    fn report_steps(
+        &self,
+        steps: RangeInclusive<u64>,
+        finding: Option<Finding>,
+        report: &mut AuditReport,
+    ) {
+        let what = describe_steps(steps);
+        match finding {
+            None => report.equal(what),
+            // An honest run differs on another kind of GPU, and must not be accused for that.
+            Some(finding) if self.config.numerics.profile == Profile::Bf16 => {
+                let why = "In bf16, that shows a fault only on the run's kind of GPU";
+                report.not_checked(what, format!("{finding}. {why}"), None);
+            }
+            Some(finding) => report.different(what, finding.to_string()),
+        }
     }
 
     /// Compares every checkpoint with the receipts, because any of them may be the one that is
     /// used. Collective.
-    fn compare_checkpoints(&self, report: &mut RunAuditReport) -> Result<(), Error> {
+    fn compare_checkpoints(&self, report: &mut AuditReport) -> Result<(), Error> {
         let world = self.options.rank.world.as_ref();
         let job = ClaimedJob::new(&self.receipts, Some(self.loader.dataset()));
         let last = self.receipts.before(self.receipts.segments.len()).0;
@@ -309,25 +336,36 @@ impl RunAudit {
         for step in collective::run_on_rank_zero(world, list)? {
             let path = checkpoint::path_for_step(&self.checkpoints, step);
             let Ok(saved) = SavedCheckpoint::open_on_all_ranks(&path, world) else {
-                report.unchecked_parts.push(format!("{}, which cannot be read", path.display()));
+                self.report_uncovered(&path, "it cannot be read", report);
                 continue;
             };
             let differences = job.compare(&saved, step);
             if !differences.is_empty() {
                 let found = FalseCheckpoint { checkpoint: path, differences };
-                report.finding = Some(Finding::Checkpoint(found));
+                report.different("the checkpoints", Finding::Checkpoint(found).to_string());
                 return Ok(());
             } else if step > last && self.options.published.is_some() {
                 let reason = "is later than the last receipt, so the hash does not cover it";
                 let reason = format!("{} {reason}; move it elsewhere", path.display());
                 return Err(Error::invalid("--trust", reason));
             } else if !job.has_receipt(step) && !self.steps().contains(&step) {
-                report.unchecked_parts.push(format!("{}, which has no receipt", path.display()));
+                self.report_uncovered(&path, "it has no receipt", report);
             }
             of_newest = job.unchecked_parts();
         }
-        report.unchecked_parts.extend(of_newest);
+        for part in of_newest {
+            report.limit(format!("It does not cover {part}."));
+        }
         Ok(())
+    }
+
+    /// A spot check claims nothing about such a `checkpoint`, but an audit of everything does.
+    fn report_uncovered(&self, checkpoint: &Path, why: &str, report: &mut AuditReport) {
+        if self.options.segments == Segments::All {
+            report.not_checked(checkpoint.display().to_string(), why, None);
+        } else {
+            report.limit(format!("It does not cover {}: {why}.", checkpoint.display()));
+        }
     }
 
     /// A trainer with the state that the replay starts from.
@@ -343,13 +381,6 @@ impl RunAudit {
         self.options.rank.agree(trainer.load_base_of_run(&self.run))?;
         self.options.rank.agree(trainer.cache_weights(self.weight_cache_bytes))?;
         Ok(trainer)
-    }
-}
-
-impl RunAuditReport {
-    /// Whether all requested segments were replayed and matched.
-    pub fn passed(&self) -> bool {
-        self.finding.is_none() && self.unchecked_steps == 0
     }
 }
 
@@ -375,6 +406,14 @@ impl fmt::Display for Finding {
             }
         }
     }
+}
+
+/// Names `steps`. A model that is exported before its first step has none.
+pub(super) fn describe_steps(steps: RangeInclusive<u64>) -> String {
+    if steps.is_empty() {
+        return "the first state".to_owned();
+    }
+    format!("steps {} to {}", steps.start(), steps.end())
 }
 
 /// Reads the receipts and the config of the run directory `run`.

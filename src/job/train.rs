@@ -25,7 +25,7 @@ use super::ranks::{PeakMemory, RankDevice};
 use super::sample::SampleRecorder;
 use super::start::Start;
 use super::{
-    Error, JobConfig, Rank, RankMesh, RunAudit, RunAuditOptions, RunAuditReport, attachments,
+    AuditReport, Error, JobConfig, Rank, RankMesh, RunAudit, RunAuditOptions, attachments,
     check_plan, check_vocab, deadline, place_layers,
 };
 use crate::config::{Devices, Hardware, RunConfig};
@@ -219,11 +219,11 @@ impl Job {
     /// Collective.
     ///
     /// # Errors
-    /// Those of the two. A difference is not an error: see [`RunAuditReport::finding`].
+    /// Those of the two. A difference is not an error: see [`AuditReport::verdict`].
     pub fn audit_run(
         run: impl AsRef<Path>,
         options: RunAuditOptions,
-    ) -> Result<RunAuditReport, Error> {
+    ) -> Result<AuditReport, Error> {
         RunAudit::open(run, options)?.replay()
     }
 

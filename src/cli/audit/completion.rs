@@ -9,11 +9,11 @@ use std::time::Instant;
 use neuroshard_serve::{CompletionMismatch, SavedCompletion, Usage, verify};
 use serde_json::json;
 
-use super::Args;
-use crate::cli::output::{Stdout, printable};
+use super::{Args, ReportPrinter};
+use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::RunConfig;
-use crate::job::{MAX_TOKENS, Model, ModelOptions, PathKind};
+use crate::job::{AuditReport, AuditSubject, MAX_TOKENS, Model, ModelOptions, PathKind};
 
 pub fn run(args: &Args, model: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let place = args.path.display();
@@ -25,6 +25,8 @@ pub fn run(args: &Args, model: &Path, out: &mut Stdout) -> Result<CommandStatus,
     }
     let device = RunConfig::load(None, &args.overrides)?.device;
     let options = ModelOptions { context: Some(positions.max(1)), device, ..Default::default() };
+    let mut report = AuditReport::new(AuditSubject::Completion);
+    report.named(format!("the model {}", model.display()));
     let model = Model::open_with(model, &options)?;
     model.check_is_grid("audits")?;
     let model = Arc::new(model.load_served(positions.max(1))?);
@@ -34,55 +36,49 @@ pub fn run(args: &Args, model: &Path, out: &mut Stdout) -> Result<CommandStatus,
     let mismatch = verify(&saved, &model)?;
     let seconds = started.elapsed().as_secs_f64();
     let usage = Usage::from_choices(&saved.receipt.choices);
-    let status = if mismatch.is_none() { CommandStatus::Done } else { CommandStatus::Failed };
-    if args.json {
-        out.json(&json!({
-            "kind": PathKind::Completion,
-            "equal": mismatch.is_none(), "model": model.hash, "difference": mismatch,
-            "usage": usage, "seconds": seconds, "signed_by": signer, "receipt": saved.receipt,
-        }))?;
-        return Ok(status);
-    }
     if let Some(mismatch) = &mismatch {
-        print_mismatch(mismatch, out)?;
+        report_mismatch(mismatch, &mut report);
     } else {
-        out.line(format_args!("equal      {usage}, replayed in {seconds:.2} s"))?;
         for same in saved.receipt.choices.chunk_by(|a, b| a.prompt_tokens == b.prompt_tokens) {
             let prompt = model.tokenizer.decode(&same[0].prompt_tokens)?;
-            out.line(format_args!("prompt     {:?}", shortened(&prompt)))?;
+            report.fact("prompt", format!("{:?}", shortened(&prompt)));
         }
-        print_settings(&saved, out)?;
+        report_settings(&saved, &mut report);
+        report.equal(usage.to_string());
     }
-    match (signer, mismatch) {
-        (Some(signer), Some(CompletionMismatch::Shown { .. })) => out.line(format_args!(
-            "signature  of {signer} covers only the tokens, which are correct; anyone could have \
-             changed the rest"
-        ))?,
-        (Some(signer), _) => out.line(format_args!("signed by  {signer}"))?,
+    match (signer, &mismatch) {
+        (Some(signer), Some(CompletionMismatch::Shown { .. })) => report.limit(format!(
+            "The signature of {signer} covers only the tokens, which are correct. Anyone could \
+             have changed the rest."
+        )),
+        (Some(signer), _) => report.fact("signed by", signer.to_string()),
         (None, _) => (),
     }
-    Ok(status)
+    let details = json!({
+        "model": model.hash, "difference": mismatch, "usage": usage, "seconds": seconds,
+        "signed_by": signer, "receipt": saved.receipt,
+    });
+    ReportPrinter::new(args.json, PathKind::Completion).finish(&report, details, out)
 }
 
 /// What the user must compare with the request.
-fn print_settings(saved: &SavedCompletion, out: &mut Stdout) -> Result<(), Failure> {
-    out.line(format_args!("sampling   {}", json!(saved.receipt.sampling)))?;
-    let limits = saved.receipt.choices.iter().filter_map(|choice| choice.max_tokens);
-    let limit = limits.fold(saved.receipt.max_tokens, usize::min);
-    let stop = shortened(&format!("{:?}", saved.receipt.stop));
-    out.line(format_args!("max_tokens {limit}, stop {stop}"))?;
-    if !saved.receipt.output.is_default() {
+fn report_settings(saved: &SavedCompletion, report: &mut AuditReport) {
+    let receipt = &saved.receipt;
+    report.fact("sampling", json!(receipt.sampling).to_string());
+    let limits = receipt.choices.iter().filter_map(|choice| choice.max_tokens);
+    let limit = limits.fold(receipt.max_tokens, usize::min);
+    let stop = shortened(&format!("{:?}", receipt.stop));
+    report.fact("max_tokens", format!("{limit}, stop {stop}"));
+    if !receipt.output.is_default() {
         // In full: a schema can dictate the whole answer.
-        let options = printable(&json!(saved.receipt.output).to_string());
-        out.line(format_args!("output     {options}"))?;
+        report.fact("output", json!(receipt.output).to_string());
     }
-    if saved.receipt.echo {
-        out.line(format_args!("echo       the text begins with the prompt"))?;
+    if receipt.echo {
+        report.fact("echo", "the text begins with the prompt");
     }
-    if !saved.receipt.logit_bias.is_empty() {
-        out.line(format_args!("logit_bias {}", json!(saved.receipt.logit_bias)))?;
+    if !receipt.logit_bias.is_empty() {
+        report.fact("logit_bias", json!(receipt.logit_bias).to_string());
     }
-    Ok(())
 }
 
 fn read(file: &Path) -> Result<String, std::io::Error> {
@@ -94,7 +90,7 @@ fn read(file: &Path) -> Result<String, std::io::Error> {
     Ok(text)
 }
 
-fn print_mismatch(mismatch: &CompletionMismatch, out: &mut Stdout) -> Result<(), Failure> {
+fn report_mismatch(mismatch: &CompletionMismatch, report: &mut AuditReport) {
     let (place, claimed, computed) = match mismatch {
         CompletionMismatch::Token { choice, position, claimed, computed, .. } => {
             let text = |token: &Option<String>| match token {
@@ -105,13 +101,10 @@ fn print_mismatch(mismatch: &CompletionMismatch, out: &mut Stdout) -> Result<(),
             (place, text(claimed), text(computed))
         }
         CompletionMismatch::Shown { field, claimed, computed } => {
-            let show = |json: &str| printable(&shortened(json));
-            (shortened(field), show(claimed), show(computed))
+            (shortened(field), shortened(claimed), shortened(computed))
         }
     };
-    out.line(format_args!(
-        "DIFFERENT  {place}: the response has {claimed}, the replay gives {computed}"
-    ))
+    report.different(place, format!("the response has {claimed}, the replay gives {computed}"));
 }
 
 /// `text`, or only its end if it is long.

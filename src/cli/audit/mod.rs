@@ -1,16 +1,19 @@
 //! `neuroshard audit`: replays the work of an export, a run, a federation or a completion.
 
 mod completion;
-pub mod export;
+mod export;
+mod report;
 mod run;
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
+pub use self::report::ReportPrinter;
 use super::output::Stdout;
 use super::settings::key_of;
 use super::verify::parse_trust;
-use super::{CommandStatus, Failure};
-use crate::job::{PathKind, TrustAnchor};
+use super::{CommandStatus, Failure, ranks};
+use crate::job::{NamedInputs, PathKind, Rank, TrustAnchor};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
@@ -32,13 +35,20 @@ pub struct Args {
     /// Print JSON.
     #[arg(long)]
     pub json: bool,
-    /// What the model was trained on: raw files, a prepared dataset, each dataset of a mixture in
-    /// order, or a federation's archive.
-    #[arg(long, value_name = "DATA", num_args = 1.., help_heading = "For an export")]
+    /// Your own copy of the text that the model was trained on, in any order: files, directories,
+    /// or OWNER/DATASET on the Hub. For the model of a federation, also its archive.
+    #[arg(long, value_name = "TEXT", num_args = 1.., help_heading = "For an export")]
     data: Vec<PathBuf>,
-    /// The model that its training started from. Default: the model on the Hub that it names.
+    /// Your own copy of the model that its training started from, or OWNER/MODEL on the Hub.
     #[arg(long, value_name = "MODEL", help_heading = "For an export")]
     from: Option<PathBuf>,
+    /// Its tokenizer, if that is neither the parent's nor learned from the text: a tokenizer.json,
+    /// or a model.
+    #[arg(long, value_name = "MODEL", help_heading = "For an export")]
+    tokenizer: Option<PathBuf>,
+    /// Its chat template, if that did not come with the tokenizer: a Jinja file.
+    #[arg(long, value_name = "FILE", help_heading = "For an export")]
+    chat_template: Option<PathBuf>,
     /// Replay only this member's work, under all its keys: a founder's name, or the beginning of a
     /// public key.
     #[arg(long, value_name = "MEMBER", help_heading = "For a federation")]
@@ -63,6 +73,7 @@ pub struct Args {
 const AFTER_HELP: &str = "\
 Examples:
   neuroshard audit proved-hf --data book.txt
+  neuroshard audit tuned-hf --data OWNER/DATASET --from OWNER/MODEL
   neuroshard audit runs/book
   neuroshard audit runs/proved --at 57 --set device.kind=cuda
   neuroshard audit runs/archived/anna --member anna --sample 2
@@ -71,7 +82,8 @@ Examples:
 Training is bitwise deterministic, so a replay must give exactly the claimed result. An archive is
 first checked against its chain: that of the member, or the file `chain` in the archive.
 
-Exit codes: 0 the replay matches, 1 the work is not what it claims to be, 2 it cannot be checked.";
+Exit codes: 0 the replay matches, and you have named every input; 1 the work is not what it claims to
+be; 2 something is on the author's word, or was not checked. 0 does not mean that a model is harmless.";
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let kind = args.kind()?;
@@ -108,7 +120,27 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
 }
 
+/// Runs an audit on every rank.
+pub fn on_ranks(
+    args: &Args,
+    out: &mut Stdout,
+    body: impl Fn(&Rank, &mut Stdout) -> Result<CommandStatus, Failure> + Sync,
+) -> Result<CommandStatus, Failure> {
+    let has_verdict = AtomicBool::new(false);
+    // The ranks rendezvous in the working directory: the audited one may be read-only.
+    let status = ranks::run(args.ranks, ".".as_ref(), out, |rank, out| {
+        body(rank, out).inspect(|_| has_verdict.store(true, Ordering::Relaxed))
+    })?;
+    // Several processes report an error themselves, which must not look like a verdict.
+    Ok(if has_verdict.into_inner() { status } else { CommandStatus::Unusable })
+}
+
 impl Args {
+    pub fn named_inputs(&self) -> NamedInputs {
+        let Self { data, from, tokenizer, chat_template, .. } = self.clone();
+        NamedInputs { data, from, tokenizer, chat_template }
+    }
+
     fn kind(&self) -> Result<PathKind, Failure> {
         if self.path == Path::new("-") {
             return Ok(PathKind::Completion);
@@ -131,6 +163,8 @@ impl Args {
             ("--sample", self.sample.is_some()),
             ("--data", !self.data.is_empty()),
             ("--from", self.from.is_some()),
+            ("--tokenizer", self.tokenizer.is_some()),
+            ("--chat-template", self.chat_template.is_some()),
             ("--model", self.model.is_some()),
             ("--ranks", self.ranks.is_some()),
         ];

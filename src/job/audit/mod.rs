@@ -4,10 +4,18 @@
 //! to the auditor's text, `parent` finds the auditor's parent model, and `choices` lists the
 //! settings and options that are not the default.
 
+mod choices;
+mod datasets;
+mod hub;
+mod parent;
 mod report;
+mod text;
 
 use std::path::PathBuf;
 
+pub(crate) use choices::changed_values;
+pub(crate) use datasets::{ClaimedDataset, check_datasets, report_reading};
+pub(crate) use parent::find_parent;
 pub use report::{
     AuditClaim, AuditFact, AuditInput, AuditReport, AuditSubject, AuditVerdict, ClaimResult,
     InputBasis,

@@ -122,6 +122,11 @@ impl AuditReport {
         }
     }
 
+    /// Whether the verdict is [`AuditVerdict::Equal`].
+    pub fn passed(&self) -> bool {
+        self.verdict() == AuditVerdict::Equal
+    }
+
     /// The arguments that would settle what is open, each once.
     pub fn settled_by(&self) -> Vec<&str> {
         let of_inputs = self.inputs.iter().filter_map(|input| match &input.basis {
@@ -146,7 +151,11 @@ impl AuditReport {
     }
 
     pub(crate) fn named(&mut self, what: impl Into<String>) {
-        self.inputs.push(AuditInput { what: what.into(), basis: InputBasis::NamedByAuditor });
+        let input = AuditInput { what: what.into(), basis: InputBasis::NamedByAuditor };
+        // Several datasets may share it.
+        if !self.inputs.contains(&input) {
+            self.inputs.push(input);
+        }
     }
 
     pub(crate) fn on_authors_word(&mut self, what: impl Into<String>, settled_by: &str) {

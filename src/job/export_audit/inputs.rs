@@ -1,22 +1,22 @@
-//! Turns a manifest's settings, and the auditor's data and parent model, into a run.
+//! Turns a manifest's settings, and the auditor's text and parent model, into a run.
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::error_chain::one_line;
-use neuroshard_data::{self as data, Corpus, Dataset, Manifest, WeightedDir};
-use neuroshard_train::train::Parent;
+use neuroshard_data::{Dataset, Recipe, WeightedDir};
 use neuroshard_train::train::provenance::RunOrigin;
+use neuroshard_train::train::{Parent, context_length};
 use neuroshard_train::{checkpoint, parallel};
 use serde::{Deserialize, Serialize};
 
-use super::{ExportAudit, ExportAuditOptions, ExportAuditReport, create_scratch};
+use super::settings::{ParentShape, report_settings};
+use super::{ExportAudit, create_scratch};
 use crate::config::RunConfig;
-use crate::job::data::{names, options_for_text, prepare_stories};
+use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
 use crate::job::model::ConvertedRun;
 use crate::job::{
-    Error, Model, ModelError, ModelOptions, TOKENIZER_FILE, check_vocab, plan_for, tokenizer_file,
+    AuditReport, Error, Model, ModelError, ModelOptions, NamedInputs, check_vocab, plan_for,
+    tokenizer_file,
 };
-use crate::progress;
 
 /// What all ranks need to train a model again.
 #[derive(Serialize, Deserialize)]
@@ -29,15 +29,13 @@ pub(super) struct ReplayInputs {
 
 /// Finds the [`ReplayInputs`], and owns the temporary files among them.
 pub(super) struct InputSearch<'a> {
-    pub report: ExportAuditReport,
     audit: &'a ExportAudit,
     run: &'a RunOrigin,
-    options: &'a ExportAuditOptions,
+    named: &'a NamedInputs,
     config: RunConfig,
     /// A member's checkpoint exists only while its model is open.
     parent: Option<Model>,
-    /// The tokenizer for raw files, unless it is learned from them.
-    tokenizer: Option<PathBuf>,
+    parent_tokenizer: Option<PathBuf>,
     scratch: ConvertedRun,
 }
 
@@ -45,49 +43,60 @@ impl<'a> InputSearch<'a> {
     pub fn new(
         audit: &'a ExportAudit,
         run: &'a RunOrigin,
-        options: &'a ExportAuditOptions,
+        named: &'a NamedInputs,
     ) -> Result<Self, Error> {
         let lines = run.settings.iter().map(|(key, value)| format!("{key} = {value}\n"));
         let mut config = RunConfig::from_text(SETTINGS, &String::from_iter(lines), &[])?;
         check_sizes(audit, &config)?;
-        check_arguments(run, options)?;
+        if named.from.is_some() && run.parent_state().is_none() {
+            return Err(Error::invalid(
+                "--from",
+                "the run began with random weights; leave it out",
+            ));
+        }
         let scratch = create_scratch()?;
         config.run.dir = scratch.path();
-        let report = ExportAuditReport::default();
-        Ok(Self { report, audit, run, options, config, parent: None, tokenizer: None, scratch })
+        Ok(Self { audit, run, named, config, parent: None, parent_tokenizer: None, scratch })
     }
 
-    /// `None` if the inputs are not those of the log. The report then says how they differ.
-    pub fn find(&mut self) -> Result<Option<ReplayInputs>, Error> {
-        let parent = self.run.parent_state().map(|it| self.open_parent(it.step)).transpose()?;
-        for (index, &weight) in self.run.dataset_weights.iter().enumerate() {
-            let Some(dir) = self.find_dataset(index)? else { return Ok(None) };
-            self.tokenizer.get_or_insert(dir.join(TOKENIZER_FILE));
-            self.config.data.mixture.push(WeightedDir { dir, weight });
+    /// `None` if an input is missing, or is not that of the log. The report then says which.
+    pub fn find(&mut self, report: &mut AuditReport) -> Result<Option<ReplayInputs>, Error> {
+        self.open_parent(report)?;
+        let has_datasets = self.find_datasets(report)?;
+        if !has_datasets || self.parent.is_none() && self.run.parent_state().is_some() {
+            return Ok(None);
         }
-        let vocab = self.config.model.dims()?.vocab;
         let dataset = Dataset::open(&self.config.data)?;
         let mut plan = plan_for(&self.config, &dataset)?;
+        self.report_choices(&dataset, report)?;
+        let parent = self.parent.as_ref().map(|model| self.checkpoint_of(model)).transpose()?;
         if let Some(path) = &parent {
             let found = Parent::new(&checkpoint::Manifest::read(path)?, &plan);
             plan = plan.with_parent(found);
         }
         let head = &self.run.log.head;
-        for difference in plan.differences(&head.plan, head.plan_hash) {
-            self.report.differences.push(format!("not the run of the log: {difference}"));
-        }
-        if !self.report.differences.is_empty() {
+        let differences = plan.differences(&head.plan, head.plan_hash);
+        if !differences.is_empty() {
+            report.different("the run of the log", differences.join("; "));
             return Ok(None);
         }
-        check_vocab(vocab, &dataset)?;
+        check_vocab(plan.dims.vocab, &dataset)?;
         Ok(Some(ReplayInputs { config: self.config.with_absolute_paths().to_toml()?, parent }))
     }
 
-    /// The parent's checkpoint of `step`. A Hugging Face model is converted, as it was for the run.
-    fn open_parent(&mut self, step: u64) -> Result<PathBuf, Error> {
-        let name = self.audit.parent_name(self.options, &mut self.report)?;
+    /// Opens the parent, if the run has one and somebody names it.
+    fn open_parent(&mut self, report: &mut AuditReport) -> Result<(), Error> {
+        let Some(Parent { step, .. }) = self.run.parent_state() else {
+            report.fact("start", "random weights");
+            return Ok(());
+        };
+        let start = if step == 0 { String::new() } else { format!(", after its step {step}") };
+        report.fact("start", format!("the parent{start}"));
+        let Some(name) = find_parent(self.named, self.run.parent.as_deref(), report)? else {
+            return Ok(());
+        };
         let options = ModelOptions { step: Some(step), ..ModelOptions::default() };
-        let model = match Model::open_with(name, &options) {
+        self.parent = match Model::open_with(&name, &options) {
             Err(ModelError::NoSuchStep(..)) => {
                 let needed = match step {
                     0 => "an export or a Hugging Face model".to_owned(),
@@ -96,106 +105,65 @@ impl<'a> InputSearch<'a> {
                 let reason = format!("the run began with {needed}, not with {}", name.display());
                 return Err(Error::invalid("--from", reason));
             }
-            opened => self.parent.insert(opened?),
+            opened => Some(opened?),
         };
-        self.tokenizer = tokenizer_file(name).ok().filter(|file| file.exists());
-        match &model.pretrained {
-            Some(weights) => weights.write_run(&self.scratch.path().with_file_name("parent")),
-            None => Ok(model.checkpoint.path().to_owned()),
+        // A later checkpoint of the same run has the same tokenizer.
+        self.parent_tokenizer = tokenizer_file(&name).ok();
+        Ok(())
+    }
+
+    /// The parent's checkpoint. A Hugging Face model is converted, as it was for the run.
+    fn checkpoint_of(&self, parent: &Model) -> Result<PathBuf, Error> {
+        match &parent.pretrained {
+            Some(weights) => weights.write_run(&self.temporary("parent")),
+            None => Ok(parent.checkpoint.path().to_owned()),
         }
     }
 
-    /// The prepared form of the run's dataset number `index`. `None` after a difference.
-    fn find_dataset(&mut self, index: usize) -> Result<Option<PathBuf>, Error> {
-        let is_mixture = self.run.dataset_weights.len() > 1;
-        let all = &self.options.data[..];
-        let inputs = if is_mixture { &all[index..=index] } else { all };
-        let claimed = self.run.datasets.get(index);
-        let of_log = self.run.planned("data").parse().ok().filter(|_| !is_mixture);
-        let hash = claimed.map(|it| it.hash).or(of_log);
-        let is_wanted = |found: &Manifest| hash.is_none_or(|hash| hash == found.dataset_hash());
-        if inputs.is_empty() {
-            return self.find_stories(is_wanted).map(Some);
+    /// Puts the datasets into the settings. Returns whether all of them are there.
+    fn find_datasets(&mut self, report: &mut AuditReport) -> Result<bool, Error> {
+        let RunOrigin { datasets, dataset_weights, .. } = self.run;
+        if datasets.is_empty() {
+            let why = "the manifest lacks their recipes, since they were gone when it was written";
+            report.not_checked("the datasets", why, None);
+            return Ok(false);
         }
-        let name = names(inputs);
-        let (dir, is_raw) = match inputs {
-            [dir] if data::is_prepared(dir) => (dir.clone(), false),
-            _ => (self.scratch.path().with_file_name(format!("data-{index}")), true),
+        let recipes = Vec::from_iter(datasets.iter().map(|it| &it.recipe));
+        if let Err(problem) = Recipe::check_mixture(&recipes) {
+            report.different("the mixture", problem.to_string());
+            return Ok(false);
+        }
+        let copy = Some(self.audit.path.as_path());
+        let claimed =
+            datasets.iter().map(|it| ClaimedDataset { recipe: &it.recipe, root: it.root, copy });
+        let claimed = Vec::from_iter(claimed);
+        let tokenizer = self.parent_tokenizer.as_deref();
+        let dirs =
+            check_datasets(self.named, &claimed, tokenizer, &self.temporary("data"), report)?;
+        let sources = dirs.into_iter().zip(dataset_weights);
+        let sources = sources.filter_map(|(dir, &weight)| Some(WeightedDir { dir: dir?, weight }));
+        self.config.data.mixture = sources.collect();
+        Ok(self.config.data.mixture.len() == datasets.len())
+    }
+
+    fn report_choices(&self, dataset: &Dataset, report: &mut AuditReport) -> Result<(), Error> {
+        let Self { run, config, .. } = self;
+        let total = (run.step - run.first_step()).saturating_mul(config.train.batch_tokens());
+        let total_weight: u128 = run.dataset_weights.iter().copied().map(u128::from).sum();
+        for (index, (corpus, &weight)) in dataset.corpora().zip(&run.dataset_weights).enumerate() {
+            let tokens = u128::from(total) * u128::from(weight) / total_weight;
+            report_reading(index, corpus.manifest(), tokens as u64, total, report);
+        }
+        let shape = |model: &Model| -> Result<_, Error> {
+            Ok(ParentShape { dims: *model.dims(), context: context_length(&model.checkpoint)? })
         };
-        if is_raw {
-            self.prepare(inputs, &dir, is_wanted)?;
-        }
-        let corpus = Corpus::open(&dir)?;
-        let has_root = claimed.is_none_or(|it| it.root == corpus.manifest().root);
-        let difference = if !is_wanted(corpus.manifest()) {
-            let hint = if is_raw { OTHER_OPTIONS } else { "" };
-            format!("{name} does not have the tokens that the manifest names{hint}")
-        } else if let Err(error) = corpus.verify(&|_| {}) {
-            // A run need not read every token.
-            one_line(&error)
-        } else if !has_root && !is_raw {
-            format!("{name} has the right tokens, but another root, {ROOT}")
-        } else {
-            if !has_root {
-                self.report.unchecked_parts.push(format!("the dataset's root, {ROOT}"));
-            }
-            return Ok(Some(dir));
-        };
-        self.report.differences.push(difference);
-        Ok(None)
+        let parent = self.parent.as_ref().map(shape).transpose()?;
+        report_settings(config, run.step, parent.as_ref(), report)
     }
 
-    /// The dataset of the built-in stories, for a run that names no data.
-    fn find_stories(&self, is_wanted: impl Fn(&Manifest) -> bool) -> Result<PathBuf, Error> {
-        let vocab = self.config.model.dims()?.vocab;
-        let stories = prepare_stories(&self.scratch.path(), vocab, self.config.train.seq_len).ok();
-        let reason = "name the files or the dataset that the model was trained on";
-        stories
-            .filter(|dir| Manifest::load(dir).is_ok_and(|found| is_wanted(&found)))
-            .ok_or_else(|| Error::invalid("--data", reason))
+    fn temporary(&self, name: impl AsRef<Path>) -> PathBuf {
+        self.scratch.path().with_file_name(name.as_ref())
     }
-
-    /// Prepares raw files into `out` as `train` does. A run does not record whether its vocabulary
-    /// size and its sequence length were given or followed from the text, so this tries both.
-    fn prepare(
-        &self,
-        inputs: &[PathBuf],
-        out: &Path,
-        is_wanted: impl Fn(&Manifest) -> bool,
-    ) -> Result<(), Error> {
-        progress::note(format_args!("preparing {}", names(inputs)));
-        let vocab = self.config.model.vocab.filter(|_| self.tokenizer.is_none());
-        let mut outcome = Ok(());
-        for vocab in [None].into_iter().chain(vocab.map(Some)) {
-            for seq_len in [None, Some(self.config.train.seq_len)] {
-                let options = options_for_text(self.tokenizer.clone(), vocab, seq_len);
-                let draft = out.with_extension("draft");
-                match data::prepare(inputs, &draft, &options, &|_| {}) {
-                    Ok(found) => {
-                        neuroshard_base::files::replace_dir(&draft, out)?;
-                        if is_wanted(&found) {
-                            return Ok(());
-                        }
-                    }
-                    Err(error) => outcome = outcome.and(Err(error.into())),
-                }
-            }
-        }
-        if out.exists() { Ok(()) } else { outcome }
-    }
-}
-
-fn check_arguments(run: &RunOrigin, options: &ExportAuditOptions) -> Result<(), Error> {
-    if options.from.is_some() && run.parent_state().is_none() {
-        return Err(Error::invalid("--from", "the run began with random weights; leave it out"));
-    }
-    let reason = match (run.dataset_weights.len(), options.data.len()) {
-        (needed @ 2.., given) if given != needed => {
-            format!("the run has a mixture of {needed} datasets; name each of them, in order")
-        }
-        _ => return Ok(()),
-    };
-    Err(Error::invalid("--data", reason))
 }
 
 /// Refuses sizes that only a hostile manifest has. The placement checks the trainer's memory later.
@@ -217,6 +185,3 @@ fn check_sizes(audit: &ExportAudit, config: &RunConfig) -> Result<(), Error> {
 /// Inputs, targets and losses, in vectors that grow by doubling.
 const BATCH_BYTES_PER_TOKEN: u64 = 32;
 const SETTINGS: &str = "the manifest's settings";
-const ROOT: &str = "which also covers the names and licenses of the original files";
-const OTHER_OPTIONS: &str = ". Name files in the order in which `train` got them. If they were \
-                             prepared with other options, name the prepared dataset";

@@ -96,6 +96,15 @@ impl Model {
         }
     }
 
+    /// What an export of its adapter calls the base model.
+    pub(crate) fn base_name(&self) -> Result<BaseModelName, ModelError> {
+        Ok(match (&self.pretrained, &self.base) {
+            (Some(weights), _) => weights.name_base()?,
+            (None, Some(base)) => base.name_for(&self.checkpoint)?,
+            (None, None) => BaseModelName::default(),
+        })
+    }
+
     fn export_adapter(
         &self,
         dir: &Path,
@@ -107,11 +116,7 @@ impl Model {
                  original model; use --format hf"
             );
         }
-        let base = match (&self.pretrained, &self.base) {
-            (Some(weights), _) => weights.name_base()?,
-            (None, Some(base)) => base.name_for(&self.checkpoint)?,
-            (None, None) => BaseModelName::default(),
-        };
+        let base = named_base.map_or_else(|| self.base_name(), Ok)?;
         let saved = match (&self.pretrained, &self.base) {
             (Some(weights), _) => weights.saved_modules(),
             (None, Some(base)) => base.saved_modules()?,
@@ -122,7 +127,7 @@ impl Model {
             base: &|name, values| self.weights().fill_base(name, values),
             saved,
         };
-        export_adapter(&self.checkpoint, &self.dims, &named_base.unwrap_or(base), &weights, dir)
+        export_adapter(&self.checkpoint, &self.dims, &base, &weights, dir)
     }
 
     fn export_gguf(

@@ -222,7 +222,7 @@ pub(super) fn directory_name(dir: &Path) -> String {
 }
 
 /// Splits `BASE+ADAPTER`, either of which may contain a plus sign too.
-fn split_at_plus(name: &Path) -> Option<(&Path, &Path)> {
+pub(crate) fn split_at_plus(name: &Path) -> Option<(&Path, &Path)> {
     let text = name.to_str()?;
     let is_known = |part: &Path| part.exists() || HubName::from_path(part).is_some();
     let split = |(at, _)| (Path::new(&text[..at]), Path::new(&text[at + 1..]));

@@ -1,0 +1,64 @@
+//! Tells the commits of a repository's owner from those of anybody else.
+//!
+//! On the Hub, a pull request is a commit in the owner's own repository, and is downloaded like any
+//! other. Only the owner can put a commit into a branch or a tag.
+
+use serde::Deserialize;
+
+use super::environment::Environment;
+use super::name::RepositoryKind;
+use super::repository::Repository;
+use super::server::HubServer;
+use super::{HubError, HubName, model};
+
+/// Whether `commit` is in the history of a branch or a tag of the repository `name`.
+///
+/// # Errors
+/// If it is not the newest commit of `main`, and the server cannot be reached or lists no history.
+pub fn is_in_history(kind: RepositoryKind, name: &HubName, commit: &str) -> Result<bool, HubError> {
+    let environment = Environment::read(|variable| std::env::var(variable).ok())?;
+    let main = HubName { revision: None, ..name.clone() };
+    // This much is known to a mirror without the Hub's API, and to the cache.
+    let newest = Repository::open(environment.clone(), kind, &main, |server| match kind {
+        RepositoryKind::Model => model::find_commit(server),
+        RepositoryKind::Dataset => Ok(server.info(main.revision())?.commit),
+    });
+    if newest.is_ok_and(|it| it.commit.eq_ignore_ascii_case(commit)) {
+        return Ok(true);
+    }
+    let server = HubServer::new(environment, kind, main);
+    let mut tips = Vec::new();
+    server.read_pages(server.api_url(&["refs"])?, |Refs { branches, tags }| {
+        tips.extend(branches.into_iter().chain(tags).map(|it| it.commit));
+        false
+    })?;
+    let is_wanted = |found: &str| found.eq_ignore_ascii_case(commit);
+    if tips.iter().any(|tip| is_wanted(tip)) {
+        return Ok(true);
+    }
+    for tip in &tips {
+        let has_commit = |page: Vec<Commit>| page.iter().any(|it| is_wanted(&it.id));
+        if server.read_pages(server.api_url(&["commits", tip])?, has_commit)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The answer also lists pull requests and the Hub's own conversions, which are not the owner's.
+#[derive(Deserialize)]
+struct Refs {
+    branches: Vec<Ref>,
+    tags: Vec<Ref>,
+}
+
+#[derive(Deserialize)]
+struct Ref {
+    #[serde(rename = "targetCommit")]
+    commit: String,
+}
+
+#[derive(Deserialize)]
+struct Commit {
+    id: String,
+}

@@ -1,0 +1,286 @@
+//! Ties tokens to text: prepares each dataset again by its recipe, from the auditor's files.
+
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::error_chain::{abbreviate, one_line};
+use neuroshard_base::files;
+use neuroshard_base::units::format_number;
+use neuroshard_data::{Corpus, DataError, InputEntry, Manifest, Preparation, Recipe};
+
+use super::text::NamedText;
+use super::{AuditReport, NamedInputs, changed_values};
+use crate::job::data::{find_tokenizer, names, show_progress};
+use crate::job::{Error, TOKENIZER_FILE};
+
+/// A dataset as its author describes it.
+pub(crate) struct ClaimedDataset<'a> {
+    pub recipe: &'a Recipe,
+    /// `None` if the dataset was gone at the time of the export.
+    pub root: Option<Hash>,
+    /// A directory of the author's that has its tokenizer. That is used only if no other fits, and
+    /// is then on the author's word.
+    pub copy: Option<&'a Path>,
+}
+
+/// Prepares the `claimed` datasets again in `scratch`, and reports their inputs, their options and
+/// whether their tokens follow from those.
+///
+/// Returns the directory of each. That is a prepared dataset of `named` if the text is missing, and
+/// `None` if that is missing too, or if the dataset differs.
+pub(crate) fn check_datasets(
+    named: &NamedInputs,
+    claimed: &[ClaimedDataset<'_>],
+    parent_tokenizer: Option<&Path>,
+    scratch: &Path,
+    report: &mut AuditReport,
+) -> Result<Vec<Option<PathBuf>>, Error> {
+    files::create_dir(scratch, 0o777)?;
+    let recipes = Vec::from_iter(claimed.iter().map(|it| it.recipe));
+    let text = NamedText::find(&named.data, &recipes, scratch, report)?;
+    let mut dirs = vec![None; claimed.len()];
+    if !check_text_is_used(&text, &recipes, report)? {
+        return Ok(dirs);
+    }
+    let mut tokenizers = Vec::new();
+    if let Some(path) = parent_tokenizer {
+        tokenizers.push(TokenizerSource::Derived("the parent's".to_owned(), path.to_owned()));
+    }
+    if let Some(name) = &named.tokenizer {
+        tokenizers.push(TokenizerSource::Named(name.clone(), find_tokenizer(name)?));
+    }
+    // A dataset that learns its tokenizer lends it to the others.
+    let mut order = Vec::from_iter(0..claimed.len());
+    order.sort_by_key(|&index| claimed[index].recipe.tokenizer.is_some());
+    for index in order {
+        let number = index + 1;
+        let check = DatasetCheck { number, claimed: &claimed[index], named, text: &text };
+        let out = scratch.join(format!("dataset-{number}"));
+        dirs[index] = check.run(&tokenizers, &out, report)?;
+        if dirs[index].as_ref() == Some(&out) {
+            let name = format!("that of dataset {number}");
+            tokenizers.push(TokenizerSource::Derived(name, out.join(TOKENIZER_FILE)));
+        }
+    }
+    let is_attributed = |input: &InputEntry| !input.licence.is_empty() || !input.source.is_empty();
+    if recipes.iter().flat_map(|recipe| &recipe.inputs).any(is_attributed) {
+        report.limit("The sources and licenses of the text are only the author's statements.");
+    }
+    Ok(dirs)
+}
+
+/// Reports how much of dataset `index` was read, if it has supplied `tokens` of `total_tokens`.
+pub(crate) fn report_reading(
+    index: usize,
+    dataset: &Manifest,
+    tokens: u64,
+    total_tokens: u64,
+    report: &mut AuditReport,
+) {
+    let block = dataset.split.block_tokens - 1;
+    let epoch = dataset.epoch_sequences(block as usize).unwrap_or(0).saturating_mul(block).max(1);
+    let share = percent(tokens.min(epoch), dataset.tokens);
+    let epochs = format_number(tokens as f64 / epoch as f64, 2);
+    let mut text =
+        format!("{}: {share} of its {} tokens, in {epochs} epochs", index + 1, dataset.tokens);
+    if tokens != total_tokens {
+        text += &format!("; that is {} of the training", percent(tokens, total_tokens));
+    }
+    report.fact("read", text);
+}
+
+/// A small share can teach a model something, so none is rounded to zero.
+fn percent(part: u64, whole: u64) -> String {
+    format!("{}%", format_number(100.0 * part as f64 / whole.max(1) as f64, 3))
+}
+
+/// Reports the named files that no recipe has. Returns false if the text is the wrong one.
+fn check_text_is_used(
+    text: &NamedText,
+    recipes: &[&Recipe],
+    report: &mut AuditReport,
+) -> Result<bool, Error> {
+    let (arguments, files) = text.unused(recipes);
+    if !files.is_empty() {
+        report.fact("not read", text.describe(&files));
+    }
+    if arguments.is_empty() {
+        return Ok(true);
+    }
+    let problem = format!("no dataset was prepared from {}", names(&arguments));
+    let is_found = |it: &&Recipe| !text.select(it).contains(&None) || text.prepared(it).is_some();
+    if recipes.iter().all(is_found) {
+        return Err(Error::invalid("--data", format!("{problem}; leave it out")));
+    }
+    report.different("the text", problem);
+    Ok(false)
+}
+
+/// A `tokenizer.json`, with the name under which it is shown.
+enum TokenizerSource {
+    /// It follows from another input.
+    Derived(String, PathBuf),
+    Named(PathBuf, PathBuf),
+    AuthorsCopy(PathBuf),
+}
+
+struct DatasetCheck<'a> {
+    /// Counted from 1.
+    number: usize,
+    claimed: &'a ClaimedDataset<'a>,
+    named: &'a NamedInputs,
+    text: &'a NamedText,
+}
+
+impl DatasetCheck<'_> {
+    fn run(
+        &self,
+        tokenizers: &[TokenizerSource],
+        out: &Path,
+        report: &mut AuditReport,
+    ) -> Result<Option<PathBuf>, Error> {
+        let Self { number, claimed, text, .. } = *self;
+        let recipe = claimed.recipe;
+        let found = text.select(recipe);
+        let Some(files) = found.iter().copied().collect::<Option<Vec<_>>>() else {
+            let missing = recipe.inputs.iter().zip(found).filter(|(_, file)| file.is_none());
+            let missing =
+                Vec::from_iter(missing.map(|(input, _)| abbreviate(&input.name, 80).into()));
+            let what = format!("the text of dataset {number}, which its author calls");
+            report.on_authors_word(format!("{what} {}", names(&missing)), "--data TEXT");
+            return text.prepared(recipe).map_or(Ok(None), |dir| self.check_copy(dir, report));
+        };
+        report.fact("dataset", format!("{number}: {}", self.describe_files(&files)));
+        let paths = text.paths(&files);
+        let Some(preparation) = self.find_preparation(&paths, tokenizers, report)? else {
+            report.on_authors_word(self.tokenizer_and_template(), NAME_TOKENIZER);
+            return Ok(None);
+        };
+        let mut options = changed_values(&recipe.options, &preparation.default_options());
+        // The line `hub` has what is true of it.
+        options.retain(|option| !option.starts_with("hub."));
+        if !options.is_empty() {
+            report.fact("options", format!("{number}: {}", options.join(", ")));
+        }
+        let manifest = show_progress(&paths, |show| preparation.write(out, show))?;
+        let filters = manifest.filters.iter().filter(|filter| filter.dropped > 0);
+        let dropped = Vec::from_iter(filters.map(|it| format!("{} {}", it.dropped, it.name)));
+        if !dropped.is_empty() {
+            let kept = manifest.documents;
+            report.fact(
+                "dropped",
+                format!("{number}: {}; {kept} documents remain", dropped.join(", ")),
+            );
+        }
+        if claimed.root.is_some_and(|root| root != manifest.root) {
+            report.different(self.tokens(), "the text and the recipe give another root");
+            return Ok(None);
+        }
+        report.equal(self.tokens());
+        Ok(Some(out.to_owned()))
+    }
+
+    /// Names the files, with their columns and splits.
+    fn describe_files(&self, files: &[usize]) -> String {
+        let inputs = Vec::from_iter(self.claimed.recipe.inputs.iter().zip(files));
+        let groups =
+            inputs.chunk_by(|(a, _), (b, _)| (&a.columns, a.split) == (&b.columns, b.split));
+        let describe = |group: &[(&InputEntry, &usize)]| {
+            let InputEntry { columns, split, .. } = group[0].0;
+            let names = self.text.describe(&Vec::from_iter(group.iter().map(|(_, file)| **file)));
+            let columns = columns.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();
+            let split =
+                if split.is_train() { String::new() } else { format!(", only for {split}") };
+            format!("{names}{columns}{split}")
+        };
+        Vec::from_iter(groups.map(describe)).join("; ")
+    }
+
+    /// The preparation with the first tokenizer and template that have the hashes in the recipe.
+    fn find_preparation(
+        &self,
+        paths: &[PathBuf],
+        tokenizers: &[TokenizerSource],
+        report: &mut AuditReport,
+    ) -> Result<Option<Preparation>, Error> {
+        let Self { number, claimed: ClaimedDataset { recipe, copy, .. }, named, text } = *self;
+        if recipe.tokenizer.is_none() {
+            report.fact("tokenizer", format!("{number}: learned from its text"));
+            return Ok(Some(Preparation::from_recipe(recipe, paths, None, None, &|_| {})?));
+        }
+        let copies = text.prepared(recipe).into_iter().chain(*copy);
+        let copies =
+            Vec::from_iter(copies.map(|it| TokenizerSource::AuthorsCopy(it.join(TOKENIZER_FILE))));
+        let mut templates = vec![None, Some(Path::new("chatml"))];
+        templates.extend(named.chat_template.as_deref().map(Some));
+        for source in tokenizers.iter().chain(&copies) {
+            let (TokenizerSource::Derived(_, file)
+            | TokenizerSource::Named(_, file)
+            | TokenizerSource::AuthorsCopy(file)) = source;
+            for &template in templates.iter().filter(|_| files::exists(file)) {
+                match Preparation::from_recipe(recipe, paths, Some(file), template, &|_| {}) {
+                    Ok(preparation) => {
+                        self.report_tokenizer(source, template, report);
+                        return Ok(Some(preparation));
+                    }
+                    Err(DataError::Tokenizer { .. } | DataError::NoTemplate { .. }) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn report_tokenizer(
+        &self,
+        source: &TokenizerSource,
+        template: Option<&Path>,
+        report: &mut AuditReport,
+    ) {
+        let mut text = match source {
+            TokenizerSource::Derived(name, _) => name.clone(),
+            TokenizerSource::Named(name, _) => {
+                report.named(format!("the tokenizer {}", name.display()));
+                name.display().to_string()
+            }
+            TokenizerSource::AuthorsCopy(_) => {
+                return report.on_authors_word(self.tokenizer_and_template(), NAME_TOKENIZER);
+            }
+        };
+        if let Some(template) = template {
+            text += &format!(", with the chat template {}", template.display());
+            if self.named.chat_template.as_deref() == Some(template) {
+                report.named(format!("the chat template {}", template.display()));
+            }
+        }
+        report.fact("tokenizer", format!("{}: {text}", self.number));
+    }
+
+    /// Checks a prepared dataset, which shows what was trained on but not where it came from.
+    fn check_copy(&self, dir: &Path, report: &mut AuditReport) -> Result<Option<PathBuf>, Error> {
+        let corpus = Corpus::open(dir)?;
+        // A run need not read every token.
+        let problem = match corpus.verify(&|_| {}) {
+            Err(error) => one_line(&error),
+            Ok(_) if self.claimed.root.is_some_and(|root| root != corpus.manifest().root) => {
+                format!("{} has another root", dir.display())
+            }
+            Ok(_) => return Ok(Some(dir.to_owned())),
+        };
+        report.different(self.tokens(), problem);
+        Ok(None)
+    }
+
+    fn tokens(&self) -> String {
+        format!("the tokens of dataset {}", self.number)
+    }
+
+    fn tokenizer_and_template(&self) -> String {
+        let template =
+            if self.claimed.recipe.template.is_some() { " or chat template" } else { "" };
+        format!("the tokenizer{template} of dataset {}", self.number)
+    }
+}
+
+const NAME_TOKENIZER: &str =
+    "--tokenizer MODEL (and --chat-template FILE, if that has another one)";

@@ -1,0 +1,46 @@
+//! Chooses the commit of a repository that the auditor names.
+
+use super::AuditReport;
+use crate::hub::{self, HubName, RepositoryKind};
+
+/// The auditor's repository `name`, at the commit that the author has `claimed` in it, if any. Adds
+/// it to the inputs as `what`.
+///
+/// A commit counts as named only if it is the owner's. That also holds for one that the auditor has
+/// typed, which was probably copied from the model card. Any other revision is taken as it is.
+pub(super) fn pin_commit(
+    kind: RepositoryKind,
+    name: &HubName,
+    claimed: &[HubName],
+    what: &str,
+    report: &mut AuditReport,
+) -> HubName {
+    let repository = name.repository();
+    let is_same = |it: &&HubName| it.repository().eq_ignore_ascii_case(repository);
+    let commit = match name.has_revision() {
+        true => name.commit(),
+        false => claimed.iter().find(is_same).and_then(HubName::commit),
+    };
+    let Some(commit) = commit else {
+        report.named(format!("{what} {name}, on the Hub"));
+        return name.clone();
+    };
+    let pinned = name.at_commit(commit);
+    let doubt = match hub::is_in_history(kind, name, commit) {
+        Ok(true) => {
+            report.named(format!("{what} {pinned}, on the Hub"));
+            return pinned;
+        }
+        Ok(false) => "is in none of its branches and tags, so anybody may have made it".to_owned(),
+        Err(error) => {
+            tracing::warn!("{error}");
+            "may be anybody's, since its branches and tags are not available".to_owned()
+        }
+    };
+    let settled_by = match kind {
+        RepositoryKind::Model => "--from with a directory that you have downloaded yourself",
+        RepositoryKind::Dataset => "--data with files that you have downloaded yourself",
+    };
+    report.on_authors_word(format!("{what} {repository}: the commit {commit} {doubt}"), settled_by);
+    pinned
+}
