@@ -160,6 +160,37 @@ impl Pacers {
     }
 }
 
+/// Training is deterministic, so a fast volunteer can compute a slower one's update, name its hash
+/// first, and never send it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stalled_fetch_does_not_block_the_same_blob_from_another_volunteer() {
+    let data = blob(2 * MIB);
+    let size = data.len() as u64;
+    let tree = PreOrderMemOutboard::create(&data, BlockSize::from_chunk_log(4));
+    let honest = Node::start(1).await;
+    let node = Node::start(2).await;
+    let hash = honest.add_blob(&data).await;
+    let hostile = raw_endpoint(3, &["blobs"]).await;
+    let members = [honest.network.address(), node.network.address(), address_of(&hostile)];
+    let [only_honest, only_hostile] = [[honest.id], [members[2].peer]];
+    let next_range = Mutex::new(Instant::now() + Duration::from_secs(3600));
+    tokio::spawn(Arc::new(Pacers { data, tree, next_range }).serve(hostile));
+    honest.network.set_members(&members[..2]);
+    node.network.set_members(&members);
+    node.network.set_guest(honest.id, true);
+    node.network.set_guest(only_hostile[0], true);
+    let from_honest = async {
+        let has_begun = || node.network.blobs().missing_bytes(hash).is_some();
+        wait_until("the hostile fetch runs", has_begun).await;
+        timeout(Duration::from_secs(20), node.network.fetch(hash, size, &only_honest)).await
+    };
+    tokio::select! {
+        ended = node.network.fetch(hash, size, &only_hostile) => panic!("no stall: {ended:?}"),
+        fetched = from_honest => fetched.expect("it waits for the stalled fetch").unwrap(),
+    };
+    assert_eq!(node.network.blobs().size_bytes(hash), Some(size));
+}
+
 /// The honest holder lacks the blob at first, so eight hostile ones take all places. At their pace
 /// the fetch would take 56 s.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

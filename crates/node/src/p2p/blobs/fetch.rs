@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use super::partial::PartialBlob;
 use super::provide::BlobProvider;
 use super::schedule::Schedule;
 use super::source::fetch_from;
+use super::store::FetchKey;
 use super::verified::DecodeFailure;
 use crate::p2p::{Peer, lock};
 
@@ -62,6 +64,7 @@ pub enum FetchError {
 #[derive(Debug)]
 pub(super) struct Fetch {
     pub(super) provider: Arc<BlobProvider>,
+    key: FetchKey,
     partial: Arc<PartialBlob>,
     schedule: Mutex<Schedule>,
     state: Mutex<State>,
@@ -113,12 +116,14 @@ pub(in crate::p2p) async fn fetch(
     holders: Vec<Arc<Peer>>,
 ) -> Result<FetchReport, FetchError> {
     let store = &provider.store;
-    let fetch_lock = store.begin_fetch((hash, size_bytes)).await;
+    let guest = holders.first().filter(|author| author.is_guest.load(Ordering::Relaxed));
+    let key = (hash, size_bytes, guest.map(|author| author.id));
+    let fetch_lock = store.begin_fetch(key).await;
     if store.size_bytes(hash) == Some(size_bytes) {
         return Ok(FetchReport::default());
     }
     let limit = provider.max_store_bytes;
-    if !store.reserve((hash, size_bytes), limit) {
+    if !store.reserve(key, limit) {
         return Err(FetchError::TooLarge { bytes: size_bytes, limit });
     }
     // An empty blob has no ranges to fetch, so nothing would be verified.
@@ -128,7 +133,7 @@ pub(in crate::p2p) async fn fetch(
     let (partial, missing) = blocking({
         let store = store.clone();
         move || {
-            let partial = store.open_partial(hash, size_bytes)?;
+            let partial = store.open_partial(key)?;
             let missing = partial.missing()?;
             Ok((Arc::new(partial), missing))
         }
@@ -137,6 +142,7 @@ pub(in crate::p2p) async fn fetch(
     let is_complete = missing.is_empty();
     let fetch = Arc::new(Fetch {
         provider: provider.clone(),
+        key,
         partial: partial.clone(),
         schedule: Mutex::new(Schedule::new(missing)),
         state: Mutex::new(State {
@@ -149,12 +155,12 @@ pub(in crate::p2p) async fn fetch(
         ended: Notify::new(),
     });
     if !is_complete {
-        store.set_missing_bytes((hash, size_bytes), fetch.schedule().missing_bytes());
+        store.set_missing_bytes(key, fetch.schedule().missing_bytes());
         fetch.run(holders).await?;
     }
     let store = store.clone();
     blocking(move || {
-        let published = store.publish(&partial);
+        let published = store.publish(key, &partial);
         drop(fetch_lock);
         Ok(published?)
     })
@@ -299,7 +305,7 @@ impl Fetch {
         let mut state = self.state();
         if self.schedule().finish(&range) {
             let missing_bytes = self.schedule().missing_bytes();
-            self.provider.store.set_missing_bytes((self.hash(), self.size_bytes()), missing_bytes);
+            self.provider.store.set_missing_bytes(self.key, missing_bytes);
             let bytes = range.end - range.start;
             *state.report.received_bytes.entry(peer.id).or_default() += bytes;
             if let Some(source) = state.sources.iter_mut().find(|source| source.id == peer.id) {

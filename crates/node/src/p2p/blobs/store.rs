@@ -3,7 +3,9 @@
 //! A blob's file is named by its hash in hex; `HASH.tree` has the inner nodes of its hash tree.
 //! Both are written atomically (temporary name, sync, rename). `HASH.SIZE.part` and
 //! `HASH.SIZE.part-tree` hold a fetch in progress, and survive a crash. Fetches are keyed by size
-//! too, so one with a false size can neither block nor truncate the true one.
+//! too, so one with a false size can neither block nor truncate the true one. A fetch from a guest also
+//! has that guest in its key and its names. It is the only one that asks that guest, so it must not
+//! wait for a fetch of the same hash from somebody who stalls.
 //!
 //! Garbage collection has two phases. [`BlobStore::retire`] hides a blob at once, unless it is
 //! [pinned](BlobPin). [`BlobStore::purge`] deletes its files later, unless it was added again.
@@ -18,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bao_tree::io::outboard::PreOrderOutboard;
-use neuroshard_base::crypto::Hash;
+use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files::{self, Error};
 use tokio::sync::Notify;
 
@@ -63,8 +65,8 @@ impl BlobPin {
     }
 }
 
-/// A blob's hash and its claimed size.
-type FetchKey = (Hash, u64);
+/// A blob's hash, its claimed size, and its author if that is a guest.
+pub(super) type FetchKey = (Hash, u64, Option<PeerId>);
 
 impl BlobStore {
     /// Opens or creates the store.
@@ -200,11 +202,15 @@ impl BlobStore {
         removed
     }
 
-    /// Removes what a cancelled fetch has left, unless that fetch has resumed.
+    /// Removes what cancelled fetches of a blob have left, unless they have resumed.
     pub fn remove_partial(self: &Arc<Self>, hash: Hash, size_bytes: u64) -> Result<(), Error> {
-        let Some(_fetch) = self.try_begin_fetch((hash, size_bytes)) else { return Ok(()) };
-        lock(&self.partial).remove(&(hash, size_bytes));
-        remove_files(&self.part_paths(hash, size_bytes))
+        let keys = Vec::from_iter(lock(&self.partial).range(any_fetch(hash)).copied());
+        for key in keys.into_iter().filter(|key| key.1 == size_bytes) {
+            let Some(_fetch) = self.try_begin_fetch(key) else { continue };
+            lock(&self.partial).remove(&key);
+            remove_files(&self.fetch_paths(key))?;
+        }
+        Ok(())
     }
 
     /// All complete blobs with their sizes.
@@ -214,7 +220,7 @@ impl BlobStore {
 
     /// The hashes and sizes of incomplete blobs, whose fetch is running or was cancelled.
     pub fn list_partial(&self) -> Vec<(Hash, u64)> {
-        lock(&self.partial).iter().copied().collect()
+        lock(&self.partial).iter().map(|key| (key.0, key.1)).collect()
     }
 
     /// The total size of all complete blobs.
@@ -231,7 +237,7 @@ impl BlobStore {
         Ok(Some(VerifiedFile { hash, size_bytes, data, tree }))
     }
 
-    /// Waits until no other fetch of this blob is running.
+    /// Waits until no other fetch with this key is running.
     pub(super) async fn begin_fetch(self: &Arc<Self>, key: FetchKey) -> FetchLock {
         loop {
             let fetched = self.fetched.notified();
@@ -251,7 +257,7 @@ impl BlobStore {
 
     /// Bytes that are missing of a blob that is being fetched.
     pub fn missing_bytes(&self, hash: Hash) -> Option<u64> {
-        lock(&self.fetching).range(any_size(hash)).map(|(_, missing)| *missing).min()
+        lock(&self.fetching).range(any_fetch(hash)).map(|(_, missing)| *missing).min()
     }
 
     pub(super) fn set_missing_bytes(&self, key: FetchKey, bytes: u64) {
@@ -260,14 +266,15 @@ impl BlobStore {
         }
     }
 
-    pub(super) fn open_partial(&self, hash: Hash, size_bytes: u64) -> Result<PartialBlob, Error> {
-        lock(&self.partial).insert((hash, size_bytes));
-        let [data, tree] = self.part_paths(hash, size_bytes);
+    pub(super) fn open_partial(&self, key: FetchKey) -> Result<PartialBlob, Error> {
+        lock(&self.partial).insert(key);
+        let (hash, size_bytes, _) = key;
+        let [data, tree] = self.fetch_paths(key);
         files::retry(&self.dir, || PartialBlob::open(hash, size_bytes, data.clone(), tree.clone()))
     }
 
     /// Renames a completed blob into place.
-    pub(super) fn publish(&self, blob: &PartialBlob) -> Result<(), Error> {
+    pub(super) fn publish(&self, key: FetchKey, blob: &PartialBlob) -> Result<(), Error> {
         let VerifiedFile { hash, size_bytes, data, tree } = &blob.file;
         let published = self.publish_files(
             *hash,
@@ -276,8 +283,8 @@ impl BlobStore {
             (tree, &blob.tree_path),
         );
         // After a failed sync, the page cache may show bytes that the disk does not have.
-        published.inspect_err(|_| _ = remove_files(&self.part_paths(*hash, *size_bytes)))?;
-        lock(&self.partial).remove(&(*hash, *size_bytes));
+        published.inspect_err(|_| _ = remove_files(&self.fetch_paths(key)))?;
+        lock(&self.partial).remove(&key);
         Ok(())
     }
 
@@ -336,9 +343,14 @@ impl BlobStore {
         self.dir.join(hash.to_string())
     }
 
-    /// The data and tree files of an incomplete blob.
+    /// The data and tree files of an incomplete blob, unless its author is a guest.
     pub fn part_paths(&self, hash: Hash, size_bytes: u64) -> [PathBuf; 2] {
-        ["part", "part-tree"].map(|ending| self.dir.join(format!("{hash}.{size_bytes}.{ending}")))
+        self.fetch_paths((hash, size_bytes, None))
+    }
+
+    fn fetch_paths(&self, (hash, size_bytes, guest): FetchKey) -> [PathBuf; 2] {
+        let guest = guest.map(|guest| format!(".{guest}")).unwrap_or_default();
+        ["part", "part-tree"].map(|end| self.dir.join(format!("{hash}.{size_bytes}{guest}.{end}")))
     }
 }
 
@@ -361,12 +373,13 @@ fn tree_path(data: &Path) -> PathBuf {
 }
 
 fn partial_key(name: &str) -> Option<FetchKey> {
-    let (hash, size_bytes) = name.strip_suffix(".part")?.split_once('.')?;
-    Some((hash.parse().ok()?, size_bytes.parse().ok()?))
+    let mut parts = name.strip_suffix(".part")?.splitn(3, '.');
+    let (hash, size_bytes) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+    Some((hash, size_bytes, parts.next().map(str::parse).transpose().ok()?))
 }
 
-fn any_size(hash: Hash) -> RangeInclusive<FetchKey> {
-    (hash, 0)..=(hash, u64::MAX)
+fn any_fetch(hash: Hash) -> RangeInclusive<FetchKey> {
+    (hash, 0, None)..=(hash, u64::MAX, Some(PeerId([u8::MAX; 32])))
 }
 
 fn remove_files(paths: &[PathBuf]) -> Result<(), Error> {
@@ -426,13 +439,15 @@ mod tests {
 
     #[test]
     fn a_resumed_fetch_keeps_its_partial_files() {
-        let (_dir, store) = store();
+        let (dir, store) = store();
         let hash = Hash([1; 32]);
-        let fetch = store.try_begin_fetch((hash, 6));
-        store.open_partial(hash, 6).unwrap();
+        let key = (hash, 6, Some(PeerId::from_index(1)));
+        store.open_partial(key).unwrap();
+        let store = Arc::new(BlobStore::open(dir.path()).unwrap());
+        let fetch = store.try_begin_fetch(key);
         let survives = || {
             store.remove_partial(hash, 6).unwrap();
-            store.part_paths(hash, 6)[0].exists()
+            store.fetch_paths(key)[0].exists()
         };
         assert!(survives());
         drop(fetch);
