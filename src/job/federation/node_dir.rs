@@ -8,6 +8,7 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, StagedDir};
 use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::History;
 use neuroshard_node::node::{self, NodeStatus, StartCommands};
 use neuroshard_protocol::{Ledger, Payload, Transaction};
 use neuroshard_train::train::merge_attachments;
@@ -166,7 +167,12 @@ impl NodeDir {
         if !files::retry(&path, || path.try_exists()).map_err(files::Error::new("read", &path))? {
             return Err(FederationError::NoNode(self.path.clone()).into());
         }
-        read_genesis(&path)
+        let mut genesis = read_genesis(&path)?;
+        // The federation's hash does not cover this path, and anybody can republish an archive.
+        if History::is_in(&self.path) {
+            genesis.data.dir = None;
+        }
+        Ok(genesis)
     }
 
     /// Stores the genesis file. Fails if that of another federation is there.

@@ -53,6 +53,10 @@ impl Genesis {
         let model = [self.federation.initial_weights, self.federation.model_files];
         let reason = "names the initial model; write the file with `federation create`";
         errors.require(data.is_none() || !model.contains(&data), "federation.data_bundle", reason);
+        // Exports include those files, so they must follow from a parent that an auditor can name.
+        let reason = "belongs to an initial model, but federation.initial_weights names none";
+        let has_only_files = matches!(model, [None, Some(_)]);
+        errors.require(!has_only_files, "federation.model_files", reason);
         let reason = "members do not share these directories; use `neuroshard eval MODEL DATA`";
         errors.require(self.data.validation.is_empty(), "data.validation", reason);
         let reason = "federation.initial_weights names a federation's base model; remove this";
@@ -91,7 +95,7 @@ impl Genesis {
 #[cfg(test)]
 mod tests {
     use neuroshard_base::crypto::PeerId;
-    use neuroshard_protocol::Amount;
+    use neuroshard_protocol::{Amount, BlobRef};
     use neuroshard_train::train::PrivacyConfig;
 
     use super::*;
@@ -129,7 +133,10 @@ mod tests {
     #[test]
     fn settings_that_the_protocol_cannot_honor_are_rejected() {
         type Change = fn(&mut Genesis);
-        let changes: [(&str, Change); 13] = [
+        let changes: [(&str, Change); 14] = [
+            ("federation.model_files: belongs", |g| {
+                g.federation.model_files = Some(BlobRef { hash: Hash([1; 32]), size_bytes: 1 });
+            }),
             ("model.lora_base: federation", |g| {
                 g.model.lora_rank = Some(2);
                 g.model.lora_base = Some(Hash([1; 32]));
