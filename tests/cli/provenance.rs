@@ -316,7 +316,7 @@ fn the_model_of_a_federation_is_tied_to_its_archive() {
         let chain = &mut manifest["origin"]["federation"]["chain"];
         chain["tokens"]["replayed"] = tokens["total"].clone();
         chain["snapshot"]["round"] = 1.into();
-        chain["false_updates"] = Value::Array(Vec::new());
+        chain["convictions"] = Value::Array(Vec::new());
     });
     run(dir, &audit).refused(1);
     let snapshot = |round: u64| format!("{archive}/snapshots/{round:012}");

@@ -174,9 +174,9 @@ impl Outcome {
             let text = format!("Still open: {name} cheats, and has not been removed{remedy}");
             lines.push(ScreenLine::warning(text));
         }
-        lines.extend(status.work.false_round.map(|round| {
-            ScreenLine::warning(format!("False work from round {round} is still in the model"))
-        }));
+        for work in status.convicted_work.iter().filter(|work| work.has_false_update()) {
+            lines.push(ScreenLine::warning(work.describe(&status.name(&work.author))));
+        }
         lines
     }
 
@@ -239,7 +239,8 @@ fn describe_checks(status: &NodeStatus) -> Vec<ScreenLine> {
             Standing::Suspended => "suspended",
         }
         .to_owned();
-        if conviction.proves_round_false() && status.work.false_round.is_none() {
+        if status.work_of(conviction).is_some_and(|it| it.is_proven_false && !it.has_false_update())
+        {
             fate += ", and its false work was rolled back";
         }
         let text = format!("{name}: {offence}, in round {round}. It was {fate}");
@@ -296,7 +297,7 @@ fn status_json(status: &NodeStatus) -> Value {
     };
     json!({
         "caught": Vec::from_iter(caught),
-        "false_round": status.work.false_round,
+        "convicted_work": status.convicted_work,
         "open_disputes": open_disputes,
         "attestations": status.audits.attestations,
         "earned": amounts(|member| member.funds.total()),

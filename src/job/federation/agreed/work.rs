@@ -5,14 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::ScratchDir;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{self, ChainFile};
 use neuroshard_protocol::{
-    CodeKind, Conviction, DataSource, Ledger, LedgerEvent, SpanId, VolunteerTotals,
+    Amendment, BlobRef, Block, CodeKind, Conviction, DataSource, Ledger, LedgerEvent, Payload,
+    Seat, SpanId, VolunteerTotals,
 };
-use neuroshard_train::train::provenance::{AgreedSnapshot, ChainSummary, FalseUpdate};
+use neuroshard_train::train::provenance::{
+    AgreedSnapshot, ChainSummary, ConvictedWork, DatasetShare, rounds_in_model,
+};
 
 use super::model::RoundMixture;
 use crate::job::Error;
@@ -26,6 +30,9 @@ pub const CHAIN_FILE: &str = "chain";
 pub(crate) struct ModelWork {
     end: u64,
     tokens_per_batch: u64,
+    /// The bundle of the genesis file's dataset, and the hash of its tokens.
+    first_bundle: Option<BlobRef>,
+    first_dataset: Option<Hash>,
     /// The first round that closes in the chain.
     first_round: u64,
     /// The last block that has anything about these rounds.
@@ -39,14 +46,18 @@ pub(crate) struct ModelWork {
     mixtures: BTreeMap<u64, Vec<DataSource>>,
     /// From the round that each rollback has restored to the one that it has cancelled.
     rollbacks: Vec<Range<u64>>,
-    /// Each with the height of its conviction, or else of the chain's first ledger.
-    false_updates: Vec<(u64, FalseUpdate)>,
+    /// Each with its height, or else that of the chain's first ledger. These go on after `end`,
+    /// because a later conviction casts doubt on a member's earlier work.
+    convictions: Vec<(u64, Conviction)>,
+    /// What each amendment has changed, with the first round that follows it.
+    pub amendments: Vec<(u64, String)>,
 }
 
 /// An update of a closed round.
 pub(crate) struct CountedUpdate {
     pub round: u64,
     pub span: SpanId,
+    pub seat: Seat,
     pub batches: u64,
     is_private: bool,
     code: Option<CodeKind>,
@@ -61,9 +72,15 @@ impl ModelWork {
             path = scratch.path().join(CHAIN_FILE);
             node::export_chain(dir, &genesis.to_toml(), &path)?;
         }
-        let mut work =
-            Self { end, tokens_per_batch: genesis.tokens_per_batch(), ..Self::default() };
-        if work.follow(&path).map_err(FederationError::from)? < end {
+        let federation = &genesis.federation;
+        let mut work = Self {
+            end,
+            tokens_per_batch: genesis.tokens_per_batch(),
+            first_bundle: federation.data_bundle,
+            first_dataset: federation.dataset,
+            ..Self::default()
+        };
+        if work.follow(&path, genesis).map_err(FederationError::from)? < end {
             let reason = format!("it ends before round {end}; export a longer one");
             return Err(Error::invalid("the chain", reason));
         }
@@ -83,16 +100,15 @@ impl ModelWork {
     }
 
     /// Returns the open round at the end of the chain.
-    fn follow(&mut self, path: &Path) -> Result<u64, ChainError> {
+    fn follow(&mut self, path: &Path, genesis: &Genesis) -> Result<u64, ChainError> {
         let mut chain = ChainFile::open(path)?;
         let mut ledger = chain.base.clone();
         self.first_round = ledger.open_round();
         self.height = ledger.height();
-        for conviction in ledger.convictions().recent() {
-            self.add_conviction(conviction, ledger.height());
-        }
+        self.convictions.extend(ledger.convictions().recent().iter().map(|it| (self.height, *it)));
         while let Some((block, _)) = chain.next_block()? {
             let (next, events) = ledger.apply(&block)?;
+            self.add_amendments(&events, &block, &ledger, genesis);
             ledger = next;
             self.add_block(&events, &ledger);
         }
@@ -114,6 +130,7 @@ impl ModelWork {
                     self.updates.extend(closed.updates.iter().map(|update| CountedUpdate {
                         round,
                         span: SpanId { first: update.receipt.span_start, author: update.member },
+                        seat: update.seat,
                         batches: closed.plan.steps.saturating_mul(update.receipt.batches.into()),
                         is_private: update.receipt.result.execution_key.is_none(),
                         code: update.code,
@@ -125,9 +142,7 @@ impl ModelWork {
                 LedgerEvent::RolledBack { cancelled, to } if cancelled < self.end => {
                     self.rollbacks.push(to..cancelled);
                 }
-                LedgerEvent::Convicted(conviction) if conviction.round < self.end => {
-                    self.add_conviction(&conviction, height);
-                }
+                LedgerEvent::Convicted(conviction) => self.convictions.push((height, conviction)),
                 _ => continue,
             }
             self.height = height;
@@ -141,36 +156,57 @@ impl ModelWork {
         }
     }
 
-    fn add_conviction(&mut self, conviction: &Conviction, height: u64) {
-        if conviction.offence.proves_update_false() {
-            let update = FalseUpdate {
-                author: conviction.member,
-                round: conviction.round,
-                rounds_in_model: Vec::new(),
-            };
-            self.false_updates.push((height, update));
+    /// Words the amendments that `block` has brought about, against the ledger `before` it.
+    fn add_amendments(
+        &mut self,
+        events: &[LedgerEvent],
+        block: &Block,
+        before: &Ledger,
+        genesis: &Genesis,
+    ) {
+        for event in events {
+            let LedgerEvent::Amended { id, from } = *event else { continue };
+            if from > self.end {
+                continue;
+            }
+            let backed = block.transactions.iter().filter_map(|it| match &it.payload {
+                Payload::Back { amendment, .. } => Some(&**amendment),
+                _ => None,
+            });
+            let mut known = before.proposals().iter().map(|it| &it.amendment).chain(backed);
+            let describe = |it: &Amendment| it.describe(before, &|key| genesis.member_name(key));
+            let changes = known.find(|it| it.id() == id).map(describe).unwrap_or_default();
+            self.amendments.push((from, changes.join("; ")));
         }
     }
 
     /// The rounds that lead to the model, in order. Each range starts from the state in which the
     /// one before it ends.
     pub fn rounds(&self) -> Vec<Range<u64>> {
-        self.rounds_known_from(0)
+        rounds_in_model(&self.rollbacks, self.end)
     }
 
-    /// The same for a reader whose chain begins in `first_round`, and lacks earlier rollbacks.
-    fn rounds_known_from(&self, first_round: u64) -> Vec<Range<u64>> {
-        let mut ranges = Vec::new();
-        let mut end = self.end;
-        for undone in self.rollbacks.iter().rev() {
-            if (first_round..end).contains(&undone.end) {
-                ranges.push(undone.end + 1..end);
-                end = undone.start;
+    /// The tokens that the model has read of each dataset from `first_round` on, in the order of
+    /// their first use. `None` stands for a genesis dataset without a bundle.
+    pub fn tokens_by_dataset(&self, first_round: u64) -> Vec<(Option<BlobRef>, u64)> {
+        let mut datasets = Vec::<(Option<BlobRef>, u64)>::new();
+        let mut add = |bundle, tokens: u64| match datasets.iter_mut().find(|it| it.0 == bundle) {
+            Some((_, sum)) => *sum = sum.saturating_add(tokens),
+            None => datasets.push((bundle, tokens)),
+        };
+        for update in self.updates().filter(|it| it.round >= first_round && !it.is_private) {
+            let tokens = update.batches.saturating_mul(self.tokens_per_batch);
+            let Some(RoundMixture { sources, .. }) = self.mixture_in(update.round) else {
+                add(self.first_bundle, tokens);
+                continue;
+            };
+            let all: u128 = sources.iter().map(|source| u128::from(source.weight)).sum();
+            for source in sources {
+                let share = u128::from(tokens) * u128::from(source.weight) / all.max(1);
+                add(Some(source.bundle), share as u64);
             }
         }
-        ranges.push(0..end);
-        ranges.reverse();
-        ranges
+        datasets
     }
 
     /// The mixture of datasets in `round`, if it has one.
@@ -212,11 +248,21 @@ impl ModelWork {
         }
         let mut snapshots = self.snapshots.range(first_round..).map(|(_, agreed)| *agreed);
         summary.snapshot = snapshots.rfind(|(at, _)| *at <= height).map(|(_, snapshot)| snapshot);
-        let rounds = self.rounds_known_from(first_round);
-        for (at, update) in &self.false_updates {
-            if *at <= height && rounds.iter().any(|range| range.contains(&update.round)) {
-                summary.false_updates.push(update.clone());
-            }
+        for (bundle, tokens) in self.tokens_by_dataset(first_round) {
+            let hash = bundle.map(|id| id.hash).or(self.first_dataset);
+            summary.datasets.extend(hash.map(|hash| DatasetShare { hash, tokens }));
+        }
+        let rounds = self.rounds();
+        for (_, conviction) in self.convictions.iter().filter(|(at, _)| *at <= height) {
+            let work = ConvictedWork {
+                author: conviction.member,
+                round: conviction.round,
+                is_proven_false: conviction.offence.proves_update_false(),
+                rounds_in_model: Vec::new(),
+            };
+            let own = self.updates.iter().filter(|update| update.seat == conviction.seat);
+            let counted = own.map(|update| update.round).filter(|round| *round >= first_round);
+            summary.convictions.push(work.with_rounds(counted, &rounds));
         }
         summary
     }
@@ -224,29 +270,55 @@ impl ModelWork {
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::crypto::PeerId;
+    use neuroshard_protocol::Offence;
+
     use super::*;
 
-    #[test]
-    fn a_rollback_may_undo_an_earlier_one_or_restore_what_that_has_undone() {
-        let rounds = |rollbacks| ModelWork { end: 20, rollbacks, ..ModelWork::default() }.rounds();
-        assert_eq!(rounds(vec![4..9, 12..15]), [0..4, 10..12, 16..20]);
-        assert_eq!(rounds(vec![4..9, 2..15]), [0..2, 16..20]);
-        assert_eq!(rounds(vec![4..9, 8..19]), [0..8, 20..20]);
+    /// Two members train in rounds 0 to 9, and the second changes its key in round 2.
+    fn work(rollbacks: Vec<Range<u64>>) -> ModelWork {
+        let mut work = ModelWork { end: 10, tokens_per_batch: 8, rollbacks, ..Default::default() };
+        for (round, seat) in (0..10).flat_map(|round| [(round, 0), (round, 1)]) {
+            let author = PeerId::from_index(if round < 2 { seat } else { 2 * seat });
+            work.updates.push(CountedUpdate {
+                round,
+                span: SpanId { first: round, author },
+                seat: Seat(seat as u32),
+                batches: 1,
+                is_private: false,
+                code: None,
+            });
+        }
+        work
     }
 
     #[test]
-    fn a_conviction_is_named_until_a_rollback_undoes_its_round() {
-        let named = |rollbacks, first_round, height| {
-            let author = neuroshard_base::crypto::PeerId::from_index(1);
-            let false_updates =
-                vec![(50, FalseUpdate { author, round: 5, rounds_in_model: vec![] })];
-            let work = ModelWork { end: 20, rollbacks, false_updates, ..ModelWork::default() };
-            work.summarize(first_round, height).false_updates.len()
+    fn a_conviction_names_the_rounds_of_its_seat_that_no_rollback_has_undone() {
+        let mut work = work(vec![4..6, 8..9]);
+        let conviction = Conviction {
+            seat: Seat(1),
+            member: PeerId::from_index(2),
+            round: 12,
+            offence: Offence::TimedOut,
+            proof: None,
+            forfeited: 0,
         };
-        assert_eq!(named(vec![6..9, 12..15], 0, 50), 1);
-        assert_eq!(named(vec![6..9, 12..15], 0, 49), 0);
-        assert_eq!(named(vec![0..9, 12..15], 0, 50), 0);
-        // The audit must agree with an exporter whose chain begins after the rollback.
-        assert_eq!(named(vec![0..9, 12..15], 10, 50), 1);
+        work.convictions.push((50, conviction));
+        assert_eq!(work.summarize(0, 49).convictions, []);
+        assert_eq!(work.summarize(0, 50).convictions[0].rounds_in_model, [0..4, 7..8]);
+        // The audit must agree with an exporter whose chain begins later.
+        assert_eq!(work.summarize(3, 50).convictions[0].rounds_in_model, [3..4, 7..8]);
+    }
+
+    #[test]
+    fn the_tokens_of_a_round_are_divided_by_its_mixture() {
+        let bundle = |byte| BlobRef { hash: Hash([byte; 32]), size_bytes: 1 };
+        let source =
+            |byte, weight| DataSource { bundle: bundle(byte), weight, contributor: Seat(0) };
+        let mut work = ModelWork { first_bundle: Some(bundle(1)), ..work(vec![4..6, 8..9]) };
+        work.mixtures.insert(3, vec![source(1, 1), source(2, 3)]);
+        work.mixtures.insert(8, vec![source(3, 1)]);
+        let expected = [(Some(bundle(1)), 3 * 16 + 2 * 4), (Some(bundle(2)), 2 * 12)];
+        assert_eq!(work.tokens_by_dataset(0), expected);
     }
 }

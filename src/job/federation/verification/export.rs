@@ -95,7 +95,7 @@ impl ArchivedExport<'_> {
                 format!("the chain does not confirm the manifest's tokens, {}", claimed.tokens);
             report.differences.push(text);
         }
-        if found.false_updates != claimed.false_updates {
+        if found.convictions != claimed.convictions {
             report.differences.push("the manifest's convictions are not the chain's".to_owned());
         }
         if found.snapshot != claimed.snapshot {

@@ -65,6 +65,8 @@ pub(super) fn example() -> NodeStatus {
         next_round: 3,
         proposals: Vec::new(),
         convictions: Vec::new(),
+        convicted_work: Vec::new(),
+        rounds_in_model: Vec::new(),
         work: WorkTotals::default(),
         contribution: CONTRIBUTION,
         funds: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },

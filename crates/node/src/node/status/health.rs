@@ -149,7 +149,7 @@ impl NodeStatus {
             _ => self
                 .stall(commands)
                 .or_else(|| self.wasted_work())
-                .unwrap_or_else(|| state("training").detail(self.explain_wait())),
+                .unwrap_or_else(|| self.explain_training(state("training"), commands)),
         }
     }
 

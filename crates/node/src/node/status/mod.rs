@@ -15,6 +15,7 @@ pub(super) mod overview;
 pub(super) mod page;
 mod pool;
 pub(super) mod reporter;
+mod rollback;
 mod round_log;
 mod stalls;
 mod stop_time;
@@ -25,6 +26,7 @@ mod watchdog;
 pub(super) mod work;
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
@@ -43,6 +45,7 @@ use neuroshard_base::files;
 use neuroshard_base::metrics::StepRecord;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::{Seat, VolunteerTotals};
+use neuroshard_train::train::provenance::ConvictedWork;
 use serde::{Deserialize, Serialize};
 use work::WorkTotals;
 
@@ -126,6 +129,10 @@ pub struct NodeStatus {
     pub audits: AuditsStatus,
     /// Every conviction so far, newest last.
     pub convictions: Vec<ConvictionStatus>,
+    /// What each of them has left in the model, in the rounds that this node has seen.
+    pub convicted_work: Vec<ConvictedWork>,
+    /// The closed rounds that no rollback has undone.
+    pub rounds_in_model: Vec<Range<u64>>,
     /// How much work has counted, and how much of it was checked.
     pub work: WorkTotals,
     /// This member's total contribution.

@@ -1,6 +1,5 @@
 //! The human-readable status, shared by the dashboard and `status`.
 
-use neuroshard_base::event::Event;
 use neuroshard_base::units::{format_duration, format_si};
 pub use neuroshard_page::{Fact, Severity};
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
@@ -285,8 +284,8 @@ impl NodeStatus {
                 .detail("the share of the others' tokens that this member has replayed itself")
         });
         let open = audits.open.iter().map(|audit| self.open_audit(audit));
-        let convicted = self.convictions.iter().rev().take(SHOWN_EVENTS).map(|conviction| {
-            let notice = conviction.notice();
+        let convicted = self.convictions.iter().rev().map(|conviction| {
+            let notice = self.conviction_notice(conviction);
             let fact = Fact::new("slashed", notice.text).detail(notice.details.join("; "));
             Fact { command: notice.command.map(|command| command.line), ..fact }
         });

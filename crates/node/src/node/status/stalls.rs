@@ -69,15 +69,32 @@ impl NodeStatus {
         Some(if self.wait == RoundWait::History {
             fact.detail(why)
         } else if awaits(AwaitedPart::LostUpdate) || awaits(AwaitedPart::Upload) {
-            // An amendment must change something, and this adds a single batch.
-            let tokens = self.total_tokens.saturating_add(1);
-            let amend = format!("{} --set federation.tokens={tokens}", commands.propose);
             let is_lost = awaits(AwaitedPart::LostUpdate);
             let why = if is_lost { why } else { format!("{why}; {}", self.explain_upload()) };
-            fact.detail(format!("{why}; {UPDATE_LOST}")).fix_with(&amend)
+            self.offer_to_end_round(fact, &why, commands)
         } else {
             fact.detail(format!("{why}; {TRAINER_STALLED}"))
         })
+    }
+
+    /// Adds to the `state` of a node without a stall what its round waits for. Only its author can
+    /// know that an update is lost, and a stall is noticed late until rounds have been timed. So a
+    /// round that has long needed an upload names the remedy already.
+    pub(super) fn explain_training(&self, state: Fact, commands: &StartCommands) -> Fact {
+        let opened = self.rounds.last().map_or(0, |done| done.time).max(self.started);
+        let needs_upload = matches!(self.wait, RoundWait::Quorum { .. })
+            && self.missing.iter().any(|(_, part)| *part == AwaitedPart::Upload);
+        if needs_upload && self.time.saturating_sub(opened) > SLOW_UPLOAD_SECONDS {
+            return self.offer_to_end_round(state, &self.explain_wait(), commands);
+        }
+        state.detail(self.explain_wait())
+    }
+
+    fn offer_to_end_round(&self, state: Fact, why: &str, commands: &StartCommands) -> Fact {
+        // An amendment must change something, and this adds a single batch.
+        let tokens = self.total_tokens.saturating_add(1);
+        let amend = format!("{} --set federation.tokens={tokens}", commands.propose);
+        state.detail(format!("{why}; {UPDATE_LOST}")).fix_with(&amend)
     }
 
     /// At which end an upload is stuck. Only a validator that has the update clears its author.
@@ -153,6 +170,7 @@ fn firewall_command(port: u16) -> Option<String> {
 /// The fraction rises to a third with the fourth trainer, and only a vote lowers it again.
 pub(super) const FRACTION: &str = "members that trust each other need fewer trainers after \
     `federation propose --set federation.byzantine_fraction=0`";
+const SLOW_UPLOAD_SECONDS: u64 = 20;
 const TRAINER_STALLED: &str = "read the output of those members, and restart one that hangs";
 const UPDATE_LOST: &str = "if an update is lost for good, any amendment ends the round without it";
 const ALL_CONNECTED: &str = "a validator that does not vote may be behind or may have lost its \

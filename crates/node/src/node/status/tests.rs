@@ -326,6 +326,19 @@ fn a_halt_names_the_validators_at_fault_even_if_they_are_connected() {
 }
 
 #[test]
+fn a_round_that_has_long_needed_an_upload_names_the_remedy_before_it_counts_as_stalled() {
+    let missing = vec![(PeerId::from_index(4), AwaitedPart::Upload)];
+    let wait = RoundWait::Quorum { ready: 0.5, needed: 0.67, lacks_trainers: false };
+    let mut status = NodeStatus { missing, wait, rounds: Vec::new(), ..example() };
+    status.started = status.time - 5;
+    assert_eq!(fact(&status, "phase").command, None);
+    status.started = status.time - 60;
+    let state = fact(&status, "phase");
+    assert_eq!(state.command.unwrap(), "propose --set federation.tokens=90001");
+    assert_eq!(state.severity, Severity::Good, "a large update takes that long too");
+}
+
+#[test]
 fn an_update_that_cannot_arrive_is_named_with_its_remedy_on_both_sides() {
     let own =
         NodeStatus { missing: vec![(example().member, AwaitedPart::LostUpdate)], ..example() };

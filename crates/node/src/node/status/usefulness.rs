@@ -41,17 +41,6 @@ impl NodeStatus {
             .filter(|it| is_needed && it.kind == kind && last_update <= Some(it.round))
     }
 
-    /// Removing a cheater leaves its work in the model, and only the operators can undo that.
-    pub(super) fn rollback_notice(&self, commands: &StartCommands) -> Option<Fact> {
-        let round = self.work.false_round?;
-        let fact = Fact::new("decide", "on a rollback").detail(format!(
-            "the model contains work from round {round} that was proven false, so it fails its \
-             audit. Earlier work of the same member may be false too"
-        ));
-        let command = format!("{} --rollback {round}", commands.propose);
-        Some(fact.with_severity(Severity::Warning).fix_with(&command))
-    }
-
     /// A warning for a day after a hardware fault.
     pub(super) fn fault_notice(&self) -> Option<Fact> {
         let incident = self.incident.as_ref().filter(|it| {

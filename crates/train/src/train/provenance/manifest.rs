@@ -2,17 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
-use std::ops::Range;
 use std::path::Path;
 
-use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{Lineage, RunOrigin, public_name};
+use super::{ConvictedWork, Lineage, RunOrigin, public_name};
 use crate::checkpoint::ARITHMETIC;
 use crate::export::{DEFAULT_FILE_BYTES, Error, ExportDtype};
 use crate::train::Profile;
@@ -122,47 +121,41 @@ pub struct ChainSummary {
     pub datasets: Vec<DatasetShare>,
     /// The last snapshot that the model builds on.
     pub snapshot: Option<AgreedSnapshot>,
-    /// The convictions whose rounds no rollback has undone, oldest first.
-    pub false_updates: Vec<FalseUpdate>,
+    /// Every conviction, oldest first.
+    pub convictions: Vec<ConvictedWork>,
 }
 
 /// A dataset of a federation, and its part of the tokens in the model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DatasetShare {
-    pub root: Hash,
+    /// The hash of its bundle, by which the chain knows it, or else that of its tokens.
+    pub hash: Hash,
     /// The tokens of each round, divided by the weights of that round's mixture.
     pub tokens: u64,
 }
 
-/// An update for which its author was convicted, by a fraud proof or a concession.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct FalseUpdate {
-    pub author: PeerId,
-    pub round: u64,
-    /// All rounds of that author whose updates are in the model, in order.
-    pub rounds_in_model: Vec<Range<u64>>,
-}
-
 impl FederationOrigin {
-    /// Names the convictions whose work is in the model, if there are any.
+    /// Names every conviction, and what remains of that member's work. `None` without convictions.
     pub fn conviction_warning(&self) -> Option<String> {
-        let chain = self.chain.as_ref()?;
-        let oldest = chain.false_updates.iter().map(|update| update.round).min()?;
-        let describe = |update: &FalseUpdate| {
-            format!("round {} of the member {:.16}", update.round, update.author.to_string())
-        };
-        let mut text = format!(
-            "This model contains work that was proven false, and whose author was convicted: {}. \
-             Other work of the same author may be false too, and the model will fail its audit.",
-            Vec::from_iter(chain.false_updates.iter().map(describe)).join("; ")
-        );
-        if oldest < chain.first_round {
-            let first = chain.first_round;
-            text += &format!(" A rollback before round {first} would not be known here.");
+        let chain = self.chain.as_ref().filter(|chain| !chain.convictions.is_empty())?;
+        let mut sentences = Vec::new();
+        for work in &chain.convictions {
+            let name = format!("The member {:.16}", work.author.to_string());
+            sentences.push(work.describe(&name) + ".");
         }
-        Some(text)
+        if chain.convictions.iter().any(ConvictedWork::has_false_update) {
+            let text =
+                "So this model contains work that was proven false, and will fail its audit.";
+            sentences.push(text.to_owned());
+        }
+        if chain.first_round > 0 {
+            let first = chain.first_round;
+            sentences.push(format!(
+                "The rounds before {first} were not at hand, and may have left more of such work."
+            ));
+        }
+        Some(sentences.join(" "))
     }
 }
 

@@ -4,6 +4,7 @@
 //! them.
 
 mod card;
+mod convictions;
 mod lineage;
 mod location;
 mod manifest;
@@ -12,11 +13,12 @@ mod run_origin;
 use std::path::Path;
 
 pub use card::license_metadata;
+pub use convictions::{ConvictedWork, describe_rounds, rounds_in_model};
 pub use lineage::Lineage;
 pub use location::{CARD_FILE, ExportLocation};
 pub use manifest::{
     AgreedSnapshot, ChainSummary, DatasetShare, ExportFormat, ExportManifest, ExportedFile,
-    ExportedWeights, FalseUpdate, FederationOrigin, ModelOrigin, TokenCounts,
+    ExportedWeights, FederationOrigin, ModelOrigin, TokenCounts,
 };
 use neuroshard_base::files::{self, StagedDir};
 pub use run_origin::{DatasetIdentity, RunOrigin, public_name};

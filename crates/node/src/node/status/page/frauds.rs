@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use neuroshard_base::event::Event;
 use neuroshard_base::files;
 use neuroshard_base::shell::quote;
 use neuroshard_base::units::format_si;
@@ -81,7 +80,7 @@ impl FederationRecord {
 
     fn fraud(&self, conviction: &ConvictionStatus) -> FraudBanner {
         let file = self.proof_file(conviction);
-        let mut notice = conviction.notice();
+        let mut notice = self.status.conviction_notice(conviction);
         if conviction.proof_hash.is_some() && file.is_none() {
             notice = notice.detail("this node has no copy of the proof");
         }

@@ -1,20 +1,23 @@
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::ops::Range;
 use std::time::Instant;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::dispute::{DisputedPart, TraceLevel};
 use neuroshard_page::{PageLink, RoundCell};
 use neuroshard_protocol::{Amount, Offence, Seat};
+use neuroshard_train::train::provenance::ConvictedWork;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::*;
 use crate::node::status::example;
+use crate::node::status::losses::RestorePointStatus;
 use crate::node::{
-    ConvictionStatus, KeptProof, NodePhase, ProposalStatus, RoundWait, Severity, Standing,
-    WORK_FILE, WorkTotals,
+    ConvictionStatus, KeptProof, MemberStatus, NodePhase, ProposalStatus, RoundWait, Severity,
+    Standing, WORK_FILE, WorkTotals,
 };
 
 const NOW: u64 = 1_000_004;
@@ -26,6 +29,7 @@ fn commands() -> StartCommands {
         node: "start node".into(),
         trainer: "start trainer".into(),
         vote: "vote".into(),
+        propose: "propose".into(),
         invite: "invite".into(),
         chat: "chat now".into(),
         resume: "resume now".into(),
@@ -192,8 +196,38 @@ fn the_most_severe_duty_is_shown_with_its_command() {
     assert_eq!(duty(&finished), expect("No", "chat now"));
     status.stops_at = Some(NOW);
     assert_eq!(duty(&status), expect("No", "chat now"));
-    status.work.false_round = Some(2);
-    assert_eq!(duty(&status).0, "Yes: decide on a rollback");
+}
+
+#[test]
+fn a_rollback_is_offered_while_the_weights_have_work_that_is_in_doubt() {
+    let mut status = FederationRecord::read(directory().path()).unwrap().status;
+    let MemberStatus { id: author, seat, .. } = status.members[3];
+    status.convictions[0].seat = seat;
+    let point = |round| RestorePointStatus { round, training_loss: None, heldout_loss: None };
+    status.losses.restore_points = [6, 12, 18].map(point).into();
+    status.rounds_in_model = vec![0..8, 10..20];
+    let mut offer = |offence: Offence, standing, rounds_in_model: [Range<u64>; 2]| {
+        let is_proven_false = offence.proves_update_false();
+        let rounds_in_model = rounds_in_model.into();
+        status.convicted_work =
+            vec![ConvictedWork { author, round: 14, is_proven_false, rounds_in_model }];
+        status.convictions[0].offence = offence;
+        status.convictions[0].round = 14;
+        status.members[3].standing = standing;
+        status.duty(&commands(), NOW).command.unwrap_or_default()
+    };
+    let rollback = "propose --rollback 6";
+    assert_eq!(offer(Offence::FalseTraining, Standing::Removed, [7..8, 10..15]), rollback);
+    // An audit is only a sample, so undoing the false round does not clear the earlier ones.
+    assert_eq!(offer(Offence::FalseTraining, Standing::Removed, [7..8, 10..12]), rollback);
+    // A cheater can stall instead of facing a proof.
+    assert_eq!(offer(Offence::TimedOut, Standing::Suspended, [7..8, 10..15]), rollback);
+    // The members have decided to trust one whom they have reinstated.
+    assert_eq!(offer(Offence::TimedOut, Standing::Active, [7..8, 10..15]), "");
+    assert_eq!(offer(Offence::Conceded, Standing::Active, [7..8, 10..12]), "");
+    let only_the_false_round = "propose --rollback 12";
+    assert_eq!(offer(Offence::Conceded, Standing::Active, [7..8, 10..15]), only_the_false_round);
+    assert_eq!(offer(Offence::DoubleVote, Standing::Removed, [7..8, 10..15]), "");
 }
 
 #[test]

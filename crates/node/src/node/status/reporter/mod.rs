@@ -310,6 +310,8 @@ impl Reporter {
             proposals: ProposalStatus::all(ledger, &|id| self.name(id)),
             audits: self.audits.clone(),
             convictions: self.work.convictions(ledger, view.proofs, |id| name_in(&self.names, id)),
+            convicted_work: self.work.convicted_work(ledger),
+            rounds_in_model: self.work.rounds_in_model(ledger),
             work: self.work.totals(ledger),
             contribution: self.rounds.contribution(ledger),
             funds: FundsStatus::new(ledger, &self.member),

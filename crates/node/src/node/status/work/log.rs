@@ -1,6 +1,7 @@
 //! Turns what a node learns into entries, and appends them to its log.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::Path;
 
 use neuroshard_base::crypto::{Hash, PeerId};
@@ -12,6 +13,7 @@ use neuroshard_protocol::{
     AcceptedUpdate, AuditState, BlobRef, ClosedRound, Conviction, Ledger, LedgerEvent, Member,
     Offence, Party, PlaceId, Seat, SpanId,
 };
+use neuroshard_train::train::provenance::{ConvictedWork, rounds_in_model};
 
 use super::{
     Counted, Entry, MAX_PLACE_ROWS, Mark, RowOwner, VERSION, WORK_FILE, WorkHistory, WorkTotals,
@@ -268,6 +270,16 @@ impl WorkLog {
         self.history.convictions.clone()
     }
 
+    /// The closed rounds that no rollback has undone.
+    pub fn rounds_in_model(&self, ledger: &Ledger) -> Vec<Range<u64>> {
+        rounds_in_model(&self.history.rollbacks, ledger.open_round())
+    }
+
+    /// What each of the [`Self::convictions`] has left in the model.
+    pub fn convicted_work(&self, ledger: &Ledger) -> Vec<ConvictedWork> {
+        self.history.convicted_work(&self.rounds_in_model(ledger))
+    }
+
     /// Gives each invited member a row, and keeps its name for when it has left.
     pub fn follow_members(&mut self, members: &[MemberStatus]) {
         for member in members.iter().filter(|member| !member.is_volunteer) {
@@ -306,7 +318,6 @@ impl WorkLog {
             updates: counted.updates,
             down_weighted_updates: self.history.down_weighted_updates,
             missed_rounds: ledger.open_round().saturating_sub(seen_rounds),
-            false_round: self.history.false_round(),
         }
     }
 

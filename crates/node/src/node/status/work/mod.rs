@@ -17,6 +17,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::json_lines::LineCursor;
 use neuroshard_page::RoundCell;
 use neuroshard_protocol::{PlaceId, Seat};
+use neuroshard_train::train::provenance::ConvictedWork;
 use serde::{Deserialize, Serialize};
 
 use super::NodeStatus;
@@ -45,8 +46,6 @@ pub struct WorkTotals {
     pub down_weighted_updates: u64,
     /// The closed rounds that this node has not seen.
     pub missed_rounds: u64,
-    /// The oldest round in the model for which an invited member was convicted of false work.
-    pub false_round: Option<u64>,
 }
 
 impl NodeStatus {
@@ -341,15 +340,21 @@ impl WorkHistory {
         })
     }
 
-    /// See [`WorkTotals::false_round`].
-    fn false_round(&self) -> Option<u64> {
-        // A node that has joined after a round may also have missed its rollback.
-        let is_seen = |it: &ConvictionStatus| {
-            self.row(RowOwner::Member(it.seat)).is_some_and(|row| row.index(it.round).is_some())
+    /// What each conviction has left in a model with these `rounds`.
+    fn convicted_work(&self, rounds: &[Range<u64>]) -> Vec<ConvictedWork> {
+        let work = |conviction: &ConvictionStatus| {
+            let row = self.row(RowOwner::Member(conviction.seat));
+            let marks = row.into_iter().flat_map(|row| (row.first_round..).zip(&row.marks));
+            let counted = marks.filter(|(_, mark)| mark.has(Mark::COUNTED));
+            let work = ConvictedWork {
+                author: conviction.id,
+                round: conviction.round,
+                is_proven_false: conviction.proves_round_false(),
+                rounds_in_model: Vec::new(),
+            };
+            work.with_rounds(counted.map(|(round, _)| round), rounds)
         };
-        let proven = self.convictions.iter().filter(|it| it.proves_round_false() && is_seen(it));
-        let is_undone = |round: &u64| self.rollbacks.iter().any(|undone| undone.contains(round));
-        proven.map(|it| it.round).filter(|round| !is_undone(round)).min()
+        self.convictions.iter().map(work).collect()
     }
 
     pub fn row(&self, owner: RowOwner) -> Option<&WorkRow> {

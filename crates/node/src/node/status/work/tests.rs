@@ -10,6 +10,7 @@ use neuroshard_protocol::{
     AcceptedUpdate, Amendment, BlobRef, ClosedRound, Conviction, Ledger, LedgerEvent, Offence,
     Payload, SpanId, UpdateReceipt, WorkResult,
 };
+use neuroshard_train::train::provenance::rounds_in_model;
 use tempfile::TempDir;
 
 use super::*;
@@ -152,7 +153,10 @@ fn only_a_proof_or_a_concession_makes_a_round_false() {
     assert!(run.log.history.has_false_update_in_model());
     run.note(LedgerEvent::RolledBack { cancelled: 4, to: 3 });
     assert!(!run.log.history.has_false_update_in_model());
-    assert_eq!(run.log.history.false_round(), Some(1), "an audit fails for that one too");
+    let left = run.log.history.convicted_work(&rounds_in_model(&run.log.history.rollbacks, 5));
+    let has_false_update = Vec::from_iter(left.iter().map(|work| work.has_false_update()));
+    assert_eq!(has_false_update, [false, false, false, false, true], "even if down-weighted");
+    assert_eq!(left[4].rounds_in_model, [0..1, 2..3]);
     assert_eq!(run.picture(), ["uuuu-", "uuuX-", "u-Xd-"]);
     // The ledger has none of them, as if it had forgotten them.
     run.restart();
