@@ -83,10 +83,6 @@ def u64(*numbers):
     return struct.pack(f"<{len(numbers)}Q", *numbers)
 
 
-def text(s):
-    return u64(len(s.encode())) + s.encode()
-
-
 def merkle(leaves):
     if len(leaves) == 1:
         return leaves[0]
@@ -196,6 +192,32 @@ def sign(secret, message):
     return public, big_r + ((r + k * a) % Q).to_bytes(32, "little")
 
 
+NONE = FALSE = b"\0"
+
+
+def u32(number):
+    return struct.pack("<I", number)
+
+
+def string(value):
+    return u32(len(value.encode())) + value.encode()
+
+
+def some(value):
+    return b"\1" + value
+
+
+def recipe_hash():
+    """The first 15 rows of one file from the Hub, with a given tokenizer."""
+    hub = string("a/b") + string("c0") + some(string("en")) + NONE
+    options = (u64(0) + some(string("</s>")) + FALSE + FALSE + NONE + FALSE + some(hub) + some(u64(15)) + b"\0"
+               + u64(1 << 26) + some(u64(2049)) + u64(0) + some(u64(2048)) + u64(4, 7) + FALSE + FALSE)
+    file = string("jsonl") + u64(77) + bytes(range(32)) + NONE
+    inputs = (u32(1) + string("a/b.jsonl") + file + some(b"\0" + string("text")) + b"\0"
+              + string("CC0-1.0") + string("caf\u00e9"))
+    return hashed("preparation", u32(3) + options + some(bytes([9] * 32)) + NONE + inputs)
+
+
 def main():
     out = ["# Made by scripts/golden/make_genesis.py."]
     payloads = []
@@ -210,10 +232,8 @@ def main():
         payloads.append(data)
         starts.append(start)
         start += count
-    filters = u64(1) + text("exact-duplicate") + struct.pack("<I", 1) + u64(3)
-    inputs = (u64(1) + text("a/b.jsonl") + u64(77) + bytes(range(32)) + u64(12)
-              + text("jsonl") + text("text") + text("CC0-1.0") + text("caf\u00e9"))
-    provenance = hashed("provenance", filters + inputs)
+    filters = u32(1) + string("exact-duplicate") + u32(1) + u64(3)
+    provenance = hashed("provenance", recipe_hash() + u32(1) + u64(12) + filters + NONE)
     facts = bytes([9] * 32) + struct.pack("<I", 2) + u64(300, start, 12, 2049, 4, 7, 3) + provenance
     root = hashed("dataset root", struct.pack("<I", 2) + facts + merkle(leaves))
     out.append(f"root {root.hex()}")

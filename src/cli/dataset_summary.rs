@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use neuroshard_data::{InputEntry, Manifest};
+use neuroshard_data::{HubSource, InputEntry, Manifest, Report};
 
 use super::Failure;
 use super::output::Stdout;
@@ -33,24 +33,27 @@ pub fn print(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(), Fa
             split.heldout_one_in, split.block_tokens, split.seed
         ))?;
     }
-    crate::cli::prepare::print_splits(manifest, out)?;
-    for filter in &manifest.filters {
-        out.line(format_args!(
-            "left out     {} ({}, version {})",
-            filter.dropped, filter.name, filter.version
-        ))?;
+    super::dataset_report::print(&Report::load(dir, manifest), out)?;
+    let recipe = &manifest.recipe;
+    out.line(format_args!("recipe       {}", recipe.hash()))?;
+    if let Some(HubSource { repository, commit, subset, split }) = &recipe.options.hub {
+        let mut text = format!("{repository}@{commit}");
+        for (name, value) in [("subset", subset), ("split", split)] {
+            text.extend(value.as_ref().map(|value| format!(", {name} {value}")));
+        }
+        out.line(format_args!("from         {}", text.escape_debug()))?;
     }
-    manifest.inputs.iter().try_for_each(|input| show_input(input, out))
+    let mut inputs = recipe.inputs.iter().zip(&manifest.documents_by_input);
+    inputs.try_for_each(|(input, documents)| show_input(input, *documents, out))
 }
 
-fn show_input(input: &InputEntry, out: &mut Stdout) -> Result<(), Failure> {
-    out.line(format_args!("input        {:?} {} bytes", input.name, input.bytes))?;
-    out.line(format_args!("  hash       {}", input.hash))?;
-    let origin = &input.origin;
-    let field =
-        if origin.field.is_empty() { String::new() } else { format!(" {:?}", origin.field) };
-    out.line(format_args!("  read as    {}{field}, {} documents", origin.kind, origin.documents))?;
-    for (name, text) in [("licence", &origin.licence), ("source", &origin.source)] {
+fn show_input(input: &InputEntry, documents: u64, out: &mut Stdout) -> Result<(), Failure> {
+    out.line(format_args!("input        {:?} {} bytes", input.name, input.file.bytes))?;
+    out.line(format_args!("  hash       {}", input.file.hash))?;
+    let format = input.file.format.escape_debug();
+    let columns = input.columns.as_ref().map(|it| format!(": {it}")).unwrap_or_default();
+    out.line(format_args!("  read as    {format}{columns}; {documents} documents"))?;
+    for (name, text) in [("licence", &input.licence), ("source", &input.source)] {
         if !text.is_empty() {
             out.line(format_args!("  {name:8}   {}", text.escape_debug()))?;
         }

@@ -3,24 +3,23 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Arc, Mutex, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::event::Level;
-use neuroshard_data as data;
 use neuroshard_data::{
-    Corpus, Manifest, MaxBadRecords, NamedSplit, Options, PrepareProgress, PrepareStage,
-    RecordReport,
+    Corpus, Manifest, MaxBadRecords, Options, PrepareProgress, PrepareStage, Report,
 };
 use serde_json::json;
 
 use super::events::print_message;
 use super::hub_args::HubArgs;
 use super::next::{command_line, next_commands};
-use super::output::{Stdout, print_to_stderr, printable};
+use super::output::{Stdout, print_to_stderr};
 use super::terminal::{self, StatusLine, StatusPart};
-use super::{CommandStatus, Failure};
+use super::text_args::TextArgs;
+use super::{CommandStatus, Failure, dataset_report};
 use crate::job;
 
 #[derive(Debug, clap::Args)]
@@ -46,12 +45,11 @@ pub struct Args {
     /// The number of tokens of a new tokenizer. Default: 512 to 32768, by the amount of text.
     #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u64).range(1..))]
     vocab_size: Option<u64>,
-    /// The JSON field or table column with the text, such as meta.body. `messages` reads all
-    /// records as chats, and any other name as plain text. Default: chats, or else `text`.
-    #[arg(long, value_name = "NAME")]
-    field: Option<String>,
+    #[command(flatten)]
+    text: TextArgs,
     /// The sequence length to prepare for. Chats are packed into sequences of this length, and
-    /// longer ones are truncated. Default: fits the longest chat, from 256 to 2048.
+    /// longer ones are truncated. Default: fits all chats but rare outliers, from 256 up to the
+    /// model's context or 8192.
     #[arg(long, value_name = "TOKENS", conflicts_with = "block_tokens")]
     seq_len: Option<u64>,
     /// Print JSON.
@@ -119,16 +117,13 @@ docs/internals/datasets.md describes the input formats, what is skipped, and the
 impl Args {
     fn options(&self) -> Options {
         let advanced = &self.advanced;
-        let is_chat_field = self.field.as_deref().map(|name| data::CHAT_FIELDS.contains(&name));
         Options {
             vocab_size: self.vocab_size.unwrap_or(0) as usize,
             tokenizer: self.tokenizer.clone(),
             end_token: advanced.end_token.clone(),
             chat_template: advanced.chat_template.clone(),
             split_special_tokens: advanced.split_special_tokens,
-            field: self.field.clone().unwrap_or(data::DEFAULT_FIELD.into()),
-            chat: is_chat_field == Some(true),
-            plain_text: is_chat_field == Some(false),
+            text: self.text.options(),
             max_bad_records: advanced.max_bad_records.unwrap_or_default(),
             inputs_info: advanced.inputs_info.clone(),
             sign: advanced.sign.clone(),
@@ -151,17 +146,19 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let options = text.options(args.options());
     let display = PrepareDisplay::start();
     let manifest = job::prepare(&text.paths, &args.out, &options, |it| display.show(it))?;
-    let records = display.printer.records.get().cloned().unwrap_or_default();
     drop(display);
+    let report = Report::load(&args.out, &manifest);
     if args.json {
         out.json(&json!({
             "dir": args.out.to_string_lossy(),
             "dataset_hash": manifest.dataset_hash(),
-            "unused_fields": records.unused_fields,
+            "report": report,
             "manifest": manifest,
         }))?;
+        // Its warnings go to stderr.
+        dataset_report::print(&report, &mut Stdout::quiet())?;
     } else {
-        print_records(&records, out)?;
+        dataset_report::print(&report, out)?;
         print_result(&manifest, args, out)?;
     }
     Ok(CommandStatus::Done)
@@ -181,7 +178,6 @@ impl PrepareDisplay {
             bar: terminal::has_status_line().then(StatusLine::new),
             begun: Instant::now(),
             current,
-            records: OnceLock::new(),
         });
         let (running, ended) = mpsc::channel();
         if printer.bar.is_none() {
@@ -211,8 +207,6 @@ struct Printer {
     begun: Instant,
     /// The current phase and its progress.
     current: Mutex<(&'static str, Option<(u64, u64)>)>,
-    /// Kept for the summary.
-    records: OnceLock<RecordReport>,
 }
 
 impl Printer {
@@ -220,13 +214,6 @@ impl Printer {
         let done = progress.done_bytes;
         let total = progress.total_bytes;
         let current = match progress.stage {
-            PrepareStage::LeftOut(left_out) => {
-                return print_message(Level::Info, &left_out.to_string());
-            }
-            PrepareStage::Records(report) => {
-                _ = self.records.set(report);
-                return;
-            }
             PrepareStage::Resumed => {
                 return print_message(
                     Level::Info,
@@ -242,6 +229,7 @@ impl Printer {
                     "restarting: the interrupted preparation had different inputs or options",
                 );
             }
+            PrepareStage::Hash => ("hashing", Some((done, total))),
             PrepareStage::Check => ("checking", Some((done, total))),
             PrepareStage::TrainTokenizer => ("tokenizer: counting words", Some((done, total))),
             PrepareStage::MergePairs => ("tokenizer: merging pairs", None),
@@ -280,62 +268,20 @@ fn megabytes(bytes: u64) -> f64 {
     bytes as f64 / 1e6
 }
 
-/// Prints the first chat with its loss mask, and the fields that were not used.
-fn print_records(report: &RecordReport, out: &mut Stdout) -> Result<(), Failure> {
-    if !report.first_chat.is_empty() {
-        out.print("first chat   only ")?;
-        out.print_highlighted("this")?;
-        out.print(" counts in the loss:\n    ")?;
-        for (text, is_target) in &report.first_chat {
-            let text = printable(&shorten(text)).replace('\n', "\n    ");
-            if *is_target { out.print_highlighted(&text)? } else { out.print(&text)? }
-        }
-        out.line("")?;
-    }
-    if report.split_chats > 0 {
-        out.line(format_args!(
-            "split        {} chats into several examples: the template rewrites earlier turns",
-            report.split_chats
-        ))?;
-    }
-    if !report.unused_fields.is_empty() {
-        let names: Vec<_> = report.unused_fields.iter().map(|name| format!("{name:?}")).collect();
-        out.line(format_args!("not used     {}", names.join(", ")))?;
-    }
-    Ok(())
-}
-
-/// Omits the middle of a long text.
-fn shorten(text: &str) -> String {
-    if text.len() <= 3 * SHOWN_BYTES {
-        return text.into();
-    }
-    let start = &text[..text.floor_char_boundary(SHOWN_BYTES)];
-    let end = &text[text.floor_char_boundary(text.len() - SHOWN_BYTES)..];
-    format!("{start} ... {end}")
-}
-
 /// Prints a summary of the dataset, and the command that trains on it.
 fn print_result(manifest: &Manifest, args: &Args, out: &mut Stdout) -> Result<(), Failure> {
     let dir = &args.out;
     let tokens = manifest.tokens;
-    let bytes: u64 = manifest.inputs.iter().map(|i| i.bytes).sum();
+    let bytes: u64 = manifest.recipe.inputs.iter().map(|input| input.file.bytes).sum();
     let mut kinds = BTreeMap::new();
-    for origin in manifest.inputs.iter().map(|input| &input.origin) {
-        *kinds.entry(&origin.kind[..]).or_insert(0) += 1;
+    for input in &manifest.recipe.inputs {
+        *kinds.entry(&input.file.format[..]).or_insert(0) += 1;
     }
     let by_kind: Vec<_> = kinds.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
     out.line(format_args!("inputs       {} ({:.1} MB)", by_kind.join(", "), megabytes(bytes)))?;
     out.line(format_args!("tokens       {tokens} in {} shards", manifest.shards.len()))?;
     out.line(format_args!("documents    {}", manifest.documents))?;
     show_mask(manifest, dir, out)?;
-    print_splits(manifest, out)?;
-    if manifest.split.validation_tokens + manifest.split.test_tokens > 0 {
-        out.line("             (recognized by their names; --ignore-splits trains on them)")?;
-    }
-    for filter in manifest.filters.iter().filter(|f| f.dropped > 0) {
-        out.line(format_args!("left out     {} ({})", filter.dropped, filter.name))?;
-    }
     out.line(format_args!("vocabulary   {} tokens", manifest.vocab_size))?;
     if kinds.keys().all(|kind| *kind == "txt") {
         out.line(format_args!("bytes/token  {:.3}", bytes as f64 / tokens.max(1) as f64))?;
@@ -363,22 +309,6 @@ pub fn show_mask(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<()
     Ok(())
 }
 
-/// Lists the validation and test files, and how they are used.
-pub fn print_splits(manifest: &Manifest, out: &mut Stdout) -> Result<(), Failure> {
-    let splits = [
-        (NamedSplit::Validation, manifest.split.validation_tokens, "the held-out set"),
-        (NamedSplit::Test, manifest.split.test_tokens, "only for `eval --split test`"),
-    ];
-    for (split, tokens, purpose) in splits.into_iter().filter(|(_, tokens, _)| *tokens > 0) {
-        let inputs = manifest.inputs.iter();
-        let own = inputs.filter(|it| it.origin.split == split);
-        let names: Vec<_> = own.map(|input| &input.name[..]).collect();
-        let names = printable(&data::list_names(&names, names.len() as u64));
-        out.line(format_args!("{split:<12} {tokens} tokens, {purpose}: {names}"))?;
-    }
-    Ok(())
-}
-
 /// The command that trains on the dataset.
 fn train_command(args: &Args) -> String {
     let mut words = vec!["train".to_owned(), args.out.display().to_string()];
@@ -391,5 +321,3 @@ fn train_command(args: &Args) -> String {
 
 /// The interval between progress lines without a terminal.
 const TIME_PER_LINE: Duration = Duration::from_secs(10);
-/// How much is shown of each end of a long message.
-const SHOWN_BYTES: usize = 200;

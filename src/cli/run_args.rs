@@ -7,6 +7,7 @@ use neuroshard_base::shell::quote;
 
 use super::hub_args::HubArgs;
 use super::settings::key_of;
+use super::text_args::TextArgs;
 use super::{Failure, values};
 use crate::config::{parse_count, parse_size};
 use crate::job::{self, JobConfig, PathKind, ResumeMode, command_line};
@@ -32,6 +33,10 @@ pub struct RunArgs {
     /// Train on this many tokens, such as 20M or 1.5B, instead of a number of steps.
     #[arg(long, value_name = "N", value_parser = count, conflicts_with = "steps")]
     pub tokens: Option<u64>,
+    /// Read the data this many times, such as 3 or 0.5, instead of a number of steps.
+    #[arg(long, value_name = "N", value_parser = values::positive)]
+    #[arg(conflicts_with_all = ["steps", "tokens"])]
+    pub epochs: Option<f64>,
     /// Peak learning rate. Default: one that suits the model and the batch.
     #[arg(long, value_name = "RATE", value_parser = values::positive)]
     pub lr: Option<f64>,
@@ -48,6 +53,8 @@ pub struct RunArgs {
     /// Freeze the model in --from, and train a LoRA adapter of this rank; 16 is usual.
     #[arg(long, value_name = "RANK", value_parser = positive_integer())]
     pub lora: Option<usize>,
+    #[command(flatten)]
+    pub text: TextArgs,
     /// Continue a run from its latest checkpoint, exactly as if it had never stopped. Name the run,
     /// unless it is the only one here, or add --resume to the command that started it.
     #[arg(long, value_name = "RUN", conflicts_with = "resume_or_start")]
@@ -102,6 +109,8 @@ impl RunArgs {
             flags: self.flags_of_keys()?,
             steps: self.steps,
             tokens: self.tokens,
+            epochs: self.epochs,
+            text: self.text.options(),
             resume,
             from: self.from.clone(),
         };
@@ -127,6 +136,7 @@ impl RunArgs {
         let mut flags: Vec<_> = self.flag_settings()?.into_iter().map(with_key).collect();
         flags.extend(self.steps.map(|_| ("--steps", "train.steps".to_owned())));
         flags.extend(self.tokens.map(|_| ("--tokens", "train.tokens".to_owned())));
+        flags.extend(self.epochs.map(|_| ("--epochs", "train.tokens".to_owned())));
         Ok(flags)
     }
 

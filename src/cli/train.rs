@@ -12,7 +12,7 @@ use super::output::Stdout;
 use super::progress::{JobProgress, SlowNotice};
 use super::run_args::RunArgs;
 use super::terminal::ScreenLine;
-use super::{CommandStatus, Failure, events, ranks, summary};
+use super::{CommandStatus, Failure, dataset_report, events, ranks, summary};
 use crate::job::{Job, JobEvent, JobOptions, JobOutcome, ResumeMode, StopSignal};
 use crate::report::LivePage;
 
@@ -61,7 +61,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let job = Job::open(&config, options)?;
         drop((opening, interruptible));
         if rank.is_rank_zero() {
-            out.show(&summary::opening(&job)?)?;
+            print_opening(&job, out)?;
         }
         let mut printer = Printer::new(&stop, begun);
         let mut page = LivePage::default();
@@ -110,7 +110,7 @@ pub fn lead_pool(
         if let JobEvent::Started(job) = event
             && std::mem::take(&mut is_first)
         {
-            _ = summary::opening(job).and_then(|lines| out.show(&lines));
+            _ = print_opening(job, out);
         }
         printer.print(event);
     });
@@ -128,6 +128,11 @@ pub fn lead_pool(
         stop.reasons()
     ))?;
     Ok(CommandStatus::Stopped)
+}
+
+fn print_opening(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
+    dataset_report::print_all(&job.dataset_reports(), out)?;
+    out.show(&summary::opening(job)?)
 }
 
 /// Prints the events of a run to stderr, and then its ending.

@@ -76,6 +76,9 @@ pub struct RunConfig {
     /// values inherited from another run.
     #[serde(skip)]
     pub given: BTreeSet<String>,
+    /// The length of a new run in epochs, until its steps are derived from it.
+    #[serde(skip)]
+    pub epochs: Option<f64>,
 }
 
 impl RunConfig {
@@ -145,6 +148,7 @@ impl RunConfig {
             privacy,
             metrics: _,
             given: _,
+            epochs: _,
         } = self;
         train::PlanSections { run, model, data, numerics, parallel, train, optim, privacy }
     }

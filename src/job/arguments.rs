@@ -49,13 +49,19 @@ impl JobConfig {
     /// How many steps the run takes, not counting those of the model that it starts from.
     #[must_use]
     pub fn steps(self, steps: u64) -> Self {
-        Self { steps: Some(steps), tokens: None, ..self }
+        Self { steps: Some(steps), tokens: None, epochs: None, ..self }
     }
 
     /// How many tokens the run trains on, instead of a number of steps.
     #[must_use]
     pub fn tokens(self, tokens: u64) -> Self {
-        Self { steps: None, tokens: Some(tokens), ..self }
+        Self { steps: None, tokens: Some(tokens), epochs: None, ..self }
+    }
+
+    /// How often the run reads its dataset, instead of a number of steps.
+    #[must_use]
+    pub fn epochs(self, epochs: f64) -> Self {
+        Self { steps: None, tokens: None, epochs: Some(epochs), ..self }
     }
 
     /// The peak learning rate.
@@ -115,8 +121,8 @@ impl JobConfig {
         Some(Path::new("runs").join(stem))
     }
 
-    /// Writes `steps` or `tokens` into the settings of a new run, whose parent has done `first`
-    /// steps. They replace the length that a config file or the parent has.
+    /// Writes `steps`, `tokens` or `epochs` into the settings of a new run, whose parent has done
+    /// `first` steps. They replace the length that a config file or the parent has.
     pub(crate) fn set_length(&self, config: &mut RunConfig, first: u64) -> Result<(), Error> {
         self.check_one_length()?;
         if let Some(steps) = self.steps {
@@ -128,11 +134,18 @@ impl JobConfig {
             config.train.tokens = Some(tokens as f64);
             config.given.insert("train.tokens".into());
             config.given.remove("train.steps");
+        } else if self.epochs.is_some() {
+            if self.data.is_empty() && config.data.first_dir().is_none() {
+                return Err(Error::invalid("--epochs", "name the text that it counts, as DATA"));
+            }
+            config.epochs = self.epochs;
+            config.given.remove("train.steps");
         }
         Ok(())
     }
 
-    /// As [`Self::set_length`], for a run that exists, so that its batch is known.
+    /// As [`Self::set_length`], for a run that exists, so that its batch and its dataset are
+    /// known.
     pub(super) fn repeat_length(&self, config: &mut RunConfig, first: u64) -> Result<(), Error> {
         self.check_one_length()?;
         if let Some(steps) = self.steps {
@@ -140,16 +153,24 @@ impl JobConfig {
         } else if let Some(tokens) = self.tokens {
             let steps = tokens.div_ceil(config.train.batch_tokens().max(1));
             config.train.steps = last_step("--tokens", first, steps)?;
+        } else if let Some(epochs) = self.epochs
+            && let Some(tokens) = config.tokens_for_epochs(epochs)?
+        {
+            let steps = tokens.div_ceil(config.train.batch_tokens().max(1));
+            config.train.steps = last_step("--epochs", first, steps)?;
         }
         Ok(())
     }
 
     fn check_one_length(&self) -> Result<(), Error> {
-        let flag = match (self.steps, self.tokens) {
-            (None, None) => return Ok(()),
-            (Some(_), None) => "--steps",
-            (None, Some(_)) => "--tokens",
-            (Some(_), Some(_)) => return Err(Error::invalid("--steps", "not with --tokens")),
+        let flag = match (self.steps, self.tokens, self.epochs) {
+            (None, None, None) => return Ok(()),
+            (Some(_), None, None) => "--steps",
+            (None, Some(_), None) => "--tokens",
+            (None, None, Some(epochs)) if epochs > 0.0 => "--epochs",
+            (None, None, Some(_)) => return Err(Error::invalid("--epochs", "must be above 0")),
+            (Some(_), Some(_), _) => return Err(Error::invalid("--steps", "not with --tokens")),
+            _ => return Err(Error::invalid("--epochs", "not with --steps or --tokens")),
         };
         for key in ["steps", "tokens"] {
             if RunConfig::given_text(None, &self.overrides, "train", key)?.is_some() {

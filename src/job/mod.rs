@@ -46,8 +46,8 @@ mod train;
 
 pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};
 pub(crate) use claimed_job::{count_segments, steps_before_receipts};
-pub use data::{HubSelection, prepare, prepare_stories};
-pub(crate) use data::{LocatedText, hub_dataset, is_stories};
+pub use data::{HubSelection, NamedReport, prepare, prepare_stories};
+pub(crate) use data::{LocatedText, dataset_reports, hub_dataset, is_stories};
 pub(crate) use device::{open_device, select_device, verify_device};
 pub use error::Error;
 pub use export_audit::{ExportAudit, ExportAuditOptions, ExportAuditReport};
@@ -73,8 +73,8 @@ pub use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, Origin, Secti
 pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 pub use neuroshard_base::validation::{InvalidSetting, ValidationErrors};
 pub use neuroshard_data::{
-    Manifest as DatasetManifest, MaxBadRecords, NamedSplit, Options as PrepareOptions,
-    PrepareProgress, PrepareStage,
+    Columns, Manifest as DatasetManifest, MaxBadRecords, NamedSplit, Options as PrepareOptions,
+    PrepareProgress, PrepareStage, Recipe, Report as DatasetReport, TextOptions,
 };
 pub use neuroshard_kernels::backend::{Config as DeviceConfig, DeviceKind};
 pub use neuroshard_train::defaults::Explanation;

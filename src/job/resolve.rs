@@ -49,6 +49,10 @@ pub struct JobConfig {
     pub steps: Option<u64>,
     /// How many tokens the run trains on, instead of `steps`, and counted in the same way.
     pub tokens: Option<u64>,
+    /// How often the run reads its dataset, instead of `steps` or `tokens`. It may be a fraction.
+    pub epochs: Option<f64>,
+    /// How the raw files in `data` are read.
+    pub text: super::TextOptions,
     /// Whether to resume the run in the directory.
     pub resume: ResumeMode,
     /// The model that a new run starts from: anything that [`Model::open`](super::Model::open)
@@ -219,9 +223,9 @@ impl JobConfig {
         let mut config = RunConfig::load_over(&name, &own, inherits, file, &self.overrides)?;
         config.run.parent = own.run.parent;
         let parent = newest.as_ref().and_then(|it| train::Parent::from_settings(&it.plan));
-        self.repeat_length(&mut config, parent.map_or(0, |parent| parent.step))?;
         dir.path().clone_into(&mut config.run.dir);
         self.find_resumed_data(&mut config)?;
+        self.repeat_length(&mut config, parent.map_or(0, |parent| parent.step))?;
         Ok(Start::new(config, FirstState::Resumed(newest), self.clone()))
     }
 

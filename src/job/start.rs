@@ -264,7 +264,7 @@ impl Start {
         let mut words = vec!["train".to_owned()];
         words.extend(self.request.data.iter().map(|path| path.display().to_string()));
         words.extend(["--out".into(), free_name(run), "--from".into(), name]);
-        if self.request.steps.or(self.request.tokens).is_some() {
+        if self.request.steps.or(self.request.tokens).is_some() || self.request.epochs.is_some() {
             let left = self.config.train.steps.saturating_sub(manifest.progress.step);
             words.extend(["--steps".into(), left.max(1).to_string()]);
         }

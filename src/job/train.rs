@@ -173,6 +173,11 @@ impl Job {
         &self.start.explanations
     }
 
+    /// What was done to the text of each dataset, if the run is new.
+    pub fn dataset_reports(&self) -> Vec<super::NamedReport> {
+        if self.start.is_new() { super::dataset_reports(self.config()) } else { Vec::new() }
+    }
+
     /// Everything that is derived from the settings: model dimensions, batch sizes, schedule.
     pub fn plan(&self) -> &Plan {
         &self.plan

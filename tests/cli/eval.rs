@@ -196,7 +196,7 @@ fn held_out_files_train_neither_model_nor_tokenizer() {
     assert_ne!(moved.compute_root().unwrap(), moved.root);
     assert_ne!(moved.dataset_hash(), dataset.hash());
     let mut renamed = corpus.manifest().clone();
-    renamed.inputs[2].origin.split = NamedSplit::Train;
+    renamed.recipe.inputs[2].split = NamedSplit::Train;
     assert_ne!(renamed.compute_root().unwrap(), renamed.root);
 }
 
@@ -217,7 +217,7 @@ fn splits_are_recognized_by_whole_words_within_the_given_directory() {
     let options = Options { vocab_size: 257, block_tokens: Some(2), ..Options::default() };
     let found = |inputs: &[_], out| -> Vec<_> {
         let manifest = prepare(inputs, &temp.path().join(out), &options, &|_| {}).unwrap();
-        manifest.inputs.into_iter().map(|it| (it.name, it.origin.split)).collect()
+        manifest.recipe.inputs.into_iter().map(|it| (it.name, it.split)).collect()
     };
     let all = found(std::slice::from_ref(&root), "all");
     for (names, split) in splits.iter().zip(NamedSplit::ALL) {

@@ -9,6 +9,8 @@ use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, OtherVersion, Sec
 use neuroshard_base::files;
 use thiserror::Error;
 
+use crate::input::is_damage;
+
 /// A failure to prepare, open or read data.
 #[derive(Debug, Error)]
 #[allow(missing_docs, reason = "the messages describe the fields")]
@@ -95,6 +97,9 @@ pub enum DataError {
         path.display()
     )]
     InputChanged { path: PathBuf },
+    /// The files are not the inputs of a recipe.
+    #[error("these are not the files that the dataset was prepared from: {name:?} {problem}")]
+    OtherInput { name: String, problem: &'static str },
     /// The output directory is not empty.
     #[error("{} exists and is not an empty directory that can be replaced; choose another --out or \
          remove it", path.display())]
@@ -187,6 +192,24 @@ impl Diagnose for DataError {
 }
 
 impl DataError {
+    /// Describes an error that affects only one input file. `None` for an I/O error.
+    pub(super) fn file_fault(&self) -> Option<String> {
+        match self {
+            Self::InvalidUtf8 { offset, .. } => Some(format!(
+                "not UTF-8: invalid byte at offset {offset}; convert it, for instance with iconv \
+                 -f LATIN1 -t UTF-8"
+            )),
+            Self::BinaryText { offset, .. } => Some(format!(
+                "binary: NUL bytes starting at offset {offset}; if it is UTF-16, convert it with \
+                 iconv -f UTF-16LE -t UTF-8"
+            )),
+            Self::Input { reason, .. } => Some(reason.clone()),
+            Self::Row { row, number, reason, .. } => Some(format!("{row} {number}: {reason}")),
+            Self::Read { source, .. } if is_damage(source) => Some(source.to_string()),
+            _ => None,
+        }
+    }
+
     /// For `map_err` on reads of `path`.
     pub(super) fn read(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
         |source| Self::Read { path: path.to_path_buf(), source }

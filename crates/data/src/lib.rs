@@ -1,7 +1,8 @@
 //! Datasets: tokenization, sharding, loading, and inclusion proofs.
 //!
-//! [`prepare()`] turns text into a directory of token shards. [`Dataset`] opens one or a mixture of
-//! several. [`Loader`] selects the sequences of each step.
+//! [`prepare()`] turns text into a directory of token shards, which keeps its [`Recipe`] and its
+//! [`Report`]. [`Dataset`] opens one or a mixture of several. [`Loader`] selects the sequences of
+//! each step.
 //!
 //! It knows nothing about models, tensors or ranks. The loader keeps no state, so that any step can
 //! be loaded again, and an input file is never trusted: sizes are checked before allocating.
@@ -24,9 +25,7 @@ pub use chat::{
 };
 pub use error::DataError;
 pub use input::PARQUET_WORKER;
-pub use input::{
-    CHAT_FIELDS, DEFAULT_FIELD, MIN_CHAT_SEQ_LEN, NamedSplit, RecordReport, is_prepared,
-};
+pub use input::{Columns, MIN_CHAT_SEQ_LEN, NamedSplit, is_prepared};
 pub use loading::batch::Batch;
 pub use loading::corpus::Corpus;
 pub use loading::eval_data::EvalData;
@@ -35,15 +34,18 @@ pub use loading::mixture::{MixtureSource, WeightedDir, mixture_hash};
 pub use loading::permutation::Permutation;
 pub use loading::repeated_text::{PASSAGE, RepeatedText};
 pub use loading::validation::{ValidationSet, open_validation_sets};
-pub use preparation::fingerprint::{CACHE_DIR, Fingerprint};
+pub use preparation::inputs::Preparation;
 pub use preparation::left_out::{LeftOut, MaxBadRecords, list_names};
-pub use preparation::prepare::{Options, PrepareProgress, PrepareStage, prepare};
+pub use preparation::options::{HubSource, Options, TextOptions};
+pub use preparation::prepare::{CACHE_DIR, PrepareProgress, PrepareStage, prepare};
 pub use preparation::split::SplitRule;
 pub use storage::documents::{DOCUMENT_START, document_lengths, token_id};
+pub use storage::filters::FilterEntry;
 pub use storage::manifest::{Manifest, ShardEntry};
 pub use storage::opening::verify_tokens;
 pub use storage::proof::{MAX_PROOF_BYTES, Subset, check_proof};
-pub use storage::provenance::{FilterEntry, InputEntry, Origin};
+pub use storage::recipe::{InputEntry, InputFile, Recipe};
+pub use storage::report::{Remark, Report};
 pub use storage::shard::{MASKED, Shard};
 pub use stories::generate_stories;
 pub use tokenization::end_token::{SETTINGS_FILES, TOKENIZER_CONFIG};

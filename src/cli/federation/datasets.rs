@@ -4,6 +4,7 @@ use std::sync::Mutex;
 
 use neuroshard_base::crypto::Hash;
 
+use crate::cli::dataset_report;
 use crate::cli::output::Stdout;
 use crate::cli::prepare::PrepareDisplay;
 use crate::job::federation::DatasetEvent;
@@ -27,6 +28,7 @@ impl DatasetPrinter {
                 }
             }
             DatasetEvent::Prepared => *preparation = None,
+            DatasetEvent::Report(report) => _ = dataset_report::print(report, &mut Stdout::new()),
             DatasetEvent::Fetching(hash) => print(format!(
                 "the node fetches {}. It continues if you stop this command, until `federation \
                  vote ID --withdraw`",

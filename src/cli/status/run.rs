@@ -130,7 +130,8 @@ fn print_warnings(
 fn describe_data(status: &RunStatus) -> String {
     let describe = |dir: &Path| match Manifest::load(dir) {
         Ok(manifest) => {
-            let names = Vec::from_iter(manifest.inputs.iter().map(|input| input.name.as_str()));
+            let names =
+                Vec::from_iter(manifest.recipe.inputs.iter().map(|input| input.name.as_str()));
             let tokens = format_si(manifest.tokens as f64, "");
             format!("{} ({tokens} tokens)", list_names(&names, names.len() as u64))
         }

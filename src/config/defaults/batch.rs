@@ -5,7 +5,7 @@ use neuroshard_train::defaults::{Choice, OptimizerRules, is_small_model, shortne
 use neuroshard_train::parallel::{DEFAULT_SHARDS, can_divide_shards, default_shards};
 use neuroshard_train::train::{self, MAX_STEPS};
 
-use super::{Derivation, Origin, RunConfig};
+use super::{Derivation, Origin, ParentRun, RunConfig};
 
 impl Derivation<'_> {
     pub(super) fn derive_seq_len(&mut self) {
@@ -15,6 +15,9 @@ impl Derivation<'_> {
         let choice = match (longest.filter(|longest| *longest < wanted), usual) {
             (Some(longest), _) => {
                 Choice::announced(longest, "The dataset has no longer sequences.")
+            }
+            (None, Some((tokens, reason))) if self.is_longer_than_parent(tokens) => {
+                Choice::announced(tokens, reason)
             }
             (None, Some((tokens, reason))) => Choice::new(tokens, reason),
             (None, None) => return,
@@ -31,7 +34,7 @@ impl Derivation<'_> {
                 (chats.split.block_tokens as usize).saturating_sub(1),
                 "The chats were packed for this length.",
             ),
-            (None, Origin::Parent(_)) => return None,
+            (None, Origin::Parent(parent)) => return self.fine_tuning_seq_len(parent),
             (None, Origin::Import { positions }) if (1..usual).contains(&positions) => {
                 (positions, "The model was trained on no longer sequences.")
             }
@@ -43,6 +46,36 @@ impl Derivation<'_> {
                 _ => (usual, "Models below the size of 125m take short sequences."),
             },
         })
+    }
+
+    /// The length of a new model of this size, as far as the parent's context and the amount of
+    /// text allow. `None` if the run goes on as its parent did.
+    fn fine_tuning_seq_len(&self, parent: &ParentRun) -> Option<(usize, &'static str)> {
+        // A private run protects sequences, so their length must not depend on its text.
+        if self.continued().is_some() || self.grows() || self.config.privacy.is_on() {
+            return None;
+        }
+        let least = parent.config.train.seq_len;
+        let usual = train::default_seq_len(&self.dims);
+        let (mut tokens, mut reason) = if parent.context < usual {
+            (parent.context & !1, "The model was trained on no longer sequences.")
+        } else {
+            (usual, "It is the usual length for a model of this size.")
+        };
+        let is_scarce = |tokens: usize| {
+            let text = self.text.as_ref();
+            text.is_some_and(|text| text.training_tokens() / (tokens as u64) < MIN_SEQUENCES)
+        };
+        while tokens > least && is_scarce(tokens) {
+            tokens = tokens.next_power_of_two() / 2;
+            reason = "The text would give too few longer sequences.";
+        }
+        Some(if tokens < least { (least, "It is the parent's.") } else { (tokens, reason) })
+    }
+
+    /// Whether sequences of text have more `tokens` than those in the parent's settings.
+    fn is_longer_than_parent(&self, tokens: usize) -> bool {
+        self.chats.is_none() && self.parent().is_some_and(|it| tokens > it.config.train.seq_len)
     }
 
     pub(super) fn derive_batch(&mut self) -> Result<(), ValidationErrors> {
@@ -158,10 +191,14 @@ impl Derivation<'_> {
         let federation = self.context.federation;
         let batches = federation.map_or(1, |it| it.batches);
         let round = federation.map_or(1, |it| it.inner_steps);
-        let before_tokens = self.parent().filter(|parent| parent.precedes_tokens);
+        let epochs = self.config.epochs;
+        let before_tokens = self.parent().filter(|it| it.precedes_tokens || epochs.is_some());
         let first = before_tokens.map_or(self.config.optim.first_step(), |parent| parent.step);
         let for_tokens = steps_for_tokens(&self.config, first, batches, round)?;
         let choice = match (for_tokens, self.steps_for_chats(batches, round), federation) {
+            (Some(steps), ..) if epochs.is_some() => {
+                Choice::new(steps, "It follows from --epochs.")
+            }
             (Some(steps), ..) => Choice::new(steps, "This many steps use up train.tokens."),
             _ if self.continued().is_some() => match self.steps_after_finished_parent() {
                 Some(choice) => choice,
@@ -196,7 +233,7 @@ impl Derivation<'_> {
         let chats = self.chats.as_ref().filter(|_| data.mixture.is_empty())?;
         // A private run has one chat in each sequence. A federation's public members do not.
         let sequences = if privacy.is_on() && self.context.federation.is_none() {
-            chats.fine_tuning_chats()
+            2 * chats.training_documents()
         } else {
             chats.fine_tuning_tokens().div_ceil((train.seq_len as u64).saturating_add(1))
         };
@@ -243,6 +280,8 @@ pub(in crate::config) fn token_budget(
     }
 }
 
+/// With this many, two epochs of the smallest batch still take over a hundred steps.
+const MIN_SEQUENCES: u64 = 128;
 /// Smaller batches are better per token, but not per second.
 const MIN_BATCH_TOKENS: u64 = 2048;
 /// The most batch shards that a default batch is rounded up for.

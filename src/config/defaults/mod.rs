@@ -7,6 +7,7 @@
 mod arithmetic;
 mod batch;
 mod context;
+mod epochs;
 mod fit;
 mod privacy;
 mod single_gpu;
@@ -118,6 +119,7 @@ pub(super) fn derive(
     run.derive_first_step();
     run.derive_seq_len();
     run.derive_rope_scaling();
+    errors.merge(run.derive_tokens_for_epochs());
     run.derive_budget();
     errors.merge(run.derive_batch());
     run.derive_shards();
@@ -125,6 +127,7 @@ pub(super) fn derive(
     run.derive_optimizer();
     // From here on, train.steps alone says how long the run is.
     run.config.train.tokens = None;
+    run.config.epochs = None;
     run.derive_checkpoint_period();
     errors.merge(run.derive_privacy());
     if run.is_on_single_gpu() {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files;
 use neuroshard_data::Options;
 
+use super::check_text_options;
 use super::hub::{HubSample, HubSelection};
 use crate::config::GivenSettings;
 use crate::hub::{self, HubName};
@@ -26,6 +27,9 @@ impl JobConfig {
     pub(crate) fn locate_text(&self) -> Result<LocatedText, Error> {
         if !self.data.is_empty() {
             self.check_data_is_named_once()?;
+        }
+        if self.data.is_empty() || self.prepared_dataset().is_some() {
+            check_text_options(&self.text, self.prepared_dataset())?;
         }
         let settings = GivenSettings::load(self.file.as_deref(), &self.overrides)?.config;
         let set = settings.train.tokens.filter(|_| self.steps.is_none());

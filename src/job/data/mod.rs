@@ -4,18 +4,23 @@
 mod cache;
 mod hub;
 mod locate;
+mod reports;
 mod stories;
 
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_data::{self as data, Manifest, Options, PrepareProgress};
+use neuroshard_data::{
+    self as data, DataError, Manifest, Options, Preparation, PrepareProgress, Recipe, TextOptions,
+};
 use neuroshard_train::checkpoint;
 
-use self::cache::{CacheEntry, prepare_cached};
+use self::cache::prepare_cached;
 pub use self::hub::HubSelection;
 pub(crate) use self::locate::{LocatedText, hub_dataset};
+pub use self::reports::NamedReport;
+pub(crate) use self::reports::dataset_reports;
 pub use self::stories::prepare_stories;
 pub(crate) use self::stories::{is_stories, prepare_stories_for_model, restore_stories};
 use super::start::newest_checkpoint;
@@ -82,6 +87,7 @@ impl JobConfig {
     pub(super) fn find_resumed_data(&self, settings: &mut RunConfig) -> Result<(), Error> {
         if self.data.is_empty() {
             let RunConfig { data, model, train, run, .. } = settings;
+            check_text_options(&self.text, data.dir.as_deref())?;
             return restore_stories(data, model, train, &run.dir);
         }
         self.check_data_is_named_once()?;
@@ -89,31 +95,32 @@ impl JobConfig {
             // The plan's hash shows whether it is the run's.
             settings.data.dir = Some(dir.to_owned());
             settings.data.mixture.clear();
-            return Ok(());
+            return check_text_options(&self.text, Some(dir));
         }
         let run = &settings.run.dir;
         let Some(own) = settings.data.dir.as_deref().filter(|dir| cache::contains(dir)) else {
             let reason = format!("{} was not started on raw files; omit them", run.display());
             return Err(Error::invalid("DATA", reason));
         };
+        let is_deleted = !data::is_prepared(own);
+        let recipe = if is_deleted { Recipe::load(run)? } else { Manifest::load(own)?.recipe };
+        check_same_text_options(&self.text, &recipe)?;
         // The model that the run started from may be gone, but its checkpoints have the tokenizer.
-        let newest = newest_checkpoint(run)?;
-        let options = match &newest {
-            Some((path, _)) => {
-                let seq_len = settings.train.seq_len;
-                options_for_text(Some(path.join(TOKENIZER_FILE)), None, Some(seq_len))
+        let newest = if is_deleted { newest_checkpoint(run)? } else { None };
+        let tokenizer = newest.as_ref().map_or(own, |(path, _)| path).join(TOKENIZER_FILE);
+        let inputs = &self.data;
+        let preparation = cache::show_progress(inputs, |show| {
+            Preparation::from_recipe(&recipe, inputs, Some(&tokenizer), None, show)
+        });
+        let preparation = preparation.map_err(|error| match error {
+            DataError::OtherInput { .. } => {
+                Error::TextChanged { run: run.clone(), data: names(inputs) }
             }
-            None => self.text_options()?,
-        };
-        let entry = CacheEntry::new(&self.data, &options, run)?;
-        if !entry.has_text_of(own) {
-            return Err(Error::TextChanged { run: run.clone(), data: names(&self.data) });
-        }
-        if !data::is_prepared(own) {
-            settings.data.dir = Some(match newest {
-                Some((_, manifest)) => entry.restore(own, trained_on(&manifest))?,
-                None => entry.fill()?,
-            });
+            error => error.into(),
+        })?;
+        if is_deleted {
+            let hash = newest.as_ref().map(|(_, manifest)| trained_on(manifest));
+            settings.data.dir = Some(restore(preparation, inputs, run, hash)?);
         }
         Ok(())
     }
@@ -158,8 +165,56 @@ impl JobConfig {
             );
         }
         let seq_len = settings.given.contains("train.seq_len").then_some(settings.train.seq_len);
-        Ok(options_for_text(tokenizer, settings.model.vocab, seq_len))
+        let options = options_for_text(tokenizer, settings.model.vocab, seq_len);
+        Ok(Options { text: self.text.clone(), ..options })
     }
+}
+
+/// Prepares the deleted dataset of a `run` again. It must have the `hash` of its checkpoints.
+fn restore(
+    preparation: Preparation,
+    inputs: &[PathBuf],
+    run: &Path,
+    hash: Option<&str>,
+) -> Result<PathBuf, Error> {
+    let dir = cache::entry(run, "", preparation.recipe());
+    cache::fill(&dir, |draft| {
+        let found = cache::write(preparation, inputs, draft)?.dataset_hash().to_string();
+        if hash.is_none_or(|hash| hash == found) {
+            return Ok(());
+        }
+        let reason = format!(
+            "{} has been deleted, and preparing {} again gives other tokens; restore it from a \
+             backup, or continue in a new run with --from",
+            dir.display(),
+            names(inputs)
+        );
+        Err(Error::invalid("DATA", reason))
+    })?;
+    Ok(dir)
+}
+
+/// Refuses `text` options that would have no effect, because there are no raw files, or only a
+/// `dataset` that was prepared with others.
+pub(crate) fn check_text_options(text: &TextOptions, dataset: Option<&Path>) -> Result<(), Error> {
+    match dataset {
+        _ if *text == TextOptions::default() => Ok(()),
+        Some(dir) => check_same_text_options(text, &Manifest::load(dir)?.recipe),
+        None => Err(Error::invalid(TEXT_FLAGS, "they apply to raw files; name those as DATA")),
+    }
+}
+
+/// Checks that those of the `text` options that are given agree with a `recipe`.
+fn check_same_text_options(text: &TextOptions, recipe: &Recipe) -> Result<(), Error> {
+    let TextOptions { columns, keep_duplicates } = text;
+    let mut read = recipe.inputs.iter().filter_map(|input| input.columns.as_ref());
+    let has_columns = columns.as_ref().is_none_or(|named| read.all(|read| read == named));
+    if has_columns && (!keep_duplicates || recipe.options.text.keep_duplicates) {
+        return Ok(());
+    }
+    let reason = "the dataset is already prepared in another way; leave them out, or start a new \
+                  run on the raw files";
+    Err(Error::invalid(TEXT_FLAGS, reason))
 }
 
 /// The `tokenizer.json` of the `model` that `flag` names.
@@ -183,3 +238,5 @@ pub(super) fn names(paths: &[PathBuf]) -> String {
     let names: Vec<_> = names.iter().map(AsRef::as_ref).collect();
     data::list_names(&names, names.len() as u64)
 }
+
+const TEXT_FLAGS: &str = "--field, --chat-columns and --keep-duplicates";

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
-use neuroshard_data::{self as data, Manifest};
+use neuroshard_data::{self as data, Manifest, Preparation};
 use neuroshard_train::{model, train};
 
-use super::cache::{self, CacheEntry};
+use super::cache;
 use super::options_for_text;
 use crate::job::Error;
 
@@ -28,7 +28,9 @@ pub fn prepare_stories(beside: &Path, vocab: usize, seq_len: usize) -> Result<Pa
     let text = [cache::store(beside, STORIES_FILE, data::generate_stories().as_bytes())?];
     // Runs that differ only beyond these bounds get the same tokens, so they share one dataset.
     let options = options_for_text(None, Some(vocab.min(MAX_VOCAB)), Some(seq_len.max(MIN_BLOCK)));
-    let dir = CacheEntry::new(&text, &options, beside)?.fill_silently(DIR_PREFIX)?;
+    let preparation = Preparation::new(&text, &options, &|_| {})?;
+    let dir = cache::entry(beside, DIR_PREFIX, preparation.recipe());
+    cache::fill(&dir, |draft| Ok(preparation.write(draft, &|_| {}).map(drop)?))?;
     Ok(std::path::absolute(&dir).map_err(files::Error::new("read", &dir))?)
 }
 

@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files;
 use neuroshard_data::{self as data, Corpus, Dataset, Manifest, WeightedDir};
 use neuroshard_train::train::Parent;
 use neuroshard_train::train::provenance::RunOrigin;
@@ -123,7 +125,7 @@ impl<'a> InputSearch<'a> {
             _ => (self.scratch.path().with_file_name(format!("data-{index}")), true),
         };
         if is_raw {
-            self.prepare(inputs, &dir, is_wanted)?;
+            self.prepare(inputs, &dir, is_wanted, claimed.map(|it| it.root))?;
         }
         let corpus = Corpus::open(&dir)?;
         let has_root = claimed.is_none_or(|it| it.root == corpus.manifest().root);
@@ -156,24 +158,29 @@ impl<'a> InputSearch<'a> {
     }
 
     /// Prepares raw files into `out` as `train` does. A run does not record whether its vocabulary
-    /// size and its sequence length were given or followed from the text, so this tries both.
+    /// size and its sequence length were given or followed from the text, so this tries both. Two
+    /// of these recipes may give the same tokens, and only one has the claimed `root`.
     fn prepare(
         &self,
         inputs: &[PathBuf],
         out: &Path,
         is_wanted: impl Fn(&Manifest) -> bool,
+        root: Option<Hash>,
     ) -> Result<(), Error> {
         progress::note(format_args!("preparing {}", names(inputs)));
         let vocab = self.config.model.vocab.filter(|_| self.tokenizer.is_none());
         let mut outcome = Ok(());
+        let mut has_tokens = false;
         for vocab in [None].into_iter().chain(vocab.map(Some)) {
             for seq_len in [None, Some(self.config.train.seq_len)] {
                 let options = options_for_text(self.tokenizer.clone(), vocab, seq_len);
                 let draft = out.with_extension("draft");
                 match data::prepare(inputs, &draft, &options, &|_| {}) {
+                    Ok(found) if has_tokens && !is_wanted(&found) => files::remove_dir(&draft)?,
                     Ok(found) => {
-                        neuroshard_base::files::replace_dir(&draft, out)?;
-                        if is_wanted(&found) {
+                        files::replace_dir(&draft, out)?;
+                        has_tokens = is_wanted(&found);
+                        if has_tokens && root.is_none_or(|root| root == found.root) {
                             return Ok(());
                         }
                     }

@@ -49,7 +49,7 @@ pub use governance::{
 pub(crate) use invitation::AnyInvitation;
 pub use neuroshard_base::address::NodeAddress;
 pub use neuroshard_base::crypto::PeerId;
-pub use neuroshard_data::{LeftOut, PrepareProgress, PrepareStage};
+pub use neuroshard_data::{PrepareProgress, PrepareStage};
 pub use neuroshard_diloco::genesis::GenesisMember;
 pub use neuroshard_diloco::member::{MemberEnding, RoundReport, TrainerRole, TrainingEvent};
 pub use neuroshard_node::node::{AutoBack, BindAddress, PUBLIC_CODE, Readiness};

@@ -101,11 +101,12 @@ impl Model {
         let mut scorer = Scorer { model: self, weights: None, options, limit, observer };
         if let Some(path) = options.data.as_deref().filter(|path| !data::is_prepared(path)) {
             let tokenizer = self.tokenizer()?;
-            let field = options.field.as_deref().unwrap_or(data::DEFAULT_FIELD);
+            let columns = options.field.as_deref().map(data::Columns::from_field);
+            let columns = columns.as_ref();
             let template = self.chat_template()?;
             let max_bad = options.max_bad_records;
             return scorer
-                .score(&EvalData::from_files(path, split, tokenizer, template, field, max_bad)?);
+                .score(&EvalData::from_files(path, split, tokenizer, template, columns, max_bad)?);
         }
         let dataset = self.open_eval_dataset(options, split)?;
         let is_default = options.data.is_none() && options.split.is_none();

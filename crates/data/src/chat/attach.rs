@@ -5,6 +5,7 @@ use std::path::Path;
 use neuroshard_base::files::read_bounded;
 use serde_json::{Value, json};
 
+use super::json::JsonExt;
 use super::{ChatTemplate, MAX_FILE_BYTES, read_variables, sample_chat};
 use crate::{ChatMessage, DataError, MASKED, Tokenizer};
 
@@ -52,7 +53,7 @@ impl ChatTemplate {
     }
 
     /// The `tokenizer_config.json` for `tokenizer` with this template. `eot_token` there is the
-    /// token that ends the assistant's turn.
+    /// special token that ends the assistant's turn, if there is one.
     pub(crate) fn settings(&self, tokenizer: &Tokenizer) -> Result<Value, DataError> {
         let mut config = json!(self.variables);
         // `--end-token` may have changed it.
@@ -73,12 +74,10 @@ impl ChatTemplate {
         let is_marker = &|text: &str| self.is_role_marker(text);
         match texts.find(|text| !tokenizer.special_tokens().find(text, &[], is_marker).is_empty()) {
             Some(text) => config["eot_token"] = text.into(),
-            None => tracing::warn!(
-                "{}: no special token ends the assistant's turn, so a model cannot learn to stop; \
-                 write {{{{ eos_token }}}} after its message",
-                self.path.display()
-            ),
+            None => _ = config.remove("eot_token"),
         }
+        // So the tokenizer that is saved with these settings gets the same ones when it is loaded.
+        config.sort_all_objects();
         Ok(config)
     }
 }

@@ -187,7 +187,7 @@ impl ChatTemplate {
 
     /// Whether the template delimits turns with this added token. Some tokenizers, such as
     /// DeepSeek's, do not mark those as special. Reasoning tags belong to the messages.
-    fn is_role_marker(&self, text: &str) -> bool {
+    pub(crate) fn is_role_marker(&self, text: &str) -> bool {
         let render =
             |roles| self.render(&sample_chat(roles), &Value::Null, false).map(|it| it.text);
         // Not every template accepts every role.

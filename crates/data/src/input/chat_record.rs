@@ -5,7 +5,7 @@ use serde_json::Value as Json;
 use crate::chat::json::JsonExt;
 use crate::chat::message::{MEDIA_FIELDS, reject_media, with_function};
 use crate::chat::switches;
-use crate::{Chat, ChatMessage, InvalidChat};
+use crate::{Chat, ChatMessage, Columns, InvalidChat};
 
 /// Whether a record that `has` some fields is a chat, or a preference pair that [`parse`] refuses.
 pub fn is_chat(has: impl Fn(&str) -> bool) -> bool {
@@ -31,8 +31,47 @@ pub fn is_chat_field(name: &str) -> bool {
     groups.iter().any(|group| group.contains(&name)) || switches::is_switch(name, &Json::Bool(true))
 }
 
+/// Whether this field, in any case, keeps its meaning beside a named question and answer. Other
+/// questions and answers have none, so the chosen answer of a preference pair can be trained on.
+pub fn accompanies_pair(name: &str) -> bool {
+    let name = &name.to_lowercase()[..];
+    let replaced = [&CHAT_FIELDS[..], &QUESTIONS, &ANSWERS, &REJECTED];
+    is_chat_field(name) && !replaced.iter().any(|group| group.contains(&name))
+}
+
 /// The chat of a record, in which at least one answer counts, and the fields that it does not use.
-pub fn parse(mut record: Json) -> Result<(Chat, Vec<String>), InvalidChat> {
+pub fn parse(mut record: Json, columns: &Columns) -> Result<(Chat, Vec<String>), InvalidChat> {
+    let Columns::QuestionAndAnswer(question, answer) = columns else {
+        return parse_standard(record);
+    };
+    let names = [(question, QUESTIONS[0]), (answer, PAIR_ANSWER)];
+    let mut standard = Json::Null;
+    for (own, name) in names {
+        let value = match record.remove(own) {
+            Json::Null => return Err(InvalidChat::new(own, "missing; add it")),
+            // The answer to an exercise may be a number.
+            scalar @ (Json::Number(_) | Json::Bool(_)) => scalar.to_text().into(),
+            value => value,
+        };
+        standard.set(name, value);
+    }
+    let mut unused = Vec::new();
+    for (name, value) in record.fields().filter(|(_, value)| !value.is_empty()) {
+        if accompanies_pair(name) && standard[name.to_lowercase()].is_null() {
+            standard.set(&name.to_lowercase(), value.clone());
+        } else {
+            unused.push(name.clone());
+        }
+    }
+    let with_own_name = |error: InvalidChat| match names.iter().find(|it| it.1 == error.field) {
+        Some((own, _)) => InvalidChat::new(own, &error.reason),
+        None => error,
+    };
+    let (chat, others) = parse_standard(standard).map_err(with_own_name)?;
+    Ok((chat, [unused, others].concat()))
+}
+
+fn parse_standard(mut record: Json) -> Result<(Chat, Vec<String>), InvalidChat> {
     check_supported(&record)?;
     let (field, mut messages) = match take(&mut record, &CHAT_FIELDS) {
         Some((field, list)) => (field, list_of_messages(field, &list.unquoted())?),
@@ -81,8 +120,8 @@ pub fn parse(mut record: Json) -> Result<(Chat, Vec<String>), InvalidChat> {
 fn check_supported(record: &Json) -> Result<(), InvalidChat> {
     if let Some((field, _)) = record.find(&REJECTED) {
         let reason = "this is a preference pair, and preference training such as DPO is not \
-                      supported; to train on the chosen answer, keep only that, as \"completion\" \
-                      or in \"messages\"";
+                      supported; to train on the chosen answer, name it with --chat-columns, or \
+                      keep only that, in \"messages\"";
         return Err(InvalidChat::new(field, reason));
     }
     for (name, value) in record.fields() {
@@ -174,6 +213,8 @@ pub const CHAT_FIELDS: [&str; 3] = ["messages", "conversations", "conversation"]
 const QUESTIONS: [&str; 2] = ["instruction", "prompt"];
 const INPUTS: [&str; 2] = ["input", "context"];
 const ANSWERS: [&str; 3] = ["completion", "output", "response"];
+/// The one of them that stands for a named answer.
+const PAIR_ANSWER: &str = "response";
 const SYSTEM: [&str; 2] = ["system", "system_prompt"];
 const TOOLS: [&str; 2] = ["tools", "functions"];
 const CHOSEN: [&str; 3] = ["chosen", "chosen_response", "preferred_output"];

@@ -142,20 +142,20 @@ fn detect_contents(
         return Detected::Other("compressed as a whole; unpack it first".into());
     }
     let text = decode_start(start);
-    let records = find_field(&text, read_options.field);
+    let records = find_field(&text, read_options.field());
     let kind = match &ending.name[..] {
         "jsonl" | "ndjson" => FileKind::Json,
         "json" => match records {
-            Records::Absent(_) if are_chats(&json_field_names(&text[..]), read_options.field) => {
+            Records::Absent(_) if are_chats(&json_field_names(&text[..]), read_options.named) => {
                 FileKind::Json
             }
             Records::Absent(reason) => return Detected::WithoutText(format!("JSON: {reason}")),
             Records::Present | Records::Unknown => FileKind::Json,
         },
-        "csv" | "tsv" | "tab" | "psv" => match find_column(&text, read_options.field) {
+        "csv" | "tsv" | "tab" | "psv" => match find_column(&text, read_options.field()) {
             Ok(_) => FileKind::Csv,
             Err(missing)
-                if are_chats(&missing.known.iter().cloned().collect(), read_options.field) =>
+                if are_chats(&missing.known.iter().cloned().collect(), read_options.named) =>
             {
                 FileKind::Csv
             }

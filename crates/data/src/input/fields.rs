@@ -6,9 +6,8 @@ use std::path::Path;
 
 use serde::de::IgnoredAny;
 
-use super::chat_record::{self, CHAT_FIELDS};
 use super::json_field::parse_record;
-use super::{DEFAULT_FIELD, FileKind, Input, csv_file, is_damage, json, parquet_file};
+use super::{Columns, FileKind, Input, csv_file, is_damage, json, parquet_file};
 use crate::DataError;
 
 impl Input {
@@ -26,6 +25,13 @@ impl Input {
             Err(DataError::Read { source, .. }) if !is_damage(source) => names,
             _ => Ok(names.unwrap_or_default()),
         }
+    }
+
+    /// Those of [`Self::field_names`] that are not read.
+    pub(super) fn unused_fields(&self) -> Result<BTreeSet<String>, DataError> {
+        let mut names = self.field_names()?;
+        names.retain(|name| !self.columns.as_ref().is_some_and(|read| read.include(name)));
+        Ok(names)
     }
 }
 
@@ -48,10 +54,14 @@ pub(super) fn json_field_names(source: impl Read) -> BTreeSet<String> {
     names
 }
 
-/// Whether records with these fields are chats, given the field or column that was asked for.
-pub(super) fn are_chats(names: &BTreeSet<String>, wanted: &str) -> bool {
-    (wanted == DEFAULT_FIELD || CHAT_FIELDS.contains(&wanted))
-        && chat_record::is_chat(|name| names.contains(name))
+/// Whether records with these fields are chats, given the columns that the user has `named`.
+pub(super) fn are_chats(names: &BTreeSet<String>, named: Option<&Columns>) -> bool {
+    match named {
+        None => Columns::detect_chats(names).is_some(),
+        Some(Columns::Text(_)) => false,
+        Some(Columns::Chats) => Columns::detect_chats(names) == Some(Columns::Chats),
+        Some(Columns::QuestionAndAnswer(question, _)) => names.contains(question),
+    }
 }
 
 /// Records that decide whether a file has chats.

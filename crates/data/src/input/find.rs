@@ -77,7 +77,7 @@ pub fn find_inputs(
     }
     let FoundInputs { inputs, passed_over } = &finder.found;
     // A field or column was named, probably with a typo.
-    let is_named = read_options.field != DEFAULT_FIELD;
+    let is_named = read_options.field() != DEFAULT_FIELD;
     let is_found =
         inputs.iter().any(|input| !matches!(input.kind, FileKind::Txt | FileKind::Bin(_)));
     if let Some((path, reason)) = finder.without_text
@@ -446,7 +446,8 @@ mod tests {
             fs::write(root.join(name), text).unwrap();
         }
         let find = |field: &str| {
-            let read_options = ReadOptions { field, ..ReadOptions::default() };
+            let named = crate::Columns::from_field(field);
+            let read_options = ReadOptions { named: Some(&named), ..ReadOptions::default() };
             find_inputs(std::slice::from_ref(&root), &read_options).map(|found| names(&found).0)
         };
         assert_eq!(find("body").unwrap(), ["README.txt", "a.json"]);

@@ -3,6 +3,7 @@
 mod bin;
 mod chat_record;
 mod chats;
+mod columns;
 mod csv_file;
 mod decompress;
 mod detect;
@@ -13,12 +14,15 @@ mod guards;
 mod json;
 mod json_field;
 mod megatron_index;
+mod notes;
+mod null_padding;
 mod own_files;
 mod packed_pages;
 mod parquet_decoder;
 mod parquet_file;
-mod report;
+mod row_limit;
 mod split_names;
+mod text_check;
 mod token_check;
 
 use std::io;
@@ -26,24 +30,30 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use bin::TokenFormat;
-pub use chat_record::CHAT_FIELDS;
 pub(super) use chats::ChatEncoder;
 pub use chats::MIN_CHAT_SEQ_LEN;
+pub use columns::Columns;
+pub(super) use columns::choose_columns;
 pub(super) use decompress::is_damage;
+#[cfg(test)]
+pub(super) use find::Importance;
 pub use find::is_prepared;
-pub(super) use find::{FoundInputs, Importance, PassedOver, find_inputs};
+pub(super) use find::{FoundInputs, PassedOver, find_inputs};
 use guards::{Guarded, HoleGuard};
+use neuroshard_base::crypto::{Domain, hash_file};
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::nearest::nearest;
+pub(super) use notes::RecordNotes;
 pub use parquet_file::PARQUET_WORKER;
-pub use report::RecordReport;
+use row_limit::RowLimit;
+pub(super) use row_limit::limit_rows;
 pub use split_names::NamedSplit;
 pub(super) use split_names::assign_splits;
-pub(super) use token_check::warn_of_foreign_tokens;
+pub(super) use text_check::check_formatted_text;
+pub(super) use token_check::check_foreign_tokens;
 
 use super::preparation::text::Pieces;
-use super::storage::provenance::CHAT_SUFFIX;
-use super::{DataError, Tokenizer};
+use super::{DataError, InputFile, TextOptions, Tokenizer};
 
 /// The format of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -78,6 +88,10 @@ pub(super) struct Input {
     pub kind: FileKind,
     pub compression: Compression,
     pub split: NamedSplit,
+    /// What is read from its records, once [`choose_columns`] has decided it.
+    pub columns: Option<Columns>,
+    /// The most records that are read.
+    pub max_rows: u64,
 }
 
 /// An element of the contents of an input.
@@ -142,10 +156,10 @@ impl BadRecord {
 /// Receives the contents of an input in order. An error ends the reading.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(Result<Item, BadRecord>) -> Result<(), DataError>;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReadOptions<'a> {
-    /// The JSON field or table column that holds the text.
-    pub field: &'a str,
+    /// The columns that the user has named, by which files with records are recognized.
+    pub named: Option<&'a Columns>,
     /// For token files: the separator of documents, and the size of the vocabulary. `None` without
     /// a tokenizer.
     pub tokens: Option<(u32, usize)>,
@@ -153,26 +167,49 @@ pub(super) struct ReadOptions<'a> {
     pub chats: Option<&'a ChatEncoder>,
 }
 
-impl Default for ReadOptions<'_> {
-    fn default() -> Self {
-        Self { field: DEFAULT_FIELD, tokens: None, chats: None }
+impl<'a> ReadOptions<'a> {
+    /// Those for inputs that are not chats, or are not known to be.
+    pub fn new(text: &'a TextOptions, tokenizer: Option<&Tokenizer>) -> Self {
+        let tokens = tokenizer.map(|it| (it.end_of_text(), it.vocab_size()));
+        Self { named: text.columns.as_ref(), tokens, chats: None }
+    }
+
+    /// The field or column that a file with records is expected to have.
+    fn field(&self) -> &'a str {
+        match self.named {
+            None => DEFAULT_FIELD,
+            Some(Columns::Chats) => chat_record::CHAT_FIELDS[0],
+            Some(Columns::Text(name) | Columns::QuestionAndAnswer(name, _)) => name,
+        }
     }
 }
 
 impl Input {
     /// An input of the train split.
     fn new(path: &Path, name: String, kind: FileKind, compression: Compression) -> Self {
-        Self { path: path.to_path_buf(), name, kind, compression, split: NamedSplit::Train }
+        let path = path.to_path_buf();
+        let split = NamedSplit::Train;
+        Self { path, name, kind, compression, split, columns: None, max_rows: u64::MAX }
     }
 
-    /// The files that it consists of: its own, and the index of Megatron's tokens.
-    pub fn files(&self) -> impl Iterator<Item = PathBuf> {
+    /// Whether its records are read as chats.
+    pub fn has_chats(&self) -> bool {
+        self.columns.as_ref().is_some_and(Columns::are_chats)
+    }
+
+    /// Hashes its contents.
+    pub fn identify(&self) -> Result<InputFile, DataError> {
+        let hash = |path: &Path| hash_file(Domain::InputText, path).map_err(DataError::read(path));
         let index = bin::index_of(&self.path).filter(|_| matches!(self.kind, FileKind::Bin(_)));
-        [self.path.clone()].into_iter().chain(index)
+        Ok(InputFile {
+            format: self.format_name(),
+            bytes: self.path.metadata().map_err(DataError::read(&self.path))?.len(),
+            hash: hash(&self.path)?,
+            index: index.as_deref().map(hash).transpose()?,
+        })
     }
 
-    /// The name of the format in the manifest.
-    pub fn kind_name(&self, read_options: &ReadOptions<'_>) -> String {
+    fn format_name(&self) -> String {
         let kind = match self.kind {
             FileKind::Txt => "txt",
             FileKind::Json => "jsonl",
@@ -185,17 +222,7 @@ impl Input {
             Compression::Gz => "+gz",
             Compression::Zst => "+zst",
         };
-        let chat = if read_options.chats.is_some() { CHAT_SUFFIX } else { "" };
-        format!("{kind}{compression}{chat}")
-    }
-
-    /// The field or column that is read, if the format has any.
-    pub fn field_name(&self, read_options: &ReadOptions<'_>) -> String {
-        match self.kind {
-            _ if read_options.chats.is_some() => String::new(),
-            FileKind::Json | FileKind::Parquet | FileKind::Csv => read_options.field.to_owned(),
-            FileKind::Txt | FileKind::Bin(_) => String::new(),
-        }
+        format!("{kind}{compression}")
     }
 
     /// Calls `visit` with the input's items in order, until it returns an error. A document without
@@ -204,7 +231,25 @@ impl Input {
         if let Some(chats) = read_options.chats {
             return chats.read(self, visit);
         }
+        RowLimit::apply(self.max_rows, |limit| {
+            self.read_documents(read_options, &mut |item| {
+                let ends_record = matches!(item, Ok(Item::End) | Err(_));
+                visit(item)?;
+                if ends_record { limit.count() } else { Ok(()) }
+            })
+        })
+    }
+
+    fn read_documents(
+        &self,
+        read_options: ReadOptions<'_>,
+        visit: Visit<'_>,
+    ) -> Result<(), DataError> {
         let open_text = || self.open_text();
+        let field = match &self.columns {
+            Some(Columns::Text(field)) => field,
+            _ => DEFAULT_FIELD,
+        };
         match self.kind {
             FileKind::Txt => {
                 let mut pieces = Pieces::new(&self.path, open_text()?);
@@ -213,9 +258,9 @@ impl Input {
                 }
                 visit(Ok(Item::End))
             }
-            FileKind::Json => json::read(&self.path, open_text()?, read_options.field, visit),
-            FileKind::Csv => csv_file::read(&self.path, open_text()?, read_options.field, visit),
-            FileKind::Parquet => parquet_file::read(&self.path, read_options.field, visit),
+            FileKind::Json => json::read(&self.path, open_text()?, field, visit),
+            FileKind::Csv => csv_file::read(&self.path, open_text()?, field, visit),
+            FileKind::Parquet => parquet_file::read(&self.path, field, visit),
             FileKind::Bin(format) => bin::read(&self.path, format, read_options.tokens, visit),
         }
     }
@@ -288,7 +333,11 @@ impl std::fmt::Display for Missing {
         let same = all().find(|known| last(known) == name.to_lowercase());
         let near = same.or_else(|| nearest(name, all()));
         let hint = near.map(|near| format!("; did you mean {near:?}?")).unwrap_or_default();
-        write!(f, "no {what} {name:?}; it has {listed}{more} (`prepare --field` names one{hint})")
+        let pair = if known.len() > 1 { ", and --chat-columns the two of chats" } else { "" };
+        write!(
+            f,
+            "no {what} {name:?}; it has {listed}{more} (--field names that of text{pair}{hint})"
+        )
     }
 }
 
@@ -298,7 +347,7 @@ const MAX_NAME_CHARS: usize = 200;
 /// A reason may quote its record.
 const MAX_REASON_CHARS: usize = 1000;
 /// The default field and column.
-pub const DEFAULT_FIELD: &str = "text";
+const DEFAULT_FIELD: &str = "text";
 
 /// Calls `visit` with the items of a document that is in memory.
 fn visit_document(path: &Path, text: String, visit: Visit<'_>) -> Result<(), DataError> {

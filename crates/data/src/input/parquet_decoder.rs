@@ -21,9 +21,8 @@ use parquet::schema::types::Type as SchemaType;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
-use super::chat_record::is_chat_field;
 use super::packed_pages::PackedPages;
-use super::{Missing, max_records};
+use super::{Columns, Missing, max_records};
 use crate::chat::json::JsonExt;
 
 /// The records to extract from a file.
@@ -34,7 +33,7 @@ pub enum Query {
     /// The values of this string column. A null is empty.
     Texts(String),
     /// The chat columns of each row, as a JSON object.
-    Chats,
+    Chats(Columns),
 }
 
 /// Why decoding ended early.
@@ -66,7 +65,7 @@ pub fn decode<E>(file: File, query: &Query, emit: Emit<'_, E>) -> Result<(), Dec
             .iter()
             .try_for_each(|column| emit(column.name().into()).map_err(DecodeError::Emit)),
         Query::Texts(column) => decode_texts(&file.into(), &metadata, column, emit),
-        Query::Chats => decode_chats(&file.into(), &metadata, emit),
+        Query::Chats(columns) => decode_chats(&file.into(), &metadata, columns, emit),
     }
 }
 
@@ -141,9 +140,10 @@ fn decode_texts<E>(
 fn decode_chats<E>(
     file: &Arc<File>,
     metadata: &ParquetMetaData,
+    columns: &Columns,
     emit: Emit<'_, E>,
 ) -> Result<(), DecodeError<E>> {
-    let fields = top_level_columns(metadata).iter().filter(|field| is_chat_field(field.name()));
+    let fields = top_level_columns(metadata).iter().filter(|field| columns.include(field.name()));
     let projection = SchemaType::group_type_builder(metadata.file_metadata().schema().name());
     let projection = projection.with_fields(fields.cloned().collect()).build()?;
     for metadata in metadata.row_groups() {

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::json::MAX_RECORD_BYTES;
 use super::parquet_decoder::{DecodeError, Query, decode};
-use super::{BadRecord, Visit, visit_document};
+use super::{BadRecord, Columns, Visit, visit_document};
 use crate::DataError;
 use crate::worker::{self, Worker, WorkerRole};
 
@@ -46,9 +46,10 @@ pub(super) fn column_names(path: &Path) -> Result<BTreeSet<String>, DataError> {
 /// Calls `visit` with the number of each row, and an object of its chat columns.
 pub(super) fn read_chats(
     path: &Path,
+    columns: &Columns,
     mut visit: impl FnMut(Result<(u64, Value), BadRecord>) -> Result<(), DataError>,
 ) -> Result<(), DataError> {
-    for_each_record(path, &Query::Chats, |row, json| {
+    for_each_record(path, &Query::Chats(columns.clone()), |row, json| {
         let chat = if json.len() as u64 > MAX_RECORD_BYTES {
             Err(format!("longer than {MAX_RECORD_BYTES} bytes as JSON; split the chat"))
         } else {

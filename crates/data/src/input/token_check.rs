@@ -5,19 +5,22 @@ use std::collections::HashSet;
 use super::{FileKind, Input, Item, ReadOptions};
 use crate::{DataError, Tokenizer};
 
-/// Warns if the first tokens of a token file are not those that `tokenizer` gives for their text.
-/// IDs within the vocabulary prove little: any small numbers are.
-pub fn warn_of_foreign_tokens(inputs: &[Input], options: ReadOptions<'_>, tokenizer: &Tokenizer) {
+/// A warning if the first tokens of a token file are not those that `tokenizer` gives for their
+/// text. IDs within the vocabulary prove little: any small numbers are.
+pub fn check_foreign_tokens(
+    inputs: &[Input],
+    options: ReadOptions<'_>,
+    tokenizer: &Tokenizer,
+) -> Option<String> {
     let files = inputs.iter().filter(|input| matches!(input.kind, FileKind::Bin(_)));
     let mut foreign = files.filter_map(|it| Some((it, foreign_text(it, options, tokenizer)?)));
-    if let Some((input, text)) = foreign.next() {
-        tracing::warn!(
-            "{}: this tokenizer would not produce these tokens, so they are probably another \
-             tokenizer's, or not tokens at all; check the tokenizer. They decode to {:?}",
-            input.name,
-            text.chars().take(60).collect::<String>()
-        );
-    }
+    let (input, text) = foreign.next()?;
+    Some(format!(
+        "{}: this tokenizer would not produce these tokens, so they are probably another \
+         tokenizer's, or not tokens at all; check the tokenizer\n  they decode to {:?}",
+        input.name,
+        text.chars().take(60).collect::<String>()
+    ))
 }
 
 /// The text of the file's first tokens, if encoding it gives different tokens.

@@ -128,7 +128,7 @@ impl Corpus {
     /// Its directory or, if that is only a hash in the cache, the files that it was prepared from.
     pub fn name(&self) -> String {
         let is_cached = self.dir.parent().is_some_and(|parent| parent.ends_with(crate::CACHE_DIR));
-        match &self.manifest().inputs[..] {
+        match &self.manifest.recipe.inputs[..] {
             _ if !is_cached => self.dir.display().to_string(),
             [only] => only.name.clone(),
             several => format!("{} files", several.len()),

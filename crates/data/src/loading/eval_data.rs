@@ -8,12 +8,15 @@ use std::ops::Range;
 use std::path::Path;
 
 use crate::input::{
-    ChatEncoder, FoundInputs, Input, Item, ReadOptions, assign_splits, find_inputs,
-    warn_of_foreign_tokens,
+    ChatEncoder, FoundInputs, Input, Item, ReadOptions, assign_splits, check_foreign_tokens,
+    choose_columns, find_inputs,
 };
 use crate::preparation::left_out::{LeftOut, MaxBadRecords, list_names};
 use crate::storage::documents::mark_documents;
-use crate::{ChatTemplate, Corpus, DataError, Dataset, NamedSplit, Options, Tokenizer};
+use crate::{
+    ChatTemplate, Columns, Corpus, DataError, Dataset, FilterEntry, NamedSplit, Options,
+    TextOptions, Tokenizer,
+};
 
 /// Text to score.
 #[derive(Debug)]
@@ -70,7 +73,7 @@ impl<'a> EvalData<'a> {
             }
         }
         for filter in manifest.filters.iter().filter(|it| it.dropped > 0) {
-            if split.is_none() && filter.name != "empty" {
+            if split.is_none() && filter.name != FilterEntry::EMPTY {
                 left_out.push(format!("by `prepare`: {} ({})", filter.dropped, filter.name));
             }
         }
@@ -95,22 +98,21 @@ impl<'a> EvalData<'a> {
     }
 
     /// The files of one split in `path`, or all, as `prepare` reads them, but with their
-    /// duplicates. `field` is the field or column of the text.
+    /// duplicates. `columns` are as in [`TextOptions`].
     pub fn from_files(
         path: &Path,
         split: Option<NamedSplit>,
         tokenizer: &'a Tokenizer,
         template: Option<ChatTemplate>,
-        field: &'a str,
+        columns: Option<&'a Columns>,
         max_bad_records: MaxBadRecords,
     ) -> Result<Self, DataError> {
         let tokens = Some((tokenizer.end_of_text(), tokenizer.vocab_size()));
-        let options = ReadOptions { field, tokens, chats: None };
+        let options = ReadOptions { named: columns, tokens, chats: None };
         let FoundInputs { mut inputs, passed_over } = find_inputs(&[path.to_owned()], &options)?;
         assign_splits(&mut inputs);
-        let (inputs, others): (Vec<_>, Vec<_>) =
+        let (mut inputs, others): (Vec<_>, Vec<_>) =
             inputs.into_iter().partition(|input| split.is_none_or(|split| input.split == split));
-        warn_of_foreign_tokens(&inputs, options, tokenizer);
         let names = |inputs: &[Input]| {
             let names: Vec<_> = inputs.iter().map(|input| &input.name[..]).collect();
             list_names(&names, names.len() as u64)
@@ -124,11 +126,15 @@ impl<'a> EvalData<'a> {
         if path.is_dir() && !inputs.is_empty() {
             description += &format!(" ({})", names(&inputs));
         }
+        let text = TextOptions { columns: columns.cloned(), ..TextOptions::default() };
+        let has_template = template.is_some();
+        let warning =
+            choose_columns(&mut inputs, &Options { text, ..Options::default() }, has_template)?;
+        warn(warning.into_iter().chain(check_foreign_tokens(&inputs, options, tokenizer)));
+        let template = template.filter(|_| inputs.iter().any(Input::has_chats));
+        let of_chats = template.map(|it| tokenizer.clone().with_template(it)).transpose()?;
         // No chat is truncated.
-        let field = field.into();
-        let seq_len = u64::MAX;
-        let whole = Options { field, seq_len, ..Options::default() };
-        let chats = ChatEncoder::for_inputs(&inputs, &whole, Some(tokenizer), template)?;
+        let chats = ChatEncoder::for_inputs(&inputs, of_chats.as_ref(), u64::MAX - 1)?;
         let has_chats = chats.is_some();
         if has_chats {
             left_out.push(ONLY_ANSWERS.into());
@@ -164,7 +170,7 @@ impl<'a> EvalData<'a> {
             Source::Files(files) => {
                 let ended = cutter.read_files(files, &mut bad);
                 if let Some(chats) = &files.chats {
-                    chats.report();
+                    warn(chats.notes().chat_warnings());
                 }
                 ended
             }
@@ -183,6 +189,11 @@ impl<'a> EvalData<'a> {
             Source::Files(files) => files.tokenizer.text_bytes(tokens),
         }
     }
+}
+
+/// Files that are only scored have no report that could keep their warnings.
+fn warn(warnings: impl IntoIterator<Item = String>) {
+    warnings.into_iter().for_each(|warning| tracing::warn!("{warning}"));
 }
 
 fn describe(name: &str, split: Option<NamedSplit>) -> String {

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use crate::DataError;
-use crate::input::{BadRecord, Importance, PassedOver};
-use crate::storage::provenance::FilterEntry;
+use borsh::BorshSerialize;
+use serde::{Deserialize, Serialize};
+
+use crate::input::{BadRecord, PassedOver};
+use crate::{DataError, FilterEntry};
 
 /// The parts of the inputs that were skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -85,27 +87,13 @@ impl LeftOut {
         text
     }
 
-    /// The manifest entries. They omit messages, and files that another copy of the data could
-    /// lack, so that both copies have the same root.
-    pub(crate) fn filters(&self) -> Vec<FilterEntry> {
-        let files = self.files.iter().filter(|file| file.importance == Importance::Content);
-        let files: Vec<_> = files.map(|file| &file.name[..]).collect();
-        let places: Vec<_> = self.first_bad.iter().map(|bad| &bad.place[..]).collect();
-        let entry = |rule: &str, names: &[&str], dropped: u64| {
-            let name = format!("{rule}: {}", list_names(names, dropped));
-            (dropped > 0).then_some(FilterEntry { name, version: 1, dropped })
-        };
-        let entries = [
-            entry("passed over", &files, files.len() as u64),
-            entry("unreadable", &places, self.bad()),
-        ];
-        entries.into_iter().flatten().collect()
+    /// The manifest's entry. Skipped files have none, since another copy of the data may lack them.
+    pub(crate) fn filter(&self) -> Option<FilterEntry> {
+        (self.bad() > 0).then(|| FilterEntry::new(FilterEntry::UNREADABLE, self.bad()))
     }
-}
 
-/// A line for each reason with the first names, or nothing.
-impl fmt::Display for LeftOut {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// A phrase for each reason, with the first names.
+    pub(crate) fn describe(&self) -> Vec<String> {
         let mut by_reason: BTreeMap<_, Vec<&str>> = BTreeMap::new();
         for PassedOver { name, reason, importance } in &self.files {
             by_reason.entry((*importance, &reason[..])).or_default().push(name);
@@ -121,19 +109,23 @@ impl fmt::Display for LeftOut {
                 (false, _) => "files",
             };
             let names = list_names(&names, count as u64);
-            lines.push(format!("skipped {count} {files} ({reason}): {names}"));
+            lines.push(format!("{count} {files} ({reason}): {names}"));
         }
         if more > 0 {
-            lines.push(format!("skipped {more} more files for other reasons"));
+            lines.push(format!("{more} more files for other reasons"));
         }
         if self.bad() > 0 {
             let records = if self.bad() == 1 { "record" } else { "records" };
-            lines.push(format!(
-                "skipped {} {records} that cannot be read:{}",
-                self.bad(),
-                self.places()
-            ));
+            lines.push(format!("{} {records} that cannot be read:{}", self.bad(), self.places()));
         }
+        lines
+    }
+}
+
+/// A line for each reason with the first names, or nothing.
+impl fmt::Display for LeftOut {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lines: Vec<_> = self.describe().iter().map(|what| format!("skipped {what}")).collect();
         f.write_str(&lines.join("\n"))
     }
 }
@@ -146,7 +138,8 @@ pub fn list_names(names: &[&str], count: u64) -> String {
 }
 
 /// The maximum number of unreadable records to skip. Records are lines, rows and text files.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+#[serde(rename_all = "snake_case")]
 pub enum MaxBadRecords {
     /// 1% or ten records, whichever is more, but never a whole file or the rest of one.
     #[default]
@@ -186,6 +179,7 @@ const MAX_REASONS: usize = 20;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::input::Importance;
 
     #[test]
     fn limits_parse_as_counts_or_percentages() {
@@ -231,8 +225,6 @@ mod tests {
         left_out.bad_records = 3;
         left_out.add_place("b, line 4".into(), "cut off".into());
         assert!(left_out.to_string().ends_with("read:\n  b, line 4: cut off\n  and 2 more"));
-        let filters = left_out.filters();
-        assert_eq!((filters[0].dropped, filters[1].dropped), (12, 3));
-        assert_eq!(filters[1].name, "unreadable: b, line 4 and 2 more");
+        assert_eq!(left_out.filter().unwrap().dropped, 3);
     }
 }

@@ -3,24 +3,20 @@
 //! Inputs are read in parallel, but the result depends only on their order.
 
 use std::collections::HashSet;
+use std::mem;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::{fs, mem};
 
-use neuroshard_base::crypto::{Domain, Hash, Hasher, hash_file};
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use rayon::prelude::*;
 use tracing::trace_span;
 
 use super::left_out::LeftOut;
-use crate::DataError;
-use crate::input::{BadRecord, FileKind, Input, Item, ReadOptions, is_damage, max_records};
+use crate::input::{BadRecord, FileKind, Input, Item, ReadOptions, max_records};
+use crate::{DataError, InputEntry, InputFile, Recipe};
 
 /// The result for one input.
 #[derive(Debug)]
 pub(crate) struct ScannedInput {
-    /// Size of the file.
-    pub file_bytes: u64,
-    /// Hash of the file's bytes, domain `InputText`.
-    pub file_hash: Hash,
     /// Hash of all items in order. A second pass must reproduce it.
     pub contents: Hash,
     /// Bytes of text.
@@ -68,30 +64,35 @@ impl BitVec {
     }
 }
 
-/// Reads all inputs, adding unreadable parts to `left_out`. `progress` receives the size of each
-/// finished file.
+/// Reads the `inputs` of a `recipe`, adding unreadable parts to `left_out`. `progress` receives the
+/// bytes of files that are done.
 pub(crate) fn scan_inputs(
     inputs: &[Input],
+    recipe: &Recipe,
     read_options: ReadOptions<'_>,
     left_out: &mut LeftOut,
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<Scan, DataError> {
     let done = AtomicU64::new(0);
     let add = |bytes| progress(done.fetch_add(bytes, Ordering::Relaxed) + bytes);
-    let task = |input| trace_span!("task").in_scope(|| read(input, read_options, &add));
-    let read: Vec<_> =
-        trace_span!("parallel_region").in_scope(|| inputs.par_iter().map(task).collect());
+    let task = |(input, entry): (_, &InputEntry)| {
+        trace_span!("task").in_scope(|| read(input, &entry.file, read_options, &add))
+    };
+    let read: Vec<_> = trace_span!("parallel_region")
+        .in_scope(|| inputs.par_iter().zip(&recipe.inputs).map(task).collect());
     let mut scan = Scan::default();
     let mut seen = HashSet::<[u8; 16]>::new();
     let mut first_error = None;
     // Validation and test files stay complete: of their duplicates, those in training are dropped.
     let held_out = inputs.iter().zip(&read).filter(|(input, _)| !input.split.is_train());
     seen.extend(held_out.flat_map(|(_, read)| read).flat_map(|read| read.keys.iter().flatten()));
+    let keeps_duplicates = recipe.options.text.keep_duplicates;
+    let mut is_new = |key| if keeps_duplicates { !seen.contains(&key) } else { seen.insert(key) };
     for (Input { name, kind, split, .. }, read) in inputs.iter().zip(read) {
         let ReadInput { mut scanned, keys, bad_records, first_bad, loses_rest } = match read {
             Ok(read) => read,
             Err(error) => {
-                let Some(fault) = file_fault(&error) else { return Err(error) };
+                let Some(fault) = error.file_fault() else { return Err(error) };
                 left_out.add_place(name.clone(), fault);
                 match kind {
                     FileKind::Txt => left_out.bad_texts += 1,
@@ -110,7 +111,7 @@ pub(crate) fn scan_inputs(
             left_out.add_place(format!("{name}, {row} {number}"), reason);
         }
         for key in keys {
-            let kept = key.is_some_and(|key| seen.insert(key) || !split.is_train());
+            let kept = key.is_some_and(|key| is_new(key) || !split.is_train());
             match key {
                 None => scan.empty += 1,
                 Some(_) => scan.duplicates += u64::from(!kept),
@@ -124,24 +125,6 @@ pub(crate) fn scan_inputs(
     match first_error {
         Some(error) if scan.inputs.iter().all(Option::is_none) => Err(error),
         _ => Ok(scan),
-    }
-}
-
-/// Describes an error that affects only this file. `None` for an I/O error.
-fn file_fault(error: &DataError) -> Option<String> {
-    match error {
-        DataError::InvalidUtf8 { offset, .. } => Some(format!(
-            "not UTF-8: invalid byte at offset {offset}; convert it, for instance with iconv -f \
-             LATIN1 -t UTF-8"
-        )),
-        DataError::BinaryText { offset, .. } => Some(format!(
-            "binary: NUL bytes starting at offset {offset}; if it is UTF-16, convert it with \
-             iconv -f UTF-16LE -t UTF-8"
-        )),
-        DataError::Input { reason, .. } => Some(reason.clone()),
-        DataError::Row { row, number, reason, .. } => Some(format!("{row} {number}: {reason}")),
-        DataError::Read { source, .. } if is_damage(source) => Some(source.to_string()),
-        _ => None,
     }
 }
 
@@ -190,13 +173,14 @@ struct ReadInput {
     loses_rest: bool,
 }
 
-/// Reads one input.
+/// Reads one input, which must still be the `file` of the recipe.
 fn read(
     input: &Input,
+    file: &InputFile,
     read_options: ReadOptions<'_>,
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<ReadInput, DataError> {
-    let file_bytes = fs::metadata(&input.path).map_err(DataError::read(&input.path))?.len();
+    let file_bytes = file.bytes;
     let mut contents = ContentsHasher::new();
     let mut keys = Vec::new();
     let mut text_bytes = 0;
@@ -205,7 +189,7 @@ fn read(
     let mut bad_records = 0;
     let mut first_bad = Vec::new();
     let mut loses_rest = false;
-    input.read(read_options, &mut |item| {
+    let ended = input.read(read_options, &mut |item| {
         check_record_count(input, keys.len() as u64 + bad_records, file_bytes)?;
         let item = match item {
             Ok(item) => item,
@@ -232,14 +216,16 @@ fn read(
         reported += now;
         progress(now);
         Ok(())
-    })?;
+    });
+    if input.identify()? != *file {
+        return Err(DataError::InputChanged { path: input.path.clone() });
+    }
+    ended?;
     check_any(input, &keys, bad_records > 0, &first_bad)?;
     progress(file_bytes - reported);
-    let file_hash =
-        hash_file(Domain::InputText, &input.path).map_err(DataError::read(&input.path))?;
     let contents = contents.finish();
     let kept = BitVec::default();
-    let scanned = ScannedInput { file_bytes, file_hash, contents, text_bytes, kept, documents: 0 };
+    let scanned = ScannedInput { contents, text_bytes, kept, documents: 0 };
     Ok(ReadInput { scanned, keys, bad_records, first_bad, loses_rest })
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct Staging {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct JournalHeader {
-    /// Inputs and options.
+    /// The hash of the recipe.
     pub preparation: Hash,
     /// The tokenizer that is used.
     pub tokenizer: Hash,

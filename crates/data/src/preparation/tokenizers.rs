@@ -4,11 +4,15 @@ use std::path::Path;
 use std::sync::mpsc::sync_channel;
 use std::thread;
 
+use neuroshard_base::crypto::{Domain, Hash};
+use serde_json::Value;
+
 use super::encode::read_kept_documents;
-use super::prepare::{Options, PrepareStage};
+use super::prepare::PrepareStage;
 use super::scan::ScannedInput;
-use crate::input::{Input, Item, NamedSplit, ReadOptions};
-use crate::{ChatTemplate, DataError, Manifest, Tokenizer};
+use crate::input::{Input, Item, MIN_CHAT_SEQ_LEN, NamedSplit, ReadOptions};
+use crate::tokenization::end_token::read_side_file;
+use crate::{ChatTemplate, DataError, Manifest, Options, Tokenizer};
 
 pub(super) fn given_tokenizer(options: &Options) -> Result<Option<Tokenizer>, DataError> {
     let load = |path: &Path| Tokenizer::load_pretrained(path, options.end_token.as_deref());
@@ -19,36 +23,48 @@ pub(super) fn given_tokenizer(options: &Options) -> Result<Option<Tokenizer>, Da
     options.tokenizer.as_deref().map(attach).transpose()
 }
 
-/// Completes the `given` tokenizer if the inputs are chats. Reading those needs a tokenizer and a
-/// template, so a new tokenizer is trained first.
-pub(super) fn tokenizer_for_chats(
-    given: Option<Tokenizer>,
-    inputs: &[Input],
-    out: &Path,
+/// Gives the tokenizer of `options` a template, unless it has one: that next to its file, or else
+/// `chatml` if the options allow it. `first` is an input that needs it.
+pub(super) fn with_template(
+    tokenizer: Tokenizer,
     options: &Options,
-) -> Result<Option<Tokenizer>, DataError> {
-    let lacks_template = match (&given, &options.tokenizer) {
-        (Some(given), Some(path)) => {
-            options.add_missing_template
-                && given.template().is_none()
-                && ChatTemplate::next_to(path).is_ok_and(|found| found.is_none())
-        }
-        _ => true,
+    first: &Input,
+) -> Result<Tokenizer, DataError> {
+    let Some(path) = options.tokenizer.as_deref().filter(|_| tokenizer.template().is_none()) else {
+        return Ok(tokenizer);
     };
-    // The encoder reports a mixture of chats and plain text.
-    let has_chats = |input: &Input| input.has_chats(options, false);
-    if !lacks_template || !inputs.first().map_or(Ok(false), has_chats)? {
-        return Ok(given);
+    match ChatTemplate::next_to(path)? {
+        Some(template) => tokenizer.with_template(template),
+        None if options.add_missing_template => {
+            ChatTemplate::attach(Path::new(CHATML), path, tokenizer)
+        }
+        None => Err(first.lacks_template()),
     }
-    let new_path = out.join(Manifest::TOKENIZER_FILE);
-    let path = options.tokenizer.as_ref().unwrap_or(&new_path);
-    let tokenizer = given.map_or_else(|| train_on_chats(path, inputs, options), Ok)?;
-    ChatTemplate::attach(Path::new("chatml"), path, tokenizer).map(Some)
 }
 
-/// Trains on the first [`CHAT_SAMPLE_BYTES`] of the messages in the train split.
-fn train_on_chats(
-    path: &Path,
+/// The hash of everything that renders the chats of `tokenizer`.
+pub(super) fn template_hash(tokenizer: &Tokenizer) -> Option<Hash> {
+    let mut bytes = tokenizer.settings_json()?;
+    // The settings name the end token, which `--end-token` changes without the template's variable.
+    let end = tokenizer.token_text(tokenizer.end_of_text());
+    let own = tokenizer.template()?.token("eos_token").filter(|own| Some(*own) != end.as_deref());
+    bytes.extend(own.unwrap_or_default().bytes());
+    Some(Hash::digest(Domain::Tokenizer, &bytes))
+}
+
+/// [`Options::max_seq_len`] or its default.
+pub(super) fn max_seq_len(options: &Options) -> u64 {
+    let context = || {
+        let config = read_side_file(options.tokenizer.as_ref()?, "config.json").ok()??;
+        serde_json::from_slice::<Value>(&config).ok()?["max_position_embeddings"].as_u64()
+    };
+    let of_model = || context().map(|context| context.clamp(MIN_CHAT_SEQ_LEN, LONG_SEQ_LEN));
+    options.max_seq_len.or_else(of_model).unwrap_or(USUAL_SEQ_LEN)
+}
+
+/// Trains on the first [`CHAT_SAMPLE_BYTES`] of the messages in the train split, and adds `chatml`.
+pub(super) fn train_on_chats(
+    out: &Path,
     inputs: &[Input],
     options: &Options,
 ) -> Result<Tokenizer, DataError> {
@@ -62,7 +78,10 @@ fn train_on_chats(
             total_bytes += text.len() as u64;
         })?;
     }
-    Tokenizer::train(path, vocab_size(options, total_bytes), sample.into_iter(), 1, || {})
+    let path = &out.join(Manifest::TOKENIZER_FILE);
+    let vocab_size = vocab_size(options, total_bytes);
+    let tokenizer = Tokenizer::train(path, vocab_size, sample.into_iter(), 1, || {})?;
+    ChatTemplate::attach(Path::new(CHATML), path, tokenizer)
 }
 
 /// Trains on the train split, or on every n-th piece so that about [`TRAIN_BYTES`] are read.
@@ -122,6 +141,11 @@ fn vocab_size(options: &Options, text_bytes: u64) -> usize {
     512 << doublings.min(6)
 }
 
+const CHATML: &str = "chatml";
+/// The longest sequences of chats for a model whose context is unknown.
+const USUAL_SEQ_LEN: u64 = 2048;
+/// The same for a model with a long context. More would need much memory, so it must be asked for.
+const LONG_SEQ_LEN: u64 = 8192;
 /// About how many bytes of text are used to train the tokenizer. The trainer counts pairs in 32
 /// bits.
 const TRAIN_BYTES: u64 = 1 << 30;

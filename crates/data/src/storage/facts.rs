@@ -18,7 +18,7 @@ pub(crate) struct Facts {
     pub split: SplitRule,
     pub separator: Option<u32>,
     pub shards: u64,
-    /// Hash of inputs and filters.
+    /// Hash of the recipe, and of what became of its inputs.
     pub provenance: Hash,
 }
 

@@ -10,11 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::documents::separator_bytes;
 use super::facts::{Facts, shard_leaf};
-use super::provenance::{CHAT_SUFFIX, FilterEntry, InputEntry, provenance_hash};
 use super::shard::read_bounded;
-use crate::DataError;
 use crate::preparation::split::{Split, SplitRule};
 use crate::tokenization::tokenizer::MAX_VOCAB;
+use crate::{DataError, FilterEntry, Recipe};
 
 /// The contents of `manifest.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +39,8 @@ pub struct Manifest {
     pub tokens: u64,
     /// Number of documents. An end-of-text token follows each, unless they are chats.
     pub documents: u64,
+    /// How many of them come from each input of the recipe.
+    pub documents_by_input: Vec<u64>,
     /// The token between documents, as it is stored, if they must not attend to each other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub separator: Option<u32>,
@@ -49,8 +50,8 @@ pub struct Manifest {
     pub filters: Vec<FilterEntry>,
     /// The shards, in the order of the tokens.
     pub shards: Vec<ShardEntry>,
-    /// The inputs, in the order of the tokens.
-    pub inputs: Vec<InputEntry>,
+    /// The inputs and options from which all of this follows.
+    pub recipe: Recipe,
 }
 
 /// A shard in the manifest.
@@ -65,8 +66,8 @@ pub struct ShardEntry {
 }
 
 impl Manifest {
-    /// The version of this format.
-    pub const VERSION: u32 = 2;
+    /// The version of this format, and of the rules by which a recipe becomes tokens.
+    pub const VERSION: u32 = 3;
     /// The name of the manifest in its directory.
     pub const FILE: &str = "manifest.json";
     /// The name of the tokenizer in the directory.
@@ -110,12 +111,12 @@ impl Manifest {
 
     /// Whether the dataset consists of chats, which are packed into blocks and have a loss mask.
     pub fn is_masked(&self) -> bool {
-        self.inputs.iter().any(|input| input.origin.kind.ends_with(CHAT_SUFFIX))
+        self.recipe.has_chats()
     }
 
     /// The problem for differential privacy and its remedy, if some chat became several documents.
     pub fn split_chats(&self) -> Option<&'static str> {
-        self.filters.iter().any(|filter| filter.name == super::provenance::SPLIT_CHATS).then_some(
+        self.filters.iter().any(|filter| filter.name == FilterEntry::SPLIT_CHATS).then_some(
             "some chats were split into several examples, so epsilon would not cover a whole chat; \
              keep one answer per chat switched on, or use a template that keeps earlier turns",
         )
@@ -139,11 +140,10 @@ impl Manifest {
         2 * self.training_tokens()
     }
 
-    /// The same in chats, for DP-SGD, whose batches have one chat in each sequence.
-    pub fn fine_tuning_chats(&self) -> u64 {
-        let origins = self.inputs.iter().map(|input| &input.origin);
-        let chats: u64 = origins.filter(|it| it.split.is_train()).map(|it| it.documents).sum();
-        chats.saturating_mul(2)
+    /// The documents that do not come from validation or test files.
+    pub fn training_documents(&self) -> u64 {
+        let counts = self.recipe.inputs.iter().zip(&self.documents_by_input);
+        counts.filter(|(input, _)| input.split.is_train()).map(|(_, count)| count).sum()
     }
 
     /// The problem and its remedy, if sequences of `seq_len` would split its chats.
@@ -195,10 +195,10 @@ impl Manifest {
 
     /// The contents of the root besides the shards.
     pub(crate) fn facts(&self) -> Facts {
-        let mut provenance = provenance_hash(&self.filters, &self.inputs);
-        if let Some(settings) = self.tokenizer_settings {
-            provenance = Hash::digest(Domain::Provenance, &[provenance.0, settings.0].concat());
-        }
+        let parts =
+            (self.recipe.hash(), &self.documents_by_input, &self.filters, self.tokenizer_settings);
+        // Writing to memory cannot fail for these types.
+        let bytes = borsh::to_vec(&parts).unwrap_or_default();
         Facts {
             tokenizer: self.tokenizer,
             vocab_size: self.vocab_size as u64,
@@ -208,7 +208,7 @@ impl Manifest {
             split: self.split,
             separator: self.separator,
             shards: self.shards.len() as u64,
-            provenance,
+            provenance: Hash::digest(Domain::Provenance, &bytes),
         }
     }
 
@@ -225,10 +225,7 @@ impl Manifest {
 
     /// Writes the manifest file into `dir`.
     pub(crate) fn save(&self, dir: &Path) -> Result<(), DataError> {
-        let path = dir.join(Self::FILE);
-        let json =
-            serde_json::to_string_pretty(self).map_err(|e| DataError::write(&path)(e.into()));
-        Ok(files::replace(&path, (json? + "\n").as_bytes())?)
+        Ok(super::save_json(&dir.join(Self::FILE), self)?)
     }
 
     /// Identity of the data: tokenizer, shards, split and separator, but not the names of files.
@@ -267,7 +264,10 @@ impl Manifest {
         if self.filters.len() > MAX_FILTERS {
             return Err(InvalidField::Filters(self.filters.len()));
         }
-        let documents = self.inputs.iter().map(|input| input.origin.documents);
+        let inputs = self.recipe.inputs.len();
+        expect("length of documents_by_input", self.documents_by_input.len(), inputs)?;
+        within("documents", self.documents, tokens)?;
+        let documents = self.documents_by_input.iter().copied();
         expect("documents", self.documents, documents.fold(0, u64::saturating_add))?;
         if self.compute_root() != Some(root) {
             return Err(InvalidField::Root(root));
@@ -341,7 +341,7 @@ struct Version {
     version: u32,
 }
 
-const MAX_FILE_BYTES: u64 = 256 << 20;
+pub(super) const MAX_FILE_BYTES: u64 = 256 << 20;
 /// The maximum number of shards a directory may have.
 pub(crate) const MAX_SHARDS: usize = 1 << 20;
 const MAX_FILTERS: usize = 64;

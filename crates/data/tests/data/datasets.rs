@@ -70,7 +70,7 @@ fn read_all(dir: &Path) -> Result<(), DataError> {
 fn prepared_text_round_trips() {
     let (dir, out, manifest) = prepared();
     assert_eq!(Manifest::load(&out).unwrap(), manifest);
-    let names: Vec<_> = manifest.inputs.iter().map(|i| i.name.as_str()).collect();
+    let names: Vec<_> = manifest.recipe.inputs.iter().map(|i| i.name.as_str()).collect();
     assert_eq!(names, ["texts/b.txt", "texts/more/a.TXT", "texts/z.txt"]);
     assert!(manifest.shards.len() > 1, "the test needs several shards");
 

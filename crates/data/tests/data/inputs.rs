@@ -6,11 +6,13 @@ use std::fs;
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use neuroshard_base::crypto::{Hash, SigningKey};
-use neuroshard_data::{Corpus, DataError, Manifest, MaxBadRecords, Options, PrepareStage, prepare};
+use neuroshard_data::{
+    Columns, Corpus, DataError, Manifest, MaxBadRecords, Options, Report, TextOptions, prepare,
+};
 use parquet::basic::Compression;
 use parquet::data_type::{ByteArray, ByteArrayType, Int64Type};
 use parquet::file::properties::{WriterProperties, WriterVersion};
@@ -131,14 +133,10 @@ impl Base {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, bytes).unwrap();
         }
-        let said = Mutex::new(String::new());
-        let manifest =
-            prepare(&[root], &dir.path().join("out"), &options(self.tokenizer()), &|progress| {
-                if let PrepareStage::LeftOut(left_out) = progress.stage {
-                    *said.lock().unwrap() = left_out.to_string();
-                }
-            })?;
-        Ok((manifest, said.into_inner().unwrap()))
+        let out = dir.path().join("out");
+        let manifest = prepare(&[root], &out, &options(self.tokenizer()), &|_| {})?;
+        let remarks = Report::load(&out, &manifest).remarks;
+        Ok((manifest, remarks.iter().map(|it| format!("{}\n", it.text)).collect()))
     }
 
     /// Writes a file, prepares it, and returns the error. Nothing may be left behind.
@@ -231,7 +229,7 @@ fn duplicate_and_empty_documents_are_skipped_and_counted() {
     fs::copy(base.path("a.jsonl"), base.path("b.jsonl")).unwrap();
     let both = base.prepare(&["a.jsonl", "b.jsonl"], "both").unwrap();
     assert_eq!(both.shards, base.manifest.shards);
-    assert_eq!(both.inputs[1].origin.documents, 0);
+    assert_eq!(both.documents_by_input[1], 0);
 }
 
 #[test]
@@ -281,12 +279,16 @@ fn invalid_inputs_are_reported() {
     let whole = fs::read(&path).unwrap();
     check("p1.parquet", &whole[..whole.len() / 2], &["truncated"]);
     check("p2.parquet", b"PAR1", &["truncated"]);
-    let column = Options { field: "body".into(), ..options(base.tokenizer()) };
+    let reading = |name: &str| {
+        let text = TextOptions { columns: Some(Columns::from_field(name)), keep_duplicates: false };
+        Options { text, ..options(base.tokenizer()) }
+    };
+    let column = reading("body");
     let error = prepare(std::slice::from_ref(&path), &base.path("o"), &column, &|_| {})
         .unwrap_err()
         .to_string();
     assert!(error.contains("\"body\"") && error.contains("\"id\", \"text\""), "{error}");
-    let column = Options { field: "id".into(), ..options(base.tokenizer()) };
+    let column = reading("id");
     let error = prepare(&[path], &base.path("o"), &column, &|_| {}).unwrap_err().to_string();
     assert!(error.contains("\"id\" is not a string column"), "{error}");
 }
@@ -366,9 +368,7 @@ fn non_data_files_are_skipped_and_listed() {
     for words in ["in/README", "get.py", "a.pdf", "metadata of the dataset", "pdftotext"] {
         assert!(said.contains(words), "no `{words}` in: {said}");
     }
-    let filter = manifest.filters.last().unwrap();
-    assert_eq!(filter.dropped, 3);
-    assert!(filter.name.contains("in/README"), "{}", filter.name);
+    assert_eq!(manifest.root, alone.root);
     let error = base.prepare_dir(&[("a.pdf", b"%PDF-1.4"), ("b.txt", b"")]).unwrap_err();
     let error = error.to_string();
     assert!(error.contains("a.pdf: a PDF") && error.contains("b.txt: empty"), "{error}");
@@ -384,10 +384,7 @@ fn malformed_records_are_counted_up_to_a_limit() {
     assert_eq!(manifest.shards, base.manifest.shards);
     let filter = &manifest.filters[2];
     assert_eq!((filter.version, filter.dropped), (1, 4));
-    assert!(filter.name.starts_with("unreadable: in/a.jsonl, line 602, in/a"), "{}", filter.name);
-    for words in
-        ["skipped 4 records", "line 602: not UTF-8", "line 603: no field", "line 605: truncated"]
-    {
+    for words in ["4 records", "line 602: not UTF-8", "line 603: no field", "line 605: truncated"] {
         assert!(said.contains(words), "no `{words}` in: {said}");
     }
     fs::write(base.path("b.jsonl"), &mixed).unwrap();
@@ -411,7 +408,7 @@ fn malformed_records_are_counted_up_to_a_limit() {
     let error = run(MaxBadRecords::Few, "few").unwrap_err().to_string();
     assert!(error.contains("latin1.txt: not UTF-8"), "{error}");
     let manifest = run(MaxBadRecords::Count(1), "one").unwrap();
-    assert_eq!((manifest.inputs.len(), &manifest.shards), (1, &base.manifest.shards));
+    assert_eq!((manifest.documents_by_input[1], &manifest.shards), (0, &base.manifest.shards));
 }
 
 /// The records of a truncated download are used only on request.
@@ -606,8 +603,8 @@ fn attributions_and_signatures_are_in_the_manifest() {
     options.sign = Some(base.path("key"));
     let out = base.path("signed");
     let manifest = prepare(&[base.path("a.jsonl")], &out, &options, &|_| {}).unwrap();
-    let origin = &manifest.inputs[0].origin;
-    assert_eq!((&origin.licence[..], &origin.source[..]), ("CC0-1.0", "made up"));
+    let input = &manifest.recipe.inputs[0];
+    assert_eq!((&input.licence[..], &input.source[..]), ("CC0-1.0", "made up"));
     assert_ne!(manifest.root, base.manifest.root);
     assert_eq!(manifest.dataset_hash(), base.manifest.dataset_hash());
     manifest.expect_maker(&out, &key.public_key()).unwrap();
@@ -624,7 +621,7 @@ fn attributions_and_signatures_are_in_the_manifest() {
     let error = Manifest::load(&out).unwrap_err().to_string();
     assert!(error.contains("did not sign"), "{error}");
     let mut forged = manifest;
-    forged.inputs[0].origin.licence = "MIT".into();
+    forged.recipe.inputs[0].licence = "MIT".into();
     forged.root = forged.compute_root().unwrap();
     fs::write(&file, serde_json::to_vec(&forged).unwrap()).unwrap();
     assert!(Manifest::load(&out).unwrap_err().to_string().contains("did not sign"));

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::{ByteTree, Domain, Hash, PeerSignature, SigningKey};
 use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_data::{
-    Config, Corpus, DataError, Dataset, FilterEntry, InputEntry, Loader, Manifest, Options, Origin,
-    Permutation, ShardEntry, SplitRule, Subset, check_proof, prepare,
+    Columns, Config, Corpus, DataError, Dataset, FilterEntry, HubSource, InputEntry, InputFile,
+    Loader, Manifest, Options, Permutation, Recipe, Report, ShardEntry, SplitRule, Subset,
+    check_proof, prepare,
 };
 use proptest::prelude::*;
 use tempfile::TempDir;
@@ -66,6 +67,7 @@ fn flips_are_found(trials: u64, seed: u64) {
     let (_dir, out) = prepared();
     verify(&out).unwrap();
     let mut files: Vec<_> = fs::read_dir(&out).unwrap().map(|e| e.unwrap().path()).collect();
+    files.retain(|file| !file.ends_with(Report::FILE));
     files.sort();
     assert!(files.len() > 5, "the test needs several shards");
     let draw = |trial, below, index| {
@@ -304,17 +306,30 @@ fn golden_manifest() -> Manifest {
         start += tokens;
         ShardEntry { file: "any".into(), tokens, hash }
     });
-    let origin = Origin {
-        kind: "jsonl".into(),
-        field: "text".into(),
-        documents: 12,
+    let hash = Hash(std::array::from_fn(|i| i as u8));
+    let input = InputEntry {
+        name: "a/b.jsonl".into(),
+        file: InputFile { format: "jsonl".into(), bytes: 77, hash, index: None },
+        columns: Some(Columns::Text("text".into())),
+        split: Default::default(),
         licence: "CC0-1.0".into(),
         source: "caf\u{e9}".into(),
-        split: Default::default(),
     };
-    let hash = Hash(std::array::from_fn(|i| i as u8));
+    let subset = Some("en".into());
+    let hub = HubSource { repository: "a/b".into(), commit: "c0".into(), subset, split: None };
+    let options = Options {
+        end_token: Some("</s>".into()),
+        hub: Some(hub),
+        rows: Some(15),
+        block_tokens: Some(2049),
+        max_seq_len: Some(2048),
+        heldout_one_in: 4,
+        seed: 7,
+        ..Options::default()
+    };
+    let tokenizer = Some(Hash([9; 32]));
     Manifest {
-        version: 2,
+        version: 3,
         root: Hash([0; 32]),
         signed: None,
         tokenizer: Hash([9; 32]),
@@ -323,11 +338,12 @@ fn golden_manifest() -> Manifest {
         token_bytes: 2,
         tokens: start,
         documents: 12,
+        documents_by_input: vec![12],
         separator: None,
         split: SplitRule::new(2049, 4, 7),
         filters: vec![FilterEntry { name: "exact-duplicate".into(), version: 1, dropped: 3 }],
         shards: shards.to_vec(),
-        inputs: vec![InputEntry { name: "a/b.jsonl".into(), bytes: 77, hash, origin }],
+        recipe: Recipe { options, tokenizer, template: None, inputs: vec![input] },
     }
 }
 
@@ -414,12 +430,12 @@ proptest! {
             Manifest::load(&out).unwrap()
         });
         let mut edited = MANIFEST.clone();
-        edited.inputs[0].name = name;
-        let origin = &mut edited.inputs[0].origin;
-        origin.licence = licence;
-        origin.source = source;
+        let input = &mut edited.recipe.inputs[0];
+        input.name = name;
+        input.licence = licence;
+        input.source = source;
         let has_same_root = edited.compute_root() == Some(MANIFEST.root);
-        prop_assert_eq!(has_same_root, edited.inputs == MANIFEST.inputs);
+        prop_assert_eq!(has_same_root, edited.recipe == MANIFEST.recipe);
     }
 
     /// Arbitrary bytes, with or without a proof prefix, are rejected without a panic.

@@ -4,3 +4,4 @@ mod changing_shards;
 mod datasets;
 mod inputs;
 mod integrity;
+mod recipes;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
-use neuroshard_data::{self as data, Manifest, Options, PrepareProgress};
+use neuroshard_data::{self as data, Manifest, Options, PrepareProgress, Report};
 use neuroshard_diloco::history::BundleState;
 use neuroshard_node::node::{self, NodeStatus, unix_time};
 use neuroshard_protocol::{BlobRef, DataSource, Seat};
@@ -28,6 +28,8 @@ pub enum DatasetEvent<'a> {
     PrepareProgress(PrepareProgress),
     /// The tokenization has ended, successfully or not.
     Prepared,
+    /// What was done to the text of a dataset, now or when it was prepared earlier.
+    Report(&'a Report),
     /// The node begins to download the dataset with this hash. It continues after a stop request,
     /// until [`NodeDir::withdraw_vote`].
     Fetching(Hash),
@@ -58,6 +60,7 @@ impl PreparedText {
             && text.join(Manifest::FILE).exists()
             && text.join(Manifest::TOKENIZER_FILE).exists()
         {
+            observer(DatasetEvent::Report(&Report::load(text, &Manifest::load(text)?)));
             return Ok(Self { dir: text.to_owned(), is_temporary: false });
         }
         let Some(node) = node else {
@@ -71,7 +74,7 @@ impl PreparedText {
         let report = |progress| observer(DatasetEvent::PrepareProgress(progress));
         let prepared = data::prepare(inputs, &dir, options, &report);
         observer(DatasetEvent::Prepared);
-        prepared?;
+        observer(DatasetEvent::Report(&Report::load(&dir, &prepared?)));
         Ok(Self { dir, is_temporary: true })
     }
 }

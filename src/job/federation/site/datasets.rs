@@ -49,9 +49,9 @@ fn row(name: String, share: f64, manifest: Option<&Manifest>) -> Vec<String> {
     let Some(manifest) = manifest else {
         return vec![name, share, UNKNOWN.into(), UNKNOWN.into(), UNKNOWN.into()];
     };
-    let origins = || manifest.inputs.iter().map(|input| &input.origin);
-    let sources = list(origins().map(|origin| origin.source.as_str()));
-    let licenses = list(origins().map(|origin| origin.licence.as_str()));
+    let inputs = || manifest.recipe.inputs.iter();
+    let sources = list(inputs().map(|input| input.source.as_str()));
+    let licenses = list(inputs().map(|input| input.licence.as_str()));
     vec![name, share, format_si(manifest.tokens as f64, ""), sources, licenses]
 }
 

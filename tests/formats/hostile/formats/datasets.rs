@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use neuroshard_base::crypto::{ByteTree, Domain};
-use neuroshard_data::{Corpus, Loader, MASKED, Manifest, Shard, Subset, verify_tokens};
+use neuroshard_data::{Columns, Corpus, Loader, MASKED, Manifest, Shard, Subset, verify_tokens};
 use neuroshard_diloco::history::SequenceOpening;
 
 use super::federation::GENESIS;
@@ -55,7 +55,7 @@ pub fn manifest(path: &Path) -> Outcome {
     save_with_root(manifest, dir_of(path))?;
     // A judge has no shards that would bound the numbers.
     let manifest = Manifest::load(dir_of(path))?;
-    _ = (manifest.fine_tuning_tokens(), manifest.cut_chats(8));
+    _ = (manifest.fine_tuning_tokens(), manifest.training_documents(), manifest.cut_chats(8));
     _ = verify_tokens(&[(manifest, 3), (MANIFEST.clone(), 1)], 1, 8, 0, &[]);
     load(path)
 }
@@ -70,7 +70,7 @@ pub fn chat_tokens(path: &Path) -> Outcome {
     let hash = tree.root(&values).ok_or("no root")?;
     let header = borsh::to_vec(&(*b"NSTOKENS", 2u32, 4u32, tokens, hash, 0u64))?;
     let mut manifest = Manifest { tokens, token_bytes: 4, separator: Some(0), ..MANIFEST.clone() };
-    manifest.inputs[0].origin.kind = "jsonl+chat".into();
+    manifest.recipe.inputs[0].columns = Some(Columns::Chats);
     let shard = &mut manifest.shards[0];
     shard.tokens = tokens;
     shard.hash = hash;

@@ -286,7 +286,7 @@ fn input(path: &Path) -> Outcome {
     });
     let (tokenizer, template) = &*MODEL;
     let data =
-        EvalData::from_files(path, None, tokenizer, template.clone(), "text", MaxBadRecords::Few)?;
+        EvalData::from_files(path, None, tokenizer, template.clone(), None, MaxBadRecords::Few)?;
     Ok(data.read::<DataError>(64, 4, |_| Ok(())).map(drop)?)
 }
 

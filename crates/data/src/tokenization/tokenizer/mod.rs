@@ -5,15 +5,18 @@
 //! [`Tokenizer::encode`] treats special tokens in the text as plain text;
 //! [`Tokenizer::encode_special`] parses them.
 
+mod warnings;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash};
 use rayon::prelude::*;
 use serde_json::Value;
 use tokenizers::{Encoding, Model, NormalizedString, Normalizer};
 
+use self::warnings::DroppedText;
 use super::special_tokens::{LocatedToken, SpecialTokens, leading_tokens, replace_rarest};
 use super::token_lengths::TokenLengths;
 use super::unusable::Unusable;
@@ -41,6 +44,7 @@ pub struct Tokenizer {
     words: Option<Arc<WordCache<u32>>>,
     /// The template to save with it, and the `tokenizer_config.json` that does so.
     chat: Option<(ChatTemplate, Value)>,
+    dropped: DroppedText,
 }
 
 impl Tokenizer {
@@ -124,6 +128,7 @@ impl Tokenizer {
             split_special_tokens: false,
             words,
             chat: None,
+            dropped: DroppedText::default(),
         };
         let expected = tokenizer.normalized(PROBE).map_err(|e| fail(Unusable::Parse(e)))?;
         match tokenizer.encode(PROBE).and_then(|tokens| tokenizer.decode(&tokens)) {
@@ -324,23 +329,14 @@ impl Tokenizer {
         text: &str,
         encode: impl FnOnce() -> tokenizers::Result<Encoding>,
     ) -> Result<Encoding, DataError> {
-        static WARNED: Once = Once::new();
         let panicked = |_| Err("crashed on this text; check its regular expressions".into());
         let encoding =
             catch_unwind(AssertUnwindSafe(encode)).unwrap_or_else(panicked).map_err(failed)?;
         let bytes = self.lengths.text_bytes(encoding.get_ids());
         if bytes != text.len() && bytes != self.normalized(text).map_err(failed)?.len() {
-            WARNED.call_once(|| {
-                let decoded = self.decode(encoding.get_ids()).unwrap_or_default();
-                let same = text.chars().zip(decoded.chars()).take_while(|(a, b)| a == b).count();
-                // Only one character, because the text may be private.
-                let sample = text.chars().nth(same).unwrap_or_default();
-                tracing::warn!(
-                    "the tokenizer drops or replaces parts of the text, as it does in \
-                     transformers, such as {sample:?}; if they matter, use a tokenizer that \
-                     covers all bytes"
-                );
-            });
+            let decoded = self.decode(encoding.get_ids()).unwrap_or_default();
+            let same = text.chars().zip(decoded.chars()).take_while(|(a, b)| a == b).count();
+            self.dropped.add(text.chars().nth(same).unwrap_or_default());
         }
         Ok(encoding)
     }

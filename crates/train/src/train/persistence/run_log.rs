@@ -13,6 +13,12 @@ pub(crate) fn open_log(setup: &RunSetup<'_>, done: u64) -> Result<Option<StepLog
     setup.dir.write_config(&setup.config)?;
     let dir = &setup.dir;
     files::optional(&dir.device(), || write_device(setup));
+    // With it, the run can prepare its dataset again if that is deleted.
+    let dataset = setup.loader.dataset();
+    if dataset.sources().is_empty() {
+        let recipe = &dataset.corpus().manifest().recipe;
+        files::optional(dir.path(), || Ok::<_, Error>(recipe.save(dir.path())?));
+    }
     for path in [dir.path(), &dir.config(), &dir.device(), &dir.privacy_secret()] {
         files::keep(path);
     }

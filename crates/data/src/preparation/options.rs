@@ -1,0 +1,163 @@
+//! The options of a preparation.
+
+use std::path::PathBuf;
+
+use borsh::BorshSerialize;
+use serde::{Deserialize, Serialize};
+
+use super::left_out::MaxBadRecords;
+use super::split::{Split, SplitRule};
+use crate::tokenization::tokenizer::{MAX_VOCAB, MIN_VOCAB};
+use crate::{Columns, DataError};
+
+/// How text becomes a dataset.
+///
+/// A [`Recipe`](crate::Recipe) stores and hashes this very value, so it cannot miss an option. A
+/// path has no Borsh encoding, and compiles only if it is skipped: the recipe then needs the hash
+/// of what it names.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+#[serde(deny_unknown_fields)]
+pub struct Options {
+    /// Number of tokens in the vocabulary that is trained. Default 0: it suits the amount of text.
+    pub vocab_size: usize,
+    /// A `tokenizer.json` to use instead. Default none.
+    #[serde(skip)]
+    #[borsh(skip)]
+    pub tokenizer: Option<PathBuf>,
+    /// The text of its end-of-document token. Default: from the files next to it, or found by name.
+    pub end_token: Option<String>,
+    /// A chat template for that tokenizer: `chatml`, or a Jinja file. Default none. A tokenizer
+    /// that is trained on chats always gets `chatml`.
+    #[serde(skip)]
+    #[borsh(skip)]
+    pub chat_template: Option<PathBuf>,
+    /// Whether a given tokenizer without a template gets `chatml` for chats. Default false.
+    pub add_missing_template: bool,
+    /// Whether special tokens in the text are spelled out instead of parsed. Default false.
+    pub split_special_tokens: bool,
+    /// Which columns are read, and whether duplicates are kept.
+    pub text: TextOptions,
+    /// Where on the Hugging Face Hub the inputs come from. It is only recorded. Default none.
+    pub hub: Option<HubSource>,
+    /// Stops after this many records of the training files, readable or not. Validation and test
+    /// files stay complete. Default none.
+    pub rows: Option<u64>,
+    /// The maximum number of unreadable records to skip.
+    pub max_bad_records: MaxBadRecords,
+    /// A TOML file with the licences and sources of the inputs. Default none.
+    #[serde(skip)]
+    #[borsh(skip)]
+    pub inputs_info: Option<PathBuf>,
+    /// The file with the key that signs the root. Default none: it is not signed.
+    #[serde(skip)]
+    #[borsh(skip)]
+    pub sign: Option<PathBuf>,
+    /// The maximum number of tokens in a shard. Default 2^26: 128 MiB of two-byte tokens.
+    pub shard_tokens: u64,
+    /// Tokens per block, see [`SplitRule`]. Default none: depends on the size of the corpus.
+    pub block_tokens: Option<u64>,
+    /// Sequences of this length must fit into a block, unless `block_tokens` is set. Chats are
+    /// packed into sequences of this length. Default 0: it fits all chats but the outliers.
+    pub seq_len: u64,
+    /// The most that such a fitted length may be. Default: the context of the model that
+    /// `tokenizer` belongs to, within 256 to 8192, or else 2048.
+    pub max_seq_len: Option<u64>,
+    /// One in this many blocks is held out. Default 64.
+    pub heldout_one_in: u64,
+    /// Key for the choice of held-out blocks, and for the order of chats. Default 1.
+    pub seed: u64,
+    /// Whether files named as validation or test data are inputs like any other. Default false.
+    pub ignore_splits: bool,
+    /// Whether documents of text must not attend to each other. Chats never do. Default false.
+    pub mask_documents: bool,
+}
+
+/// How records become documents: the options that `train` shares with `prepare`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+#[serde(deny_unknown_fields)]
+pub struct TextOptions {
+    /// What to read from JSON records and tables. Default: chats in a known layout, or else `text`.
+    pub columns: Option<Columns>,
+    /// Whether a document that equals an earlier one is kept. Default false.
+    pub keep_duplicates: bool,
+}
+
+/// A part of a dataset on the Hugging Face Hub.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+#[serde(deny_unknown_fields)]
+pub struct HubSource {
+    /// `OWNER/DATASET`.
+    pub repository: String,
+    /// The full hash of the commit.
+    pub commit: String,
+    /// The subset, which the Hub also calls a config, if one was chosen.
+    pub subset: Option<String>,
+    /// The split, if one was chosen.
+    pub split: Option<String>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            vocab_size: 0,
+            tokenizer: None,
+            end_token: None,
+            chat_template: None,
+            add_missing_template: false,
+            split_special_tokens: false,
+            text: TextOptions::default(),
+            hub: None,
+            rows: None,
+            max_bad_records: MaxBadRecords::Few,
+            inputs_info: None,
+            sign: None,
+            shard_tokens: 1 << 26,
+            block_tokens: None,
+            seq_len: 0,
+            max_seq_len: None,
+            heldout_one_in: 64,
+            seed: 1,
+            ignore_splits: false,
+            mask_documents: false,
+        }
+    }
+}
+
+impl Options {
+    /// Checks the ranges of the numbers, which may come from a stranger's recipe.
+    pub(super) fn check(&self) -> Result<(), DataError> {
+        let is_used = self.tokenizer.is_none() && self.vocab_size > 0;
+        if is_used && !(MIN_VOCAB..=MAX_VOCAB).contains(&self.vocab_size) {
+            return Err(DataError::OutOfRange {
+                key: "vocab_size",
+                value: self.vocab_size as u64,
+                bounds: "257 (one token per byte, and the end of text) to 16777216",
+            });
+        }
+        if !(MIN_SHARD_TOKENS..=MAX_SHARD_TOKENS).contains(&self.shard_tokens) {
+            return Err(DataError::OutOfRange {
+                key: "shard_tokens",
+                value: self.shard_tokens,
+                bounds: "1024 to 2^36",
+            });
+        }
+        if self.rows == Some(0) {
+            return Err(DataError::OutOfRange { key: "rows", value: 0, bounds: "at least 1" });
+        }
+        let block = self.block_tokens.unwrap_or(self.seq_len.saturating_add(1).max(1025));
+        for block in [block].into_iter().chain(self.max_seq_len.map(|it| it.saturating_add(1))) {
+            // With this many tokens, every possible rule has two blocks, so this only checks the
+            // rule.
+            Split::new(SplitRule::new(block, self.heldout_one_in, 0), 1 << 40)?;
+        }
+        Ok(())
+    }
+
+    /// The length of the sequences that chats are packed into, unless it follows from the chats.
+    pub(super) fn chat_seq_len(&self) -> Option<u64> {
+        self.block_tokens.map(|block| block - 1).or((self.seq_len > 0).then_some(self.seq_len))
+    }
+}
+
+const MIN_SHARD_TOKENS: u64 = 1024;
+const MAX_SHARD_TOKENS: u64 = 1 << 36;

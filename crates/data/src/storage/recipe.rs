@@ -1,0 +1,95 @@
+//! The recipe of a dataset: everything that determines its root.
+
+use std::path::Path;
+
+use borsh::BorshSerialize;
+use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_base::error_chain::abbreviate;
+use neuroshard_base::files;
+use serde::{Deserialize, Serialize};
+
+use super::manifest::{MAX_FILE_BYTES, Manifest};
+use super::shard::read_bounded;
+use crate::{Columns, DataError, NamedSplit, Options};
+
+/// The hash of every input of a preparation, and every option.
+///
+/// With the same files, [`Preparation::from_recipe`](crate::Preparation::from_recipe) gives the
+/// same root on any machine. So it holds nothing about the machine: no path, time or thread count.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+#[serde(deny_unknown_fields)]
+pub struct Recipe {
+    /// The options, without their paths. Those that follow from a tokenizer's files are filled in.
+    pub options: Options,
+    /// The hash of the given tokenizer, with the special tokens that its template has added. `None`
+    /// if it is trained on the inputs.
+    pub tokenizer: Option<Hash>,
+    /// The hash of the given tokenizer's chat template and of its variables, if it has one.
+    pub template: Option<Hash>,
+    /// The inputs, in the order of the tokens.
+    pub inputs: Vec<InputEntry>,
+}
+
+/// An input of a recipe.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+#[serde(deny_unknown_fields)]
+pub struct InputEntry {
+    /// The file's name. For a file in a directory: the directory's name and the path within it.
+    pub name: String,
+    /// Its contents.
+    pub file: InputFile,
+    /// What is read from its records. `None` for text and token files.
+    pub columns: Option<Columns>,
+    /// The split that its name assigns it to.
+    pub split: NamedSplit,
+    /// The licence of the text, as stated by the dataset's creator; may be empty.
+    pub licence: String,
+    /// The source of the text, as stated by the dataset's creator; may be empty.
+    pub source: String,
+}
+
+/// What identifies an input under any name.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, BorshSerialize)]
+#[serde(deny_unknown_fields)]
+pub struct InputFile {
+    /// `txt`, `jsonl`, `csv`, `parquet` or a token format, with `+gz` or `+zst` if compressed.
+    pub format: String,
+    /// Bytes of the file.
+    pub bytes: u64,
+    /// Hash of the file's bytes, domain `InputText`.
+    pub hash: Hash,
+    /// The same for the index of Megatron's tokens.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub index: Option<Hash>,
+}
+
+impl Recipe {
+    /// The name of the copy in a run's directory, which outlives the dataset.
+    pub const FILE: &str = "recipe.json";
+
+    /// Identifies the preparation: `docs/internals/datasets.md`, section 4.
+    pub fn hash(&self) -> Hash {
+        // Writing to memory cannot fail for this type.
+        let bytes = borsh::to_vec(&(Manifest::VERSION, self)).unwrap_or_default();
+        Hash::digest(Domain::Preparation, &bytes)
+    }
+
+    /// Whether the inputs are chats.
+    pub fn has_chats(&self) -> bool {
+        self.inputs.iter().filter_map(|input| input.columns.as_ref()).any(Columns::are_chats)
+    }
+
+    /// Reads the copy in the directory of a `run`.
+    pub fn load(run: &Path) -> Result<Self, DataError> {
+        let path = run.join(Self::FILE);
+        serde_json::from_slice(&read_bounded(&path, MAX_FILE_BYTES)?).map_err(|error| {
+            let reason = format!("not a recipe: {}", abbreviate(&error.to_string(), 1000));
+            DataError::Input { path, reason }
+        })
+    }
+
+    /// Writes a copy into the directory of a `run`.
+    pub fn save(&self, run: &Path) -> Result<(), files::Error> {
+        super::save_json(&run.join(Self::FILE), self)
+    }
+}

@@ -1,0 +1,36 @@
+//! The reports that a new run shows about its datasets.
+
+use neuroshard_data::{Manifest, Report};
+
+use super::is_stories;
+use crate::config::RunConfig;
+
+/// The report of one of a run's datasets.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct NamedReport {
+    /// The dataset's directory.
+    pub name: String,
+    /// For a private run, it quotes nothing from the text.
+    pub report: Report,
+}
+
+/// The reports of the datasets that a run with these `settings` trains on. One that cannot be read
+/// has none, and fails when it is opened.
+pub(crate) fn dataset_reports(settings: &RunConfig) -> Vec<NamedReport> {
+    let mut reports = Vec::new();
+    for dir in settings.data.dirs().filter(|dir| !is_stories(dir)) {
+        let Ok(manifest) = Manifest::load(dir) else { continue };
+        let mut report = Report::load(dir, &manifest);
+        if settings.privacy.is_on() {
+            report = report.without_text();
+            if manifest.recipe.options.text.keep_duplicates {
+                report.warnings.push(PRIVATE_DUPLICATES.into());
+            }
+        }
+        reports.push(NamedReport { name: dir.display().to_string(), report });
+    }
+    reports
+}
+
+const PRIVATE_DUPLICATES: &str = "with --keep-duplicates, epsilon covers each copy on its own, so \
+                                  repeated text is less private than it says";
