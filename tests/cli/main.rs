@@ -18,6 +18,7 @@ mod config;
 mod continued_runs;
 mod conversation;
 mod dataset;
+mod dataset_reports;
 mod document_masking;
 mod eval;
 mod federation;

@@ -266,3 +266,25 @@ fn a_token_budget_sets_the_steps_and_the_default_batch() {
         assert!(error.contains(why), "{wrong:?}: {error}");
     }
 }
+
+#[test]
+fn fine_tuning_on_text_suits_the_parent_and_the_amount_of_text() {
+    let temp = tempfile::tempdir().unwrap();
+    let [text, dir] = ["text.txt", "data"].map(|name| temp.path().join(name));
+    std::fs::write(&text, &data::generate_stories()[..100_000]).unwrap();
+    let options = data::Options { vocab_size: data::MIN_VOCAB, ..data::Options::default() };
+    data::prepare(&[text], &dir, &options, &|_| {}).unwrap();
+    let seq_len = |preset: &str, context, sets: &[&str]| {
+        let import = new_run(&[preset, "train.seq_len=256", "optim.finetune_from=0"]);
+        let import = ParentRun { context, ..parent(import, 0) };
+        let derived = try_derive(Some(&import), 1, &owned(sets)).unwrap();
+        let reason = derived.explanations.iter().find(|it| it.key == "train.seq_len");
+        (derived.config.train.seq_len, reason.map(|it| it.is_announced))
+    };
+    let large = "model.preset=125m";
+    assert_eq!(seq_len(large, 40960, &[]), (2048, Some(true)));
+    assert_eq!(seq_len(large, 1000, &[]), (1000, Some(true)));
+    assert_eq!(seq_len(large, 40960, &[&format!("data.dir={}", dir.display())]), (512, Some(true)));
+    assert_eq!(seq_len(large, 40960, &["privacy.noise=1"]), (256, None));
+    assert_eq!(seq_len("model.preset=tiny", 40960, &[]), (256, Some(false)));
+}
