@@ -100,6 +100,14 @@ pub enum DataError {
     /// The files are not the inputs of a recipe.
     #[error("these are not the files that the dataset was prepared from: {name:?} {problem}")]
     OtherInput { name: String, problem: &'static str },
+    /// Two datasets of a mixture, counted from 1, were prepared from the same file.
+    #[error(
+        "datasets {} and {} of the mixture both have the file {name:?}; keep it in one, and raise \
+         the weight of that",
+        datasets[0],
+        datasets[1]
+    )]
+    RepeatedInput { name: String, datasets: [usize; 2] },
     /// The output directory is not empty.
     #[error("{} exists and is not an empty directory that can be replaced; choose another --out or \
          remove it", path.display())]

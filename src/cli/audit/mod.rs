@@ -86,6 +86,17 @@ Exit codes: 0 the replay matches, and you have named every input; 1 the work is 
 be; 2 something is on the author's word, or was not checked. 0 does not mean that a model is harmless.";
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    audit(args, out).map_err(|failure| {
+        // An error may quote the author, whose text must not begin a line of its own.
+        let text = failure.report();
+        match text.lines().skip(1).all(|line| line.starts_with(' ')) {
+            true => failure,
+            false => text.replace('\n', "\n  ").into(),
+        }
+    })
+}
+
+fn audit(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let kind = args.kind()?;
     match kind {
         PathKind::Run => {

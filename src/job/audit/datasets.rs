@@ -6,7 +6,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::{abbreviate, one_line};
 use neuroshard_base::files;
 use neuroshard_base::units::format_number;
-use neuroshard_data::{Corpus, DataError, InputEntry, Manifest, Preparation, Recipe};
+use neuroshard_data::{ChatTemplate, Corpus, DataError, InputEntry, Manifest, Preparation, Recipe};
 
 use super::text::NamedText;
 use super::{AuditReport, NamedInputs, changed_values};
@@ -44,10 +44,11 @@ pub(crate) fn check_datasets(
     }
     let mut tokenizers = Vec::new();
     if let Some(path) = parent_tokenizer {
-        tokenizers.push(TokenizerSource::Derived("the parent's".to_owned(), path.to_owned()));
+        tokenizers.push(TokenizerFile { path: path.to_owned(), source: TokenizerSource::Parent });
     }
     if let Some(name) = &named.tokenizer {
-        tokenizers.push(TokenizerSource::Named(name.clone(), find_tokenizer(name)?));
+        let source = TokenizerSource::Named(name.clone());
+        tokenizers.push(TokenizerFile { path: find_tokenizer(name)?, source });
     }
     // A dataset that learns its tokenizer lends it to the others.
     let mut order = Vec::from_iter(0..claimed.len());
@@ -58,8 +59,8 @@ pub(crate) fn check_datasets(
         let out = scratch.join(format!("dataset-{number}"));
         dirs[index] = check.run(&tokenizers, &out, report)?;
         if dirs[index].as_ref() == Some(&out) {
-            let name = format!("that of dataset {number}");
-            tokenizers.push(TokenizerSource::Derived(name, out.join(TOKENIZER_FILE)));
+            let source = TokenizerSource::Dataset(number);
+            tokenizers.push(TokenizerFile { path: out.join(TOKENIZER_FILE), source });
         }
     }
     let is_attributed = |input: &InputEntry| !input.licence.is_empty() || !input.source.is_empty();
@@ -116,12 +117,19 @@ fn check_text_is_used(
     Ok(false)
 }
 
-/// A `tokenizer.json`, with the name under which it is shown.
+/// A `tokenizer.json` that a dataset may have been prepared with.
+struct TokenizerFile {
+    path: PathBuf,
+    source: TokenizerSource,
+}
+
 enum TokenizerSource {
-    /// It follows from another input.
-    Derived(String, PathBuf),
-    Named(PathBuf, PathBuf),
-    AuthorsCopy(PathBuf),
+    Parent,
+    /// The dataset with this number.
+    Dataset(usize),
+    /// The auditor's `--tokenizer`.
+    Named(PathBuf),
+    AuthorsCopy,
 }
 
 struct DatasetCheck<'a> {
@@ -135,7 +143,7 @@ struct DatasetCheck<'a> {
 impl DatasetCheck<'_> {
     fn run(
         &self,
-        tokenizers: &[TokenizerSource],
+        tokenizers: &[TokenizerFile],
         out: &Path,
         report: &mut AuditReport,
     ) -> Result<Option<PathBuf>, Error> {
@@ -156,12 +164,6 @@ impl DatasetCheck<'_> {
             report.on_authors_word(self.tokenizer_and_template(), NAME_TOKENIZER);
             return Ok(None);
         };
-        let mut options = changed_values(&recipe.options, &preparation.default_options());
-        // The line `hub` has what is true of it.
-        options.retain(|option| !option.starts_with("hub."));
-        if !options.is_empty() {
-            report.fact("options", format!("{number}: {}", options.join(", ")));
-        }
         let manifest = show_progress(&paths, |show| preparation.write(out, show))?;
         let filters = manifest.filters.iter().filter(|filter| filter.dropped > 0);
         let dropped = Vec::from_iter(filters.map(|it| format!("{} {}", it.dropped, it.name)));
@@ -200,30 +202,32 @@ impl DatasetCheck<'_> {
     fn find_preparation(
         &self,
         paths: &[PathBuf],
-        tokenizers: &[TokenizerSource],
+        tokenizers: &[TokenizerFile],
         report: &mut AuditReport,
     ) -> Result<Option<Preparation>, Error> {
         let Self { number, claimed: ClaimedDataset { recipe, copy, .. }, named, text } = *self;
         if recipe.tokenizer.is_none() {
             report.fact("tokenizer", format!("{number}: learned from its text"));
+            self.report_options(None, report);
             return Ok(Some(Preparation::from_recipe(recipe, paths, None, None, &|_| {})?));
         }
-        let copies = text.prepared(recipe).into_iter().chain(*copy);
-        let copies =
-            Vec::from_iter(copies.map(|it| TokenizerSource::AuthorsCopy(it.join(TOKENIZER_FILE))));
-        let mut templates = vec![None, Some(Path::new("chatml"))];
+        let copy_in = |dir: &Path| TokenizerFile {
+            path: dir.join(TOKENIZER_FILE),
+            source: TokenizerSource::AuthorsCopy,
+        };
+        let copies = Vec::from_iter(text.prepared(recipe).into_iter().chain(*copy).map(copy_in));
+        let mut templates = vec![None, Some(Path::new(CHATML))];
         templates.extend(named.chat_template.as_deref().map(Some));
-        for source in tokenizers.iter().chain(&copies) {
-            let (TokenizerSource::Derived(_, file)
-            | TokenizerSource::Named(_, file)
-            | TokenizerSource::AuthorsCopy(file)) = source;
-            for &template in templates.iter().filter(|_| files::exists(file)) {
-                match Preparation::from_recipe(recipe, paths, Some(file), template, &|_| {}) {
+        for tokenizer in tokenizers.iter().chain(&copies).filter(|it| files::exists(&it.path)) {
+            let path = Some(tokenizer.path.as_path());
+            for &template in &templates {
+                match Preparation::from_recipe(recipe, paths, path, template, &|_| {}) {
                     Ok(preparation) => {
-                        self.report_tokenizer(source, template, report);
+                        self.report_tokenizer(tokenizer, template, report)?;
+                        self.report_options(path, report);
                         return Ok(Some(preparation));
                     }
-                    Err(DataError::Tokenizer { .. } | DataError::NoTemplate { .. }) => {}
+                    Err(DataError::Tokenizer { .. }) => {}
                     Err(error) => return Err(error.into()),
                 }
             }
@@ -233,27 +237,43 @@ impl DatasetCheck<'_> {
 
     fn report_tokenizer(
         &self,
-        source: &TokenizerSource,
+        tokenizer: &TokenizerFile,
         template: Option<&Path>,
         report: &mut AuditReport,
-    ) {
-        let mut text = match source {
-            TokenizerSource::Derived(name, _) => name.clone(),
-            TokenizerSource::Named(name, _) => {
+    ) -> Result<(), Error> {
+        let name = match &tokenizer.source {
+            TokenizerSource::Parent => "the parent's".to_owned(),
+            TokenizerSource::Dataset(number) => format!("that of dataset {number}"),
+            TokenizerSource::Named(name) => {
                 report.named(format!("the tokenizer {}", name.display()));
                 name.display().to_string()
             }
-            TokenizerSource::AuthorsCopy(_) => {
-                return report.on_authors_word(self.tokenizer_and_template(), NAME_TOKENIZER);
+            TokenizerSource::AuthorsCopy => {
+                report.on_authors_word(self.tokenizer_and_template(), NAME_TOKENIZER);
+                return Ok(());
             }
         };
-        if let Some(template) = template {
-            text += &format!(", with the chat template {}", template.display());
-            if self.named.chat_template.as_deref() == Some(template) {
-                report.named(format!("the chat template {}", template.display()));
+        let template = match template {
+            _ if self.claimed.recipe.template.is_none() => String::new(),
+            Some(file) if file != CHATML => {
+                report.named(format!("the chat template {}", file.display()));
+                format!(", with the chat template {}", file.display())
             }
+            None if ChatTemplate::next_to(&tokenizer.path)?.is_some() => {
+                ", with its own chat template".to_owned()
+            }
+            _ => format!(", with the built-in chat template {CHATML}"),
+        };
+        report.fact("tokenizer", format!("{}: {name}{template}", self.number));
+        Ok(())
+    }
+
+    fn report_options(&self, tokenizer: Option<&Path>, report: &mut AuditReport) {
+        let recipe = self.claimed.recipe;
+        let options = changed_values(&recipe.options, &recipe.default_options(tokenizer));
+        if !options.is_empty() {
+            report.fact("options", format!("{}: {}", self.number, options.join(", ")));
         }
-        report.fact("tokenizer", format!("{}: {text}", self.number));
     }
 
     /// Checks a prepared dataset, which shows what was trained on but not where it came from.
@@ -284,3 +304,4 @@ impl DatasetCheck<'_> {
 
 const NAME_TOKENIZER: &str =
     "--tokenizer MODEL (and --chat-template FILE, if that has another one)";
+const CHATML: &str = "chatml";

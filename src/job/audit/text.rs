@@ -162,13 +162,15 @@ impl NamedText {
             let kind = RepositoryKind::Dataset;
             let pinned = pin_commit(kind, name, claimed.as_slice(), "the text", report);
             let dataset = HubDataset::open(&pinned)?;
-            let split = dataset.split(source.subset.as_deref(), source.split.as_deref())?;
+            let split = dataset.split(Some(&source.subset), Some(&source.split))?;
             let total = split.files.len();
-            let taken = &split.files[..total.min(recipe.inputs.len())];
+            let taken = split.files.into_iter().take(recipe.inputs.len());
+            let taken = Vec::from_iter(taken.map(|file| file.path));
             let part = format!("subset {}, split {}", split.subset, split.name);
             report.fact("hub", format!("{pinned}: {part}, {} of {total} files", taken.len()));
-            for (file, path) in taken.iter().zip(dataset.download(taken)?) {
-                let name = format!("{}/{}", name.repository(), file.path);
+            let paths = dataset.download(&taken, |_| Ok::<_, Error>(()))?;
+            for (file, path) in taken.iter().zip(paths) {
+                let name = format!("{}/{file}", name.repository());
                 self.files.push(NamedFile { argument: Some(argument), name, path });
             }
         }

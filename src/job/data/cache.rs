@@ -96,7 +96,7 @@ pub(super) fn write(
 }
 
 /// Shows the stages that `work` on `inputs` reports, one bar after the other.
-pub(super) fn show_progress<T>(
+pub(crate) fn show_progress<T>(
     inputs: &[PathBuf],
     work: impl FnOnce(&(dyn Fn(PrepareProgress) + Sync)) -> T,
 ) -> T {

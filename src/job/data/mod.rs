@@ -17,6 +17,7 @@ use neuroshard_data::{
 use neuroshard_train::checkpoint;
 
 use self::cache::prepare_cached;
+pub(super) use self::cache::show_progress;
 pub use self::hub::HubSelection;
 pub(crate) use self::locate::{LocatedText, hub_dataset};
 pub use self::reports::NamedReport;
@@ -39,13 +40,19 @@ pub fn prepare(
     options: &Options,
     observer: impl Fn(PrepareProgress) + Sync,
 ) -> Result<Manifest, Error> {
-    let is_file = |path: &Path| path.is_file() || path.extension().is_some_and(|it| it == "json");
-    let tokenizer = match options.tokenizer.as_deref() {
-        Some(dataset) if Manifest::load(dataset).is_ok() => Some(dataset.join(TOKENIZER_FILE)),
-        Some(model) if !is_file(model) => Some(tokenizer_of("--tokenizer", model)?),
-        file => file.map(Path::to_owned),
-    };
+    let tokenizer = options.tokenizer.as_deref().map(find_tokenizer).transpose()?;
     Ok(data::prepare(inputs, out, &Options { tokenizer, ..options.clone() }, &observer)?)
+}
+
+/// The `tokenizer.json` that `--tokenizer` names: that file, or the one of a model or a dataset.
+pub(super) fn find_tokenizer(name: &Path) -> Result<PathBuf, Error> {
+    if Manifest::load(name).is_ok() {
+        Ok(name.join(TOKENIZER_FILE))
+    } else if name.is_file() || name.extension().is_some_and(|it| it == "json") {
+        Ok(name.to_owned())
+    } else {
+        tokenizer_of("--tokenizer", name)
+    }
 }
 
 /// How a run or a federation prepares raw text for a model with this `tokenizer`, or for a new

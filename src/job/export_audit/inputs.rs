@@ -128,11 +128,7 @@ impl<'a> InputSearch<'a> {
             report.not_checked("the datasets", why, None);
             return Ok(false);
         }
-        let recipes = Vec::from_iter(datasets.iter().map(|it| &it.recipe));
-        if let Err(problem) = Recipe::check_mixture(&recipes) {
-            report.different("the mixture", problem.to_string());
-            return Ok(false);
-        }
+        Recipe::check_mixture(datasets.iter().map(|it| &it.recipe))?;
         let copy = Some(self.audit.path.as_path());
         let claimed =
             datasets.iter().map(|it| ClaimedDataset { recipe: &it.recipe, root: it.root, copy });

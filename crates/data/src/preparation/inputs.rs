@@ -11,7 +11,8 @@ use super::attribution::{Attribution, Attributions};
 use super::prepare::{PrepareProgress, PrepareStage, ProgressFn};
 use super::tokenizers::{given_tokenizer, max_seq_len, template_hash, with_template};
 use crate::input::{
-    FoundInputs, Input, PassedOver, ReadOptions, assign_splits, choose_columns, find_inputs,
+    FileKind, FoundInputs, Input, NamedSplit, PassedOver, ReadOptions, assign_splits,
+    choose_columns, find_inputs,
 };
 use crate::{ChatTemplate, DataError, InputEntry, InputFile, Options, Recipe, Tokenizer};
 
@@ -106,6 +107,7 @@ impl Preparation {
         let FoundInputs { inputs, passed_over } =
             find_inputs(paths, &ReadOptions::new(&options.text, tokenizer.as_ref()))?;
         let inputs = match_inputs(recipe, inputs, progress)?;
+        check_roles(&inputs)?;
         if let Some(first) = inputs.first().filter(|_| recipe.template.is_some()) {
             tokenizer = tokenizer.map(|it| with_template(it, &options, first)).transpose()?;
         }
@@ -127,6 +129,43 @@ impl Preparation {
     pub fn recipe(&self) -> &Recipe {
         &self.recipe
     }
+}
+
+impl Recipe {
+    /// The options that it would have if its author had chosen none, with this `tokenizer` file.
+    /// Those that have no effect in [`Preparation::from_recipe`] are its own.
+    pub fn default_options(&self, tokenizer: Option<&Path>) -> Options {
+        let default = Options { tokenizer: tokenizer.map(Path::to_owned), ..Options::default() };
+        let tokenizer = given_tokenizer(&default).ok().flatten();
+        Options {
+            end_token: tokenizer.and_then(|it| it.token_text(it.end_of_text())),
+            max_seq_len: Some(max_seq_len(&default)),
+            tokenizer: None,
+            // The hash of the template, and the splits of the inputs, say what came of these.
+            add_missing_template: self.options.add_missing_template,
+            ignore_splits: self.options.ignore_splits,
+            hub: self.options.hub.clone(),
+            ..default
+        }
+    }
+}
+
+/// Refuses columns and splits that only a stranger's recipe has, and that would not be followed.
+fn check_roles(inputs: &[Input]) -> Result<(), DataError> {
+    let mut split = NamedSplit::Train;
+    for (index, input) in inputs.iter().enumerate() {
+        let has_records = !matches!(input.kind, FileKind::Txt | FileKind::Bin(_));
+        if input.columns.is_some() != has_records
+            || input.has_chats() != inputs[0].has_chats()
+            || input.split < split
+            || index == 0 && !input.split.is_train()
+        {
+            let reason = "the recipe gives it impossible columns, or an impossible split".into();
+            return Err(DataError::Input { path: input.path.clone(), reason });
+        }
+        split = input.split;
+    }
+    Ok(())
 }
 
 /// Sorts the inputs by the splits that their names assign them to, or says why not.

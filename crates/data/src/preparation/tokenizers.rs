@@ -12,15 +12,31 @@ use super::prepare::PrepareStage;
 use super::scan::ScannedInput;
 use crate::input::{Input, Item, MIN_CHAT_SEQ_LEN, NamedSplit, ReadOptions};
 use crate::tokenization::end_token::read_side_file;
+use crate::tokenization::unusable::Unusable;
 use crate::{ChatTemplate, DataError, Manifest, Options, Tokenizer};
 
 pub(super) fn given_tokenizer(options: &Options) -> Result<Option<Tokenizer>, DataError> {
-    let load = |path: &Path| Tokenizer::load_pretrained(path, options.end_token.as_deref());
+    let load = |path| load_with_special_end(path, options.end_token.as_deref());
     let attach = |path| match &options.chat_template {
         Some(choice) => ChatTemplate::attach(choice, path, load(path)?),
         None => load(path),
     };
     options.tokenizer.as_deref().map(attach).transpose()
+}
+
+/// Exports make the end token a stop token. So an ordinary one would end answers wherever they have
+/// its text, and is refused unless the tokenizer's own files name it.
+fn load_with_special_end(path: &Path, end: Option<&str>) -> Result<Tokenizer, DataError> {
+    let tokenizer = Tokenizer::load_pretrained(path, end)?;
+    let token = tokenizer.end_of_text();
+    let is_own =
+        || Tokenizer::load_pretrained(path, None).is_ok_and(|it| it.end_of_text() == token);
+    match end {
+        Some(end) if !tokenizer.special_tokens().contains(token) && !is_own() => {
+            Err(Unusable::OrdinaryEndToken(end.into()).in_file(path))
+        }
+        _ => Ok(tokenizer),
+    }
 }
 
 /// Gives the tokenizer of `options` a template, unless it has one: that next to its file, or else

@@ -1,5 +1,6 @@
 //! The recipe of a dataset: everything that determines its root.
 
+use std::collections::HashMap;
 use std::path::Path;
 
 use borsh::BorshSerialize;
@@ -77,6 +78,25 @@ impl Recipe {
     /// Whether the inputs are chats.
     pub fn has_chats(&self) -> bool {
         self.inputs.iter().filter_map(|input| input.columns.as_ref()).any(Columns::are_chats)
+    }
+
+    /// Checks that no two `recipes` of a mixture have the same input. Each has an order of its own,
+    /// so with many copies and a chosen seed, a short run could read one record again and again.
+    pub fn check_mixture<'a>(recipes: impl IntoIterator<Item = &'a Self>) -> Result<(), DataError> {
+        let mut owners = HashMap::new();
+        for (index, recipe) in recipes.into_iter().enumerate() {
+            for input in &recipe.inputs {
+                let first = *owners.entry(input.file.hash).or_insert(index);
+                if first != index {
+                    let name = abbreviate(&input.name, 200);
+                    return Err(DataError::RepeatedInput {
+                        name,
+                        datasets: [first + 1, index + 1],
+                    });
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Reads the copy in the directory of a `run`.

@@ -8,5 +8,5 @@ pub(crate) mod text_stream;
 mod token_lengths;
 pub(crate) mod tokenizer;
 pub(crate) mod tokenizer_training;
-mod unusable;
+pub(crate) mod unusable;
 mod word_cache;

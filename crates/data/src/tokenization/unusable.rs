@@ -39,6 +39,8 @@ pub(crate) enum Unusable {
     Lossy,
     #[error("has no token {0:?} (--end-token)")]
     NoSuchToken(String),
+    #[error("its token {0:?} is ordinary text; name a special token with --end-token")]
+    OrdinaryEndToken(String),
     #[error(
         "has no known end-of-document token; name one with prepare --end-token TEXT, or as \
          eos_token in a tokenizer_config.json next to the file. Its special tokens: {0:?}"

@@ -142,10 +142,14 @@ pub fn check_mixture(
     let dirs = sources.iter().map(|it| history.bundle_dir(it.bundle));
     let mut shards = 0;
     let mut bytes: u64 = sources.iter().map(|it| it.bundle.size_bytes).sum();
+    let mut recipes = Vec::new();
     for dir in dirs {
-        shards += Manifest::load(&dir)?.shards.len();
+        let manifest = Manifest::load(&dir)?;
+        shards += manifest.shards.len();
         bytes += manifest_bytes(&dir);
+        recipes.push(manifest.recipe);
     }
+    neuroshard_data::Recipe::check_mixture(&recipes)?;
     check_manifest_bytes(genesis, bytes)?;
     if shards > MAX_MIXTURE_SHARDS {
         let most = format!("at most {MAX_MIXTURE_SHARDS} are possible; prepare larger ones");

@@ -62,10 +62,11 @@ fn describe_run(run: &RunOrigin) -> Vec<String> {
             planned("train.seq_len")
         ),
     ];
-    if run.datasets.is_empty() {
+    if run.datasets.iter().all(|it| it.root.is_none()) {
         facts.push(format!("Dataset hash: `{}`", planned("data")));
     }
-    facts.extend(run.datasets.iter().map(|dataset| format!("Dataset root: `{}`", dataset.root)));
+    facts
+        .extend(run.datasets.iter().filter_map(|it| Some(format!("Dataset root: `{}`", it.root?))));
     if let Some(last) = run.log.segments.last() {
         facts.push(format!("Training loss: {:.4} at step {}", last.loss, last.step));
     }

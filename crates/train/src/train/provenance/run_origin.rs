@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use neuroshard_base::bounded_toml;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_data::{self as data, mixture_hash};
+use neuroshard_data::{self as data, Recipe, mixture_hash};
 use serde::{Deserialize, Serialize};
 
 use super::{FederationOrigin, ModelOrigin};
@@ -22,7 +22,7 @@ pub struct RunOrigin {
     pub settings: BTreeMap<String, String>,
     /// The weight of each dataset.
     pub dataset_weights: Vec<u32>,
-    /// One for each weight, or none if a dataset was gone at the time of the export.
+    /// One for each weight, or none if a recipe was gone at the time of the export.
     pub datasets: Vec<DatasetIdentity>,
     /// The [`public_name`] of the parent model. The log has the hash of its state.
     pub parent: Option<String>,
@@ -34,14 +34,16 @@ pub struct RunOrigin {
     pub log: SegmentReceiptLog,
 }
 
-/// The two hashes of a prepared dataset.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A prepared dataset, and how to prepare it again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DatasetIdentity {
     /// Covers the tokens, and everything else that affects training.
     pub hash: Hash,
-    /// Also covers the names, sources and licenses of the inputs.
-    pub root: Hash,
+    /// Also covers the recipe. `None` if the dataset was gone at the time of the export.
+    pub root: Option<Hash>,
+    /// The hashes of its files, and the options of its preparation.
+    pub recipe: Recipe,
 }
 
 impl ModelOrigin {
@@ -79,8 +81,11 @@ impl ModelOrigin {
         let data = moved_data.unwrap_or(&own_data);
         let weights = data.dir.iter().map(|_| 1).chain(data.mixture.iter().map(|it| it.weight));
         let datasets = data.dirs().flat_map(data::Manifest::load);
-        let datasets =
-            datasets.map(|it| DatasetIdentity { hash: it.dataset_hash(), root: it.root });
+        let datasets = datasets.map(|it| DatasetIdentity {
+            hash: it.dataset_hash(),
+            root: Some(it.root),
+            recipe: it.recipe,
+        });
         let mut run = RunOrigin {
             settings: BTreeMap::new(),
             dataset_weights: weights.collect(),
@@ -91,7 +96,8 @@ impl ModelOrigin {
             log: read_log(saved),
         };
         if !run.has_datasets_of_log() {
-            run.datasets.clear();
+            let is_single = run.dataset_weights.len() == 1;
+            run.datasets = Vec::from_iter(remembered_dataset(saved).filter(|_| is_single));
         }
         for (section, table) in &config {
             for (key, value) in table {
@@ -182,15 +188,26 @@ pub fn public_name(origin: &str) -> Option<String> {
     origin.splitn(2, '+').all(is_pinned).then(|| origin.to_owned())
 }
 
+fn run_of(saved: &SavedCheckpoint) -> Option<RunDir> {
+    // A running run may have removed the checkpoint by now.
+    let checkpoint = saved.path().canonicalize().unwrap_or_else(|_| saved.path().to_owned());
+    checkpoint.ancestors().nth(2).map(RunDir::new)
+}
+
+/// What a run on a single dataset still knows when that is gone.
+fn remembered_dataset(saved: &SavedCheckpoint) -> Option<DatasetIdentity> {
+    let recipe = Recipe::load(run_of(saved)?.path()).ok()?;
+    let hash = saved.manifest().plan.get("data")?.parse().ok()?;
+    Some(DatasetIdentity { hash, root: None, recipe })
+}
+
 /// The receipts that lead to `saved`. Without them, a log begins and ends with its state: an audit
 /// then proves as much, but notices a difference only at the end.
 fn read_log(saved: &SavedCheckpoint) -> SegmentReceiptLog {
     let manifest = saved.manifest();
     let step = manifest.progress.step;
     let state = saved.state_roots();
-    // A running run may have removed the checkpoint by now.
-    let checkpoint = saved.path().canonicalize().unwrap_or_else(|_| saved.path().to_owned());
-    let path = checkpoint.ancestors().nth(2).map(|run| RunDir::new(run).receipts());
+    let path = run_of(saved).map(|run| run.receipts());
     if let Some(path) = path.filter(|path| path.is_file()) {
         let leads_here = |log: &SegmentReceiptLog| {
             let last = log.before(log.segments.len());
