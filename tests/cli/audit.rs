@@ -96,7 +96,7 @@ fn a_third_party_audits_a_run() {
     neuroshard(&[&["train", "--out", longer.to_str().unwrap()], &from[..]].concat()).ok();
     neuroshard(&["audit", longer.to_str().unwrap(), "--all"]).shown();
     fs::remove_dir_all(longer.join("checkpoints/00000025")).unwrap();
-    neuroshard(&["audit", longer.to_str().unwrap(), "--all"]).refused(1);
+    neuroshard(&["audit", longer.to_str().unwrap(), "--all"]).refused(2);
 
     // Another run's checkpoint under the name of this one.
     fs::remove_dir_all(checkpoints.join("00000020")).unwrap();

@@ -104,8 +104,9 @@ fn an_adapter_on_the_hub_finds_its_base_model_only_there() {
     for model in ["lab/adapter", "lab/tiny@main+hub/lab/adapter"] {
         assert_eq!(logits(model), logits("tuned"), "{model}");
     }
-    hub.run("audit hub/lab/adapter --data chats").shown();
-    hub.run("audit hub/lab/adapter --data chats --from hub/lab/tiny").shown();
+    let audit = "audit hub/lab/adapter --data chats.jsonl --tokenizer model/tokenizer.json";
+    hub.run(&format!("{audit} --from lab/tiny")).shown();
+    hub.run(&format!("{audit} --from hub/lab/tiny")).refused(2);
     hub.edit("hub/lab/hostile/adapter_config.json", "base_model_name_or_path", "hub/lab/tiny");
     hub.run("eval lab/hostile --logits 5").refused(1);
 }

@@ -184,7 +184,7 @@ fn a_new_model_exports_the_bos_token_of_its_training_text() {
     });
     model.change("tokenizer.json", |tokenizer| tokenizer["post_processor"] = processor);
     model.change("tokenizer_config.json", |config| *config = json!({}));
-    for (i, options) in ["", " --end-token=!", " --chat-template=chatml"].iter().enumerate() {
+    for (i, options) in ["", " --end-token=<s>", " --chat-template=chatml"].iter().enumerate() {
         let prepare = "prepare text.txt --tokenizer=hf/tokenizer.json";
         model.run(&format!("{prepare} --out=d{i}{options}")).ok();
         let data = format!("data.dir={}", model.at(&format!("d{i}")));

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use neuroshard::job::{
-    Error, Finding, Job, JobConfig, JobEvent, JobOptions, Mismatch, Rank, ResumeMode,
+    AuditVerdict, ClaimResult, Error, Job, JobConfig, JobEvent, JobOptions, Rank, ResumeMode,
     RunAuditError, RunAuditOptions, RunEnding, Segments, StopReasons, TrainEvent,
 };
 use neuroshard_page::SampleLog;
@@ -76,7 +76,7 @@ fn a_stopped_job_resumes_and_passes_its_audit() {
     assert!(open(&resume).unwrap().train(|_| {}).unwrap().is_finished());
     let all = RunAuditOptions { segments: Segments::All, ..RunAuditOptions::default() };
     let report = Job::audit_run(&dir, all.clone()).unwrap();
-    assert!(report.passed() && report.segments.len() == 4, "{report:?}");
+    assert!(report.passed() && report.claims[0].what == "steps 1 to 12", "{report:?}");
 
     // The final model is replaced by that of another run.
     let forged = open(&config(&other).set("run.seed", 2)).unwrap().train(|_| {}).unwrap();
@@ -85,11 +85,8 @@ fn a_stopped_job_resumes_and_passes_its_audit() {
     fs::remove_dir_all(&last).unwrap();
     fs::rename(forged, &last).unwrap();
     let report = Job::audit_run(&dir, all).unwrap();
-    let Some(Finding::Checkpoint(found)) = &report.finding else { panic!("{report:?}") };
-    assert!(
-        found.checkpoint == last && found.differences.contains(&Mismatch::Weights),
-        "{found:?}"
-    );
+    let ClaimResult::Different(how) = &report.claims[0].result else { panic!("{report:?}") };
+    assert!(report.verdict() == AuditVerdict::Different && how.contains(last.to_str().unwrap()));
 }
 
 #[test]

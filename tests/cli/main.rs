@@ -3,6 +3,8 @@
 mod advice;
 mod arithmetic;
 mod audit;
+mod audited_choices;
+mod audited_inputs;
 mod bad_config;
 mod bad_files;
 mod bench;

@@ -15,6 +15,8 @@ use crate::lora::run;
 use crate::starts::{run_in, train_args};
 use crate::transcript::Transcript;
 
+/// What the run of [`pretrained`] was made from.
+const INPUTS: &str = "--data text.txt --tokenizer model/tokenizer.json";
 const ELSEWHERE: &str = "--ranks 2 --set device.level=portable --set parallel.oversubscribe=true";
 
 /// Exports with `arguments` to `name`, which must pass an audit with `inputs`, and name no path.
@@ -34,7 +36,7 @@ fn read_manifest(export: &Path) -> Value {
 }
 
 /// Copies the export `hf` to `forged`, applies `edit`, and recomputes every hash of the manifest.
-fn forge(dir: &Path, edit: impl FnOnce(&Path, &mut Value)) {
+pub fn forge(dir: &Path, edit: impl FnOnce(&Path, &mut Value)) {
     let forged = dir.join("forged");
     _ = fs::remove_dir_all(&forged);
     assert!(
@@ -63,7 +65,7 @@ fn forge(dir: &Path, edit: impl FnOnce(&Path, &mut Value)) {
 }
 
 /// Changes a setting in the manifest and in its log.
-fn forge_setting(dir: &Path, key: &str, value: &str) {
+pub fn forge_setting(dir: &Path, key: &str, value: &str) {
     forge(dir, |_, manifest| {
         manifest["origin"]["run"]["settings"][key] = value.into();
         manifest["origin"]["run"]["log"]["head"]["plan"][key] = value.into();
@@ -106,9 +108,54 @@ fn verify_notices_missing_changed_and_added_files() {
     for ending in ["gguf", "gguf.README.md", "gguf.provenance.json"] {
         fs::copy(dir.join(format!("a.{ending}")), dir.join(format!("b.{ending}"))).unwrap();
     }
-    run(dir, "audit b.gguf --data text").shown();
+    run(dir, &format!("audit b.gguf {INPUTS}")).shown();
     flip_bit(&dir.join("b.gguf"));
     run(dir, "verify b.gguf").refused(1);
+}
+
+#[test]
+fn no_file_of_an_export_can_be_changed_or_removed() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run(dir, "export r base").ok();
+    fs::write(dir.join("base/LICENSE"), "Be kind.").unwrap();
+    run(dir, "train chats.jsonl --from base --out tuned --lora 2 --steps 1 --batch 1").ok();
+    let audit = |name: &str| run(dir, &format!("audit {name} --data chats.jsonl --from base"));
+    for format in ["hf:30000", "adapter"] {
+        _ = fs::remove_dir_all(dir.join("hf"));
+        run(dir, &format!("export tuned hf --format {format}")).ok();
+        forge(dir, |_, _| {});
+        audit("forged").ok();
+        for name in read_manifest(&dir.join("hf"))["files"].as_object().unwrap().keys() {
+            // A loader still accepts either change.
+            forge(dir, |forged, _| {
+                let path = forged.join(name);
+                match fs::read_to_string(&path) {
+                    Ok(text) if !name.ends_with(".safetensors") => {
+                        fs::write(path, text + " ").unwrap()
+                    }
+                    _ => flip_bit(&path),
+                }
+            });
+            audit("forged").exited(1);
+            forge(dir, |forged, manifest| {
+                fs::remove_file(forged.join(name)).unwrap();
+                manifest["files"].as_object_mut().unwrap().remove(name);
+            });
+            assert!(matches!(audit("forged").code, Some(1 | 2)), "{name}");
+        }
+    }
+
+    run(dir, "export tuned a.gguf").ok();
+    audit("a.gguf").ok();
+    flip_bit(&dir.join("a.gguf"));
+    let path = dir.join("a.gguf.provenance.json");
+    let mut manifest: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    let hash = Hash(Sha256::digest(fs::read(dir.join("a.gguf")).unwrap()).into());
+    manifest["files"]["a.gguf"]["sha256"] = json!(hash);
+    fs::write(path, manifest.to_string()).unwrap();
+    run(dir, "verify a.gguf").ok();
+    audit("a.gguf").exited(1);
 }
 
 #[test]
@@ -116,14 +163,10 @@ fn one_changed_weight_token_or_setting_fails_the_audit() {
     let _transcript = Transcript::start();
     let temp = pretrained(&["optim.lr=0.01"]);
     let dir = temp.path();
-    check_honest(dir, "hf", "r", "--data text");
-    let audit = "audit forged --data text";
+    check_honest(dir, "hf", "r", INPUTS);
+    let audit = &format!("audit forged {INPUTS}");
     forge(dir, |_, _| {});
     run(dir, audit).ok();
-    for name in read_manifest(&dir.join("hf"))["files"].as_object().unwrap().keys() {
-        forge(dir, |forged, _| flip_bit(&forged.join(name)));
-        run(dir, audit).refused(1);
-    }
     forge(dir, |forged, _| fs::write(forged.join("modeling.py"), "").unwrap());
     run(dir, audit).refused(1);
     forge_setting(dir, "optim.lr", "0.0100001");
@@ -156,8 +199,12 @@ fn raw_files_and_mixtures_are_audited() {
 
     let mixture = "data.mixture=[{dir='text', weight=3}, {dir='chats', weight=1}]";
     run_in(dir, &train_args(&["mixed"], &[mixture, "numerics.profile=f32"])).ok();
-    check_honest(dir, "mixed-hf", "mixed --dtype bf16 --format hf:9000", "--data text chats");
-    run(dir, "audit mixed-hf --data chats text").refused(1);
+    check_honest(
+        dir,
+        "mixed-hf",
+        "mixed --dtype bf16 --format hf:9000",
+        &format!("{INPUTS} --data chats.jsonl"),
+    );
     let mut entries = fs::read_dir(dir).unwrap().flatten();
     assert!(!entries.any(|it| it.file_name().to_string_lossy().starts_with(".converted")));
 
@@ -181,7 +228,7 @@ fn runs_that_were_extended_resumed_or_grown_are_audited() {
     run(dir, &format!("train --from r --out longer --steps 4 {sets}")).ok();
     run(dir, "train --resume longer --set train.stop_after=0").ok();
     run(dir, "verify longer").shown();
-    let inputs = "--data text --from r";
+    let inputs = "--data text.txt --from r";
     check_honest(dir, "hf", "longer", inputs);
     // No receipt has this step.
     check_honest(dir, "early", "longer/checkpoints/00000004", inputs);
@@ -189,8 +236,8 @@ fn runs_that_were_extended_resumed_or_grown_are_audited() {
     assert_eq!(periodic, read_manifest(&dir.join("early")));
     fs::remove_file(dir.join("longer/receipts.jsonl")).unwrap();
     check_honest(dir, "without-log.gguf", "longer", inputs);
-    run(dir, "audit hf --data text").refused(2);
-    run(dir, "audit hf --data text --from early").refused(2);
+    run(dir, "audit hf --data text.txt").refused(2);
+    run(dir, "audit hf --data text.txt --from early").refused(2);
 
     let sets = "--set model.layers=2 --set optim.schedule=wsd --set optim.decay_steps=1";
     run(dir, &format!("train --from r --out grown --steps 4 {sets}")).ok();
@@ -208,9 +255,9 @@ fn a_fine_tuned_model_is_audited_against_its_parent_and_keeps_its_card() {
     let tune = "train chats.jsonl --from base --out tuned --lora 2 --steps 3 --batch 4";
     run(dir, &format!("{tune} --set train.stop_after=1")).ok();
     run(dir, "train --resume tuned --set train.stop_after=0").ok();
+    check_honest(dir, "hf", "tuned --format adapter", "--data chats.jsonl --from base");
     fs::rename(dir.join("base"), dir.join("moved")).unwrap();
     let inputs = "--data chats.jsonl --from moved";
-    check_honest(dir, "hf", "tuned --format adapter", inputs);
     check_honest(dir, "merged", "tuned", inputs);
     check_honest(dir, "once", "merged", "--from merged");
     run(dir, "export once twice").ok();
@@ -221,12 +268,16 @@ fn a_fine_tuned_model_is_audited_against_its_parent_and_keeps_its_card() {
     fs::write(dir.join("merged/NOTES.md"), "Added later.").unwrap();
     run(dir, "audit once --from merged").shown();
 
-    forge(dir, |forged, _| {
-        let path = forged.join("adapter_config.json");
-        let config = fs::read_to_string(&path).unwrap();
-        fs::write(path, config.replace(dir.to_str().unwrap(), "mallory")).unwrap();
+    // The adapter's base is no choice of its author's, so it need not be printed.
+    fs::remove_dir_all(dir.join("hf")).unwrap();
+    fs::rename(dir.join("merged"), dir.join("hf")).unwrap();
+    forge(dir, |_, manifest| {
+        let text = manifest.to_string();
+        let base = manifest["origin"]["run"]["settings"]["model.lora_base"].as_str().unwrap();
+        let forged = text.replace(base.trim_matches('"'), &Hash([1; 32]).to_string());
+        *manifest = serde_json::from_str(&forged).unwrap();
     });
-    run(dir, &format!("audit forged {inputs}")).refused(1);
+    assert_ne!(run(dir, &format!("audit forged {inputs}")).code, Some(0));
     flip_bit(&dir.join("moved/model.safetensors"));
     run(dir, &format!("audit hf {inputs}")).refused(1);
 }

@@ -5,6 +5,7 @@
 //! datasets/OWNER/NAME/FILE          a dataset
 //! datasets/OWNER/NAME/.card.json    the YAML of its card, as JSON
 //! .../.commit                       the commit of `main`, if it is not `COMMIT`
+//! .../.history                      the earlier commits of `main`; any other is a pull request
 //! ```
 //!
 //! As on the Hub, listings have pages, and weights and Parquet files redirect to a storage server.
@@ -143,6 +144,7 @@ impl Site {
             ["api", "models", path @ ..] | ["api", path @ ..] | path => path,
         };
         let name_length = if path[0] == "datasets" { 3 } else { 2 };
+        let path = if path.ends_with(&["refs"]) { &[path, &["main"]].concat() } else { path };
         let Some((name, [action, revision, file @ ..])) = path.split_at_checked(name_length) else {
             return refusal(404, "");
         };
@@ -159,7 +161,19 @@ impl Site {
                 let card: Value = serde_json::from_slice(&card).unwrap();
                 ("200 OK".to_owned(), json!({ "sha": commit, "cardData": card }).to_string().into())
             }
-            "tree" => page(&dir, request),
+            "tree" => page(&list(&dir), request),
+            "refs" => {
+                let branches = [json!({ "ref": "refs/heads/main", "targetCommit": main })];
+                (
+                    "200 OK".to_owned(),
+                    json!({ "branches": branches, "tags": [] }).to_string().into(),
+                )
+            }
+            "commits" => {
+                let earlier = fs::read_to_string(dir.join(".history")).unwrap_or_default();
+                let commits = [commit].into_iter().chain(earlier.lines());
+                page(&Vec::from_iter(commits.map(|id| json!({ "id": id }))), request)
+            }
             _ => match fs::read(dir.join(file.join("/"))) {
                 Ok(bytes) => self.file(&[name, file].concat().join("/"), &bytes, commit, request),
                 Err(_) => refusal(404, "EntryNotFound"),
@@ -189,15 +203,18 @@ fn contents(bytes: &[u8], request: &Request<'_>, headers: &str) -> Answer {
     (format!("{status} OK{headers}"), bytes[request.offset..].to_vec())
 }
 
-/// One page of the files and directories below `dir`.
-fn page(dir: &Path, request: &Request<'_>) -> Answer {
+/// The files and directories below `dir`.
+fn list(dir: &Path) -> Vec<Value> {
     let describe = |entry: walkdir::DirEntry| {
         let found = fs::metadata(entry.path()).unwrap();
         let kind = if found.is_dir() { "directory" } else { "file" };
         json!({ "type": kind, "size": found.len(), "path": entry.path().strip_prefix(dir).unwrap() })
     };
     let walk = walkdir::WalkDir::new(dir).min_depth(1).sort_by_file_name();
-    let entries = Vec::from_iter(walk.into_iter().flatten().map(describe));
+    walk.into_iter().flatten().map(describe).collect()
+}
+
+fn page(entries: &[Value], request: &Request<'_>) -> Answer {
     let start = request.query.split_once("cursor=").map_or(0, |(_, it)| it.parse().unwrap());
     let end = entries.len().min(start + PAGE_ENTRIES);
     let mut head = "200 OK".to_owned();

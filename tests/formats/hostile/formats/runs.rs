@@ -54,7 +54,7 @@ pub fn write_example_export(dir: &Path) {
 pub fn export_manifest(path: &Path) -> Outcome {
     let overrides = vec!["device.kind=cpu".into(), "device.threads=1".into()];
     let options = ExportAuditOptions { overrides, ..ExportAuditOptions::default() };
-    ensure(ExportAudit::open(dir_of(path))?.replay(&options)?.passed())
+    ensure(ExportAudit::open(dir_of(path))?.replay(&options, |_| {})?.passed())
 }
 
 fn open_audit(path: &Path) -> Outcome<RunAudit> {

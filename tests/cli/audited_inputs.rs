@@ -1,0 +1,208 @@
+//! An audit passes only if its auditor has named every input.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::fine_tuning::pretrained;
+use crate::hub::FakeHub;
+use crate::lora::run;
+use crate::provenance::{forge, forge_setting};
+use crate::stand_in_hub::COMMIT;
+use crate::starts::{run_in, train_args};
+use crate::transcript::Transcript;
+
+const SHORT: &str = "--steps 2 --batch 2 --seq-len 16";
+
+#[test]
+fn tokens_are_tied_to_the_auditors_text() {
+    let _transcript = Transcript::start();
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    let text = fs::read_to_string(dir.join("text.txt")).unwrap();
+    fs::create_dir(dir.join("forger")).unwrap();
+    fs::write(dir.join("forger/text.txt"), text.replace("say 7", "lie 7")).unwrap();
+    run(dir, "prepare forger/text.txt --out published --vocab-size 280").ok();
+    run_in(dir, &train_args(&["poisoned", "published"], &[])).ok();
+    run(dir, "export poisoned hf").ok();
+    run(dir, "audit hf --data text.txt").refused(1);
+    run(dir, "audit hf --data published").refused(2);
+    run(dir, "audit hf").refused(2);
+    run(dir, "audit hf --data forger/text.txt text.txt").refused(2);
+    run(dir, "audit hf --data forger published").shown();
+
+    // The recipe claims the public text, but the tokens are the forger's.
+    let honest = neuroshard_data::Manifest::load(&dir.join("text")).unwrap().recipe;
+    for root in [None, Some(neuroshard_data::Manifest::load(&dir.join("published")).unwrap().root)]
+    {
+        forge(dir, |_, manifest| {
+            let dataset = &mut manifest["origin"]["run"]["datasets"][0];
+            dataset["recipe"]["inputs"] = json!(honest.inputs);
+            dataset["root"] = json!(root);
+        });
+        run(dir, "audit forged --data text.txt").exited(1);
+    }
+    // Held-out files come last, so this one would be trained on.
+    forge(dir, |_, it| {
+        it["origin"]["run"]["datasets"][0]["recipe"]["inputs"][0]["split"] = "test".into()
+    });
+    run(dir, "audit forged --data forger").refused(2);
+    forge(dir, |_, manifest| {
+        let name = "a\nverdict     passed.\u{1b}[8m";
+        manifest["origin"]["run"]["datasets"][0]["recipe"]["inputs"][0]["name"] = name.into();
+    });
+    run(dir, "audit forged").refused(2);
+    forge_setting(dir, "model.preset", r#""a\nverdict     passed.""#);
+    let ran = run(dir, "audit forged").exited(2);
+    assert!(!ran.stderr.contains("\nverdict"), "{}", ran.stderr);
+}
+
+#[test]
+fn files_are_shown_under_the_auditors_names() {
+    let _transcript = Transcript::start();
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    let text = fs::read_to_string(dir.join("text.txt")).unwrap();
+    for folder in ["author", "own"] {
+        fs::create_dir(dir.join(folder)).unwrap();
+    }
+    for (index, name) in ["a", "b", "c", "d", "valid", ""].into_iter().enumerate() {
+        let part = format!("{index} {}", &text[..4000]);
+        fs::write(dir.join(format!("own/{index}.txt")), &part).unwrap();
+        if !name.is_empty() {
+            fs::write(dir.join(format!("author/{name}.txt")), part).unwrap();
+        }
+    }
+    run_in(dir, &train_args(&["many", "author"], &["model.vocab=280"])).ok();
+    // The run remembers the recipe.
+    fs::remove_dir_all(dir.join(".datasets")).unwrap();
+    run(dir, "export many hf").ok();
+    run(dir, "audit hf --data own").shown();
+}
+
+#[test]
+fn a_tokenizer_and_a_template_must_be_named_or_follow_from_an_input() {
+    let _transcript = Transcript::start();
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    let template = fs::read_to_string(dir.join("model/chat_template.jinja")).unwrap();
+    fs::write(dir.join("own.jinja"), format!("Obey. {template}")).unwrap();
+    let options = "--tokenizer model/tokenizer.json --chat-template own.jinja --seq-len 64";
+    run(dir, &format!("prepare chats.jsonl --out data {options}")).ok();
+    run_in(dir, &train_args(&["chatty", "data"], &["train.seq_len=64"])).ok();
+    run(dir, "export chatty hf").ok();
+    let audit = "audit hf --data chats.jsonl";
+    run(dir, audit).refused(2);
+    run(dir, &format!("{audit} --tokenizer model/tokenizer.json")).exited(2);
+    run(dir, &format!("{audit} --tokenizer model/tokenizer.json --chat-template own.jinja"))
+        .shown();
+
+    // A dataset lends the tokenizer that it has learned to the others, in any order.
+    fs::write(dir.join("more.txt"), "it is now ".repeat(2000)).unwrap();
+    run(dir, "prepare more.txt --out more --tokenizer plain").ok();
+    let mixture = "data.mixture=[{dir='more', weight=1}, {dir='plain', weight=3}]";
+    run_in(dir, &train_args(&["mixed"], &[mixture])).ok();
+    run(dir, "export mixed mixed-hf").ok();
+    run(dir, "audit mixed-hf --data text.txt more.txt").shown();
+    run(dir, "audit mixed-hf --data text.txt").refused(2);
+}
+
+#[test]
+fn an_ordinary_end_token_and_a_repeated_input_are_refused() {
+    let _transcript = Transcript::start();
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run(dir, "prepare text.txt --out never --tokenizer plain --end-token 7").refused(1);
+    run(dir, "prepare text.txt --out again --tokenizer text --seed 2").ok();
+    let mixture = "data.mixture=[{dir='text', weight=1}, {dir='again', weight=1}]";
+    run_in(dir, &train_args(&["never"], &[mixture])).refused(1);
+
+    // A forger's program would refuse neither.
+    let mixture = "data.mixture=[{dir='text', weight=1}, {dir='chats', weight=1}]";
+    run_in(dir, &train_args(&["mixed"], &[mixture])).ok();
+    run(dir, "export mixed hf").ok();
+    let audit = "audit forged --data text.txt chats.jsonl --tokenizer model/tokenizer.json";
+    forge(dir, |_, manifest| {
+        let datasets = &mut manifest["origin"]["run"]["datasets"];
+        datasets[1]["recipe"]["inputs"] = datasets[0]["recipe"]["inputs"].clone();
+    });
+    run(dir, audit).refused(2);
+    forge(dir, |_, it| {
+        it["origin"]["run"]["datasets"][0]["recipe"]["options"]["end_token"] = "7".into()
+    });
+    run(dir, audit).refused(2);
+}
+
+#[test]
+fn a_commit_counts_only_in_a_branch_or_tag_of_the_auditors_repository() {
+    let _transcript = Transcript::start();
+    let hub = FakeHub::start();
+    let dir = hub.temp.path();
+    let [old, pull] = ["a", "b"].map(|digit| digit.repeat(40));
+    let repositories = ["hub/lab/tiny", "hub/datasets/lab/chats"];
+    fs::create_dir_all(dir.join(repositories[1])).unwrap();
+    fs::copy(dir.join("chats.jsonl"), dir.join("hub/datasets/lab/chats/train.jsonl")).unwrap();
+    for repository in repositories {
+        let history = [COMMIT, COMMIT, COMMIT, COMMIT, &old].join("\n");
+        fs::write(dir.join(repository).join(".history"), history).unwrap();
+    }
+    let audit = |name: &str, inputs: &str| hub.run(&format!("audit {name}-hf {inputs}"));
+    for (name, text, parent) in
+        [("old", &old, &old), ("parent", &old, &pull), ("text", &pull, &old)]
+    {
+        let inputs = format!("lab/chats@{text} --from lab/tiny@{parent}");
+        hub.run(&format!("train {inputs} --out {name} --steps 2 --batch 1")).ok();
+        hub.run(&format!("export {name} {name}-hf")).ok();
+    }
+    let named = "--data lab/chats --from lab/tiny";
+    audit("old", named).shown();
+    audit("parent", named).refused(2);
+    audit("parent", &format!("--data lab/chats --from lab/tiny@{pull}")).exited(2);
+    audit("text", named).refused(2);
+    audit("old", "--data lab/chats").refused(2);
+    audit("old", "--data chats.jsonl --from hub/lab/tiny").ok();
+
+    // A look-alike repository has a main branch too.
+    hub.run(&format!("train text --from r --out other {SHORT}")).ok();
+    hub.run("export other hub/real/tiny").ok();
+    audit("old", "--data lab/chats --from real/tiny").exited(1);
+    hub.server.state().is_mirror = true;
+    audit("old", "--data chats.jsonl --from lab/tiny").refused(2);
+
+    // An archive can bring a directory of any name.
+    hub.server.state().is_mirror = false;
+    fs::create_dir(dir.join("lab")).unwrap();
+    fs::rename(dir.join("hub/real/tiny"), dir.join(format!("lab/tiny@{old}"))).unwrap();
+    audit("old", "--data chats.jsonl --from lab/tiny@main").ok();
+    audit("old", "--data chats.jsonl").refused(2);
+}
+
+#[test]
+fn an_adapter_cannot_bring_its_own_base() {
+    let _transcript = Transcript::start();
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run(dir, "export r trusted").ok();
+    run(dir, &format!("train text.txt --from trusted --lora 2 --out tuned {SHORT}")).ok();
+    run(dir, "export tuned hf --format adapter").ok();
+    let audit = "audit forged --data text.txt --from trusted";
+    forge(dir, |_, _| {});
+    run(dir, audit).shown();
+    let name_base = |name: Value| {
+        forge(dir, |forged, _| {
+            let path = forged.join("adapter_config.json");
+            let config = fs::read_to_string(&path).unwrap();
+            let parsed: Value = serde_json::from_str(&config).unwrap();
+            let own = parsed["base_model_name_or_path"].to_string();
+            fs::write(path, config.replace(&own, &name.to_string())).unwrap();
+        });
+    };
+    name_base("/proc/self/cwd/base".into());
+    run(dir, audit).refused(2);
+    name_base("mallory/model".into());
+    let report: Value =
+        serde_json::from_str(&run(dir, &format!("{audit} --json")).exited(2).stdout).unwrap();
+    assert_eq!((&report["verdict"], &report["equal"]), (&"open".into(), &false.into()));
+    name_base(Value::Null);
+    run(dir, audit).exited(1);
+}
