@@ -61,8 +61,8 @@ pub struct Args {
 
 #[derive(Debug, clap::Args)]
 struct AdvancedPrepareArgs {
-    /// The end-of-document token of --tokenizer, such as "<|im_end|>". Default: eos_token in the
-    /// files next to it, or else a token with a conventional name.
+    /// The special token of --tokenizer that ends a document, such as "<|im_end|>". Default:
+    /// eos_token in the files next to it, or else a token with a conventional name.
     #[arg(long, value_name = "TEXT", requires = "tokenizer")]
     end_token: Option<String>,
     /// Give the tokenizer a chat template: `chatml`, or a Jinja file. Each <|name|> in it becomes a
