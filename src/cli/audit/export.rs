@@ -1,5 +1,7 @@
 //! `neuroshard audit EXPORT`: computes an export again, and compares the files.
 
+use std::path::PathBuf;
+
 use neuroshard_train::train::is_part_of_job;
 use neuroshard_train::train::provenance::ModelOrigin;
 use serde_json::json;
@@ -21,12 +23,17 @@ pub fn run(args: &Args, kind: PathKind, out: &mut Stdout) -> Result<CommandStatu
         if args.sample == Some(0) {
             return Err("--sample 0 lists the spans of an archive; name that instead".into());
         }
-        let missing = "--data: name the federation's archive, or a member that runs with --archive";
-        let [path] = &args.data[..] else { return Err(missing.into()) };
-        let kind @ (PathKind::Archive | PathKind::Member) = PathKind::detect(path)? else {
-            return Err(missing.into());
+        let kind_of = |path: &PathBuf| {
+            let kind = PathKind::detect(path).ok();
+            kind.filter(|kind| matches!(kind, PathKind::Archive | PathKind::Member))
         };
-        let args = Args { path: path.clone(), all: args.sample.is_none(), trust, ..args.clone() };
+        let (archives, data): (Vec<_>, _) =
+            args.data.iter().cloned().partition(|path| kind_of(path).is_some());
+        let ([path], Some(kind)) = (&archives[..], archives.first().and_then(kind_of)) else {
+            return Err(ONE_ARCHIVE.into());
+        };
+        let all = args.sample.is_none();
+        let args = Args { path: path.clone(), data, all, trust, ..args.clone() };
         return federation::audit::run(&args, kind, Some(&audit), out);
     }
     args.allow_only(kind, &allowed)?;
@@ -50,3 +57,6 @@ pub fn run(args: &Args, kind: PathKind, out: &mut Stdout) -> Result<CommandStatu
         printer.finish(&report, json!({ "manifest": hash }), out)
     })
 }
+
+const ONE_ARCHIVE: &str = "--data: besides the text, name one archive of the federation, or a \
+                           member that runs with --archive";

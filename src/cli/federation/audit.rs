@@ -1,25 +1,27 @@
 //! `neuroshard audit` of a member or an archive: replays spans of a federation, offline.
 
+use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_protocol::{Seat, Seats};
 use neuroshard_train::train::provenance::ModelOrigin;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::cli::audit::{Args, export};
-use crate::cli::output::{Stdout, printable};
+use crate::cli::audit::{Args, ReportPrinter, on_ranks};
+use crate::cli::output::Stdout;
 use crate::cli::progress::SlowNotice;
-use crate::cli::{CommandStatus, Failure, ranks};
+use crate::cli::terminal::count;
+use crate::cli::{CommandStatus, Failure};
 use crate::config::RunConfig;
 use crate::job::federation::{
-    Archive, ArchiveAudit, ArchivedExport, ArchivedSpan, CHAIN_FILE, ExportComparison, SpanVerdict,
+    Archive, ArchiveAudit, ArchivedExport, ArchivedSpan, CHAIN_FILE, NodeDir, SpanVerdict,
     TrustedFederation, check_regular_files, federation_settings, node_history,
 };
-use crate::job::{self, ExportAudit, PathKind, Rank};
+use crate::job::{self, AuditReport, AuditSubject, ExportAudit, PathKind, Rank};
+use crate::progress;
 
 /// With an `export`, this ties it to the archive, and replays the spans that are in it.
 pub fn run(
@@ -32,49 +34,54 @@ pub fn run(
     let history = if is_member { node_history(&args.path) } else { History::new(&args.path) };
     check_regular_files(history.dir())?;
     let trusted = TrustedFederation::new(args.trust.as_ref())?;
-    let genesis = trusted.genesis_for(&args.path, kind)?;
-    if let Some(hash) = trusted.hash.filter(|hash| *hash != genesis.hash()) {
-        let found = format!("{} is about federation {}", args.path.display(), genesis.hash());
+    let mut genesis = trusted.genesis_for(&args.path, kind)?;
+    let node = NodeDir::new(&args.path);
+    let own = if node.has_genesis() { node.genesis()?.hash() } else { genesis.hash() };
+    if let Some(hash) = trusted.hash.filter(|hash| *hash != own) {
+        let found = format!("{} is about federation {own}", args.path.display());
         return Err(format!("--trust: {found}, not {hash}").into());
+    }
+    if export.is_some() {
+        // The federation's hash does not cover this path, so only `--set` may name it.
+        genesis.data.dir = None;
     }
     let federation = federation_settings(&genesis, Path::new("federation"));
     let config =
         RunConfig::load_over("the federation", &federation, |_| true, None, &args.overrides)?;
-    // The ranks rendezvous in the working directory: the archive may be read-only.
-    let has_result = AtomicBool::new(false);
-    let status = ranks::run(args.ranks, ".".as_ref(), out, |rank, out| {
+    on_ranks(args, out, |rank, out| {
         let notice = rank.is_rank_zero().then(|| SlowNotice::new("reading the archive"));
         let archive = rank.on_rank_zero(|| args.read(&history, &genesis))?;
         drop(notice);
-        let rows = Vec::new();
-        let mut report = Report {
-            genesis: &genesis,
-            archive: &archive,
-            rows,
+        let report = match export {
+            Some(export) => rank.on_rank_zero(|| export.start_report())?,
+            None => AuditReport::new(AuditSubject::Steps),
+        };
+        let mut audit = Audit {
             args,
-            kind,
+            genesis: &genesis,
+            history: &history,
+            config: &config,
+            archive: &archive,
+            export,
+            report,
+            printer: ReportPrinter::new(args.json, kind),
+            rows: Vec::new(),
             unsampled: 0,
-            export: None,
         };
-        report.print_archive(&history, &trusted, out)?;
+        audit.report_archive(&trusted);
+        audit.printer.update(&audit.report, out)?;
         let spans = match export {
-            Some(export) => report.compare_export(export, &history, &config, rank)?,
-            None => rank.agree(args.matching(&archive, &genesis))?,
+            Some(export) => audit.compare_export(export, rank)?,
+            None => Some(rank.agree(args.matching(&archive, &genesis))?),
         };
-        if args.lists() {
-            for span in spans.iter() {
-                report.add(span, None, out)?;
-            }
-            return report.finish(out);
+        match spans {
+            Some(spans) if args.lists() => return audit.list(spans, out),
+            Some(spans) => audit.replay(spans, rank, out)?,
+            None => {}
         }
-        let audit = ArchiveAudit::open(&genesis, &history, &config, rank)?;
-        report.replay(&audit, spans, out)?;
-        has_result.store(true, Ordering::Relaxed);
-        report.finish(out)
-    })?;
-    // Several processes report an error themselves, which must not look like a verdict.
-    let is_error = status == CommandStatus::Failed && !has_result.into_inner();
-    Ok(if is_error { CommandStatus::Unusable } else { status })
+        let details = audit.details();
+        audit.printer.finish(&audit.report, details, out)
+    })
 }
 
 impl Args {
@@ -133,188 +140,209 @@ fn author_seat(member: &str, spans: &[ArchivedSpan], genesis: &Genesis) -> Optio
     seats.first().copied().filter(|_| seats.len() == 1)
 }
 
-/// Prints results as they arrive, or collects them for `--json`.
-struct Report<'a> {
+/// An audit in progress, on one rank.
+struct Audit<'a> {
     args: &'a Args,
-    kind: PathKind,
     genesis: &'a Genesis,
+    history: &'a History,
+    config: &'a RunConfig,
     archive: &'a Archive,
+    export: Option<&'a ExportAudit>,
+    report: AuditReport,
+    printer: ReportPrinter,
     rows: Vec<(ArchivedSpan, Option<SpanVerdict>)>,
     /// The number of selected spans that the random sample has left out.
     unsampled: usize,
-    export: Option<(&'a ExportAudit, ExportComparison)>,
 }
 
-impl<'a> Report<'a> {
-    /// Returns the spans that are in `export`. Collective.
+impl Audit<'_> {
+    /// Reports the federation, who has named it, and how far its chain vouches for the archive.
+    fn report_archive(&mut self, trusted: &TrustedFederation) {
+        let Self { args, genesis, archive, report, .. } = self;
+        let name = super::node_status::shown_name(&genesis.federation.name);
+        report.fact("federation", format!("{} ({name})", genesis.hash()));
+        if let Some(names) = trusted.unverified_names(genesis) {
+            report.fact("names", names);
+        }
+        match trusted.hash {
+            Some(_) => report.named("the genesis file"),
+            None if self.export.is_some() => {
+                report.on_authors_word("the genesis file", "--trust GENESIS_FILE");
+            }
+            None => report.limit("Only --trust shows that this is the federation you mean."),
+        }
+        let Archive { rounds, spans, gaps, chain } = archive;
+        let dir = self.history.dir().display();
+        report.fact("archive", format!("{dir}: {rounds} rounds, {} spans", spans.len()));
+        for gap in gaps {
+            let rounds = format!("rounds {} to {}", gap.start, gap.end - 1);
+            report.fact("missing", format!("{rounds}; see `federation start --archive`"));
+        }
+        let Some(chain) = chain else {
+            let remedy = "an archive with the file `chain`, which `ledger export` writes";
+            return report.not_checked(
+                "the members' signatures",
+                "there is no chain",
+                Some(remedy),
+            );
+        };
+        let blocks = format!("blocks {} to {}", chain.base + 1, chain.height);
+        let text = format!("{blocks} confirm {} of {rounds} rounds", chain.confirmed);
+        report.fact("chain", format!("{text}; ledger {}", chain.root));
+        if chain.later_records > 0 {
+            report.fact("later", format!("{} rounds follow the chain's end", chain.later_records));
+        }
+        // An export needs only its own rounds, and checks that they are there.
+        if args.all && args.at.is_none() && self.export.is_none() && !archive.is_complete() {
+            let why = "they are missing, or later than the chain";
+            report.not_checked("the other rounds", why, Some("a complete archive"));
+        }
+    }
+
+    /// Returns the spans of `export` that remain to be replayed. Collective.
     fn compare_export(
         &mut self,
-        export: &'a ExportAudit,
-        history: &History,
-        config: &RunConfig,
+        export: &ExportAudit,
         rank: &Rank,
-    ) -> Result<Vec<ArchivedSpan>, Failure> {
+    ) -> Result<Option<Vec<ArchivedSpan>>, Failure> {
         let ModelOrigin::Federation(origin) = &export.manifest.origin else {
             return Err("the export is not the model of a federation".into());
         };
-        let Self { args, genesis, archive, .. } = *self;
-        let genesis = &Genesis { data: config.data.clone(), ..genesis.clone() };
-        let archived =
-            ArchivedExport { export, origin, dir: &args.path, genesis, history, archive };
-        let _notice = rank.is_rank_zero().then(|| SlowNotice::new("repeating the outer steps"));
-        let comparison = rank.on_rank_zero(|| archived.compare())?;
-        Ok(self.export.insert((export, comparison)).1.spans.clone())
+        let Self { args, history, archive, .. } = *self;
+        let genesis = &Genesis { data: self.config.data.clone(), ..self.genesis.clone() };
+        let (named, dir) = (&args.named_inputs(), &args.path);
+        let archived = ArchivedExport { export, origin, named, dir, genesis, history, archive };
+        let _notice = rank.is_rank_zero().then(|| SlowNotice::new("computing the export again"));
+        let mut report = self.report.clone();
+        let spans;
+        (spans, self.report) =
+            rank.on_rank_zero(|| Ok((archived.compare(&mut report)?, report)))?;
+        Ok(spans)
     }
 
+    /// Replays the `spans`, or a sample of them. A false one is printed at once. Collective.
     fn replay(
         &mut self,
-        audit: &ArchiveAudit<'_>,
         spans: Vec<ArchivedSpan>,
+        rank: &Rank,
         out: &mut Stdout,
     ) -> Result<(), Failure> {
-        let args = self.args;
-        let count = spans.len();
-        let spans = match args.sample.or((!args.all && args.at.is_none()).then_some(1)) {
-            Some(size) => audit.sample(spans, size)?,
-            None => spans,
-        };
-        self.unsampled = count - spans.len();
-        self.line(
-            format!("replaying   {} of {count} spans on {}", spans.len(), audit.device()),
-            out,
-        )?;
-        let mut begun = Instant::now();
+        let audit = ArchiveAudit::open(self.genesis, self.history, self.config, rank)?;
+        let spans = self.choose(&audit, spans)?;
+        self.printer.update(&self.report, out)?;
+        let note = |text: String| rank.is_rank_zero().then(|| progress::note(text));
+        note(format!("replaying {} on {}", count(spans.len() as u64, "span"), audit.device()));
+        let mut noted = Instant::now();
         audit.replay(&spans, |span, verdict| {
-            let seconds = std::mem::replace(&mut begun, Instant::now()).elapsed().as_secs_f64();
-            self.add(span, Some((verdict, seconds)), out)
-        })
-    }
-
-    fn line(&self, text: String, out: &mut Stdout) -> Result<(), Failure> {
-        if self.args.json { Ok(()) } else { out.line(text) }
-    }
-
-    fn print_archive(
-        &self,
-        history: &History,
-        trusted: &TrustedFederation,
-        out: &mut Stdout,
-    ) -> Result<(), Failure> {
-        let Archive { rounds, spans, gaps, chain } = self.archive;
-        let genesis = self.genesis;
-        let name = super::node_status::shown_name(&genesis.federation.name);
-        self.line(format!("federation  {} ({name})", genesis.hash()), out)?;
-        if let Some(names) = trusted.unverified_names(genesis) {
-            self.line(format!("founders    {}", printable(&names)), out)?;
-        }
-        let dir = history.dir().display();
-        let spans = spans.len();
-        self.line(format!("archive     {dir}: {rounds} rounds, {spans} spans"), out)?;
-        for gap in gaps {
-            let first = gap.start;
-            let last = gap.end - 1;
-            self.line(
-                format!("missing     rounds {first} to {last}; see `federation start --archive`"),
-                out,
-            )?;
-        }
-        let Some(chain) = chain else {
-            let text = "chain       NOT VERIFIED: there is none, so nothing shows that the members \
-                        signed these receipts; export one to the file `chain` in the archive";
-            return self.line(text.into(), out);
-        };
-        let first = chain.base + 1;
-        let last = chain.height;
-        let confirmed = chain.confirmed;
-        let text = format!("blocks {first} to {last} confirm {confirmed} of {rounds} rounds");
-        self.line(format!("chain       {text}; ledger {}", chain.root), out)?;
-        if chain.later_records > 0 {
-            let text = "later rounds in the archive; replace its chain with a longer one";
-            self.line(format!("NOT CHECKED {} {text}", chain.later_records), out)?;
-        }
+            if let SpanVerdict::Different { round, what } = &verdict {
+                self.report.different(self.describe(span), format!("in round {round}, {what}"));
+            }
+            self.rows.push((*span, Some(verdict)));
+            if noted.elapsed() > PROGRESS_PERIOD {
+                note(format!("replayed {} of {} spans ...", self.rows.len(), spans.len()));
+                noted = Instant::now();
+            }
+            self.printer.update(&self.report, out)
+        })?;
+        self.summarize_spans();
         Ok(())
     }
 
-    fn add(
+    /// The spans to replay. Collective.
+    fn choose(
         &mut self,
-        span: &ArchivedSpan,
-        replay: Option<(SpanVerdict, f64)>,
-        out: &mut Stdout,
-    ) -> Result<(), Failure> {
+        audit: &ArchiveAudit<'_>,
+        spans: Vec<ArchivedSpan>,
+    ) -> Result<Vec<ArchivedSpan>, Failure> {
+        let args = self.args;
+        let Some(size) = args.sample.or((!args.all && args.at.is_none()).then_some(1)) else {
+            return Ok(spans);
+        };
+        let all = spans.len();
+        // A forger would put its false updates into exactly those that no sample can draw.
+        let always_counts = |span: &_| self.export.is_some() && audit.obstacle(span).is_some();
+        let (mut chosen, others): (Vec<_>, _) = spans.into_iter().partition(always_counts);
+        chosen.extend(audit.sample(others, size)?);
+        self.unsampled = all - chosen.len();
+        let rest = format!("{} of {}", self.unsampled, count(all as u64, "span"));
+        match self.export {
+            _ if self.unsampled == 0 => {}
+            Some(_) => self.report.not_checked(rest, "they are not in the sample", Some("--all")),
+            None => self.report.fact("sample", format!("leaves out {rest}; --all replays them")),
+        }
+        Ok(chosen)
+    }
+
+    /// Adds one claim for all equal spans, and one for each member and reason that has others.
+    fn summarize_spans(&mut self) {
+        let mut groups = BTreeMap::<_, Vec<&ArchivedSpan>>::new();
+        for (span, verdict) in &self.rows {
+            let obstacle = match verdict {
+                Some(SpanVerdict::Equal) => None,
+                Some(SpanVerdict::NotChecked(why)) => Some((span.seat, why)),
+                Some(SpanVerdict::Different { .. }) | None => continue,
+            };
+            groups.entry(obstacle).or_default().push(span);
+        }
+        for (obstacle, spans) in groups {
+            let first = spans.iter().map(|span| span.id.first).min().unwrap_or(0);
+            let last = spans.iter().map(|span| span.end - 1).max().unwrap_or(0);
+            let many = format!("{} in rounds {first} to {last}", count(spans.len() as u64, "span"));
+            let what = match spans[..] {
+                [only] => self.describe(only),
+                _ if spans.iter().any(|span| span.seat != spans[0].seat) => many,
+                _ => format!("{}, {many}", spans[0].author_name(self.genesis)),
+            };
+            match obstacle {
+                None => self.report.equal(what),
+                Some((_, why)) => self.report.not_checked(what, why, None),
+            }
+        }
+    }
+
+    fn describe(&self, span: &ArchivedSpan) -> String {
         let name = span.author_name(self.genesis);
-        let mut about = format!("{name}, rounds {} to {}", span.id.first, span.end - 1);
-        about += &format!(" ({} batches)", span.batches);
+        let mut text = format!("{name}, rounds {} to {}", span.id.first, span.end - 1);
+        text += &format!(" ({} batches)", span.batches);
         if self.archive.chain.is_some() && !self.archive.confirms(span) {
-            about += ", NOT IN THE CHAIN";
+            text += ", NOT IN THE CHAIN";
         }
-        let text = match &replay {
-            None if span.is_private => format!("span        {about}: private text"),
-            None if span.snapshot.is_some() => format!("span        {about}"),
-            None => format!("span        {about}: its history is incomplete"),
-            Some((SpanVerdict::Equal, seconds)) => format!("equal       {about}; {seconds:.1} s"),
-            Some((SpanVerdict::Different { round, what }, _)) => {
-                format!("DIFFERENT   {about}: in round {round}, {what}")
-            }
-            Some((SpanVerdict::NotChecked(why), _)) => format!("NOT CHECKED {about}: {why}"),
-        };
-        self.rows.push((*span, replay.map(|(verdict, _)| verdict)));
-        self.line(text, out)
+        text
     }
 
-    fn finish(self, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-        let verdicts = || self.rows.iter().filter_map(|(_, verdict)| verdict.as_ref());
-        let equal = verdicts().filter(|it| **it == SpanVerdict::Equal).count();
-        let different = verdicts().filter(|it| matches!(it, SpanVerdict::Different { .. })).count();
-        let unchecked = verdicts().count() - equal - different;
-        let Archive { gaps, chain, .. } = self.archive;
-        // An export needs only its own rounds, and has checked that they are there.
-        let needs_all = self.args.all && self.args.at.is_none() && self.export.is_none();
-        let has_gaps = needs_all && !self.archive.is_complete();
-        let of_export = self.export.as_ref().map(|(_, it)| export::status_of(&it.report));
-        let status = match (different, of_export.unwrap_or(CommandStatus::Done)) {
-            (0, CommandStatus::Done) if unchecked > 0 || has_gaps => CommandStatus::Unusable,
-            (0, status) => status,
-            _ => CommandStatus::Failed,
-        };
-        if self.args.json {
-            let spans: Vec<_> =
-                self.rows.iter().map(|(span, it)| self.json(span, it.as_ref())).collect();
-            let federation = self.genesis.hash();
-            let mut value = json!({
-                "kind": self.kind,
-                "federation": federation, "missing": gaps, "chain": chain, "spans": spans,
-                "unsampled_spans": self.unsampled,
-            });
-            if let Some((audit, comparison)) = &self.export {
-                value["equal"] = json!(status == CommandStatus::Done);
-                value["export"] = export::to_json(audit, &comparison.report);
-                value["tokens"] = json!(comparison.tokens);
-            }
-            out.json(&value)?;
-        } else if !self.args.lists() {
-            let gaps = if has_gaps { ", and some rounds are missing" } else { "" };
-            let rest = unchecked + self.unsampled;
-            let counts = format!("{equal} equal, {different} different, {rest} not checked");
-            let hint = if self.unsampled > 0 { "; --all replays every span" } else { "" };
-            let mut verdict = "";
-            if let Some((_, comparison)) = &self.export {
-                if let Some(tokens) = comparison.tokens {
-                    out.line(format_args!("tokens      {tokens}"))?;
-                }
-                export::print_report(&comparison.report, out)?;
-                verdict = match status {
-                    CommandStatus::Done if self.unsampled > 0 => "; the export passes a spot check",
-                    CommandStatus::Done => "; the export passes",
-                    CommandStatus::Failed => "; the export FAILS",
-                    _ => "; no verdict on the export",
-                };
-            }
-            out.line(format_args!("result      {counts}{gaps}{hint}{verdict}"))?;
+    /// Only lists the `spans`, which is no audit and has no verdict.
+    fn list(
+        mut self,
+        spans: Vec<ArchivedSpan>,
+        out: &mut Stdout,
+    ) -> Result<CommandStatus, Failure> {
+        for span in spans {
+            let obstacle = match span.snapshot {
+                _ if span.is_private => ": private text",
+                Some(_) => "",
+                None => ": its history is incomplete",
+            };
+            self.report.fact("span", self.describe(&span) + obstacle);
+            self.rows.push((span, None));
         }
-        Ok(status)
+        match self.args.json {
+            true => out.json(&self.details())?,
+            false => self.printer.update(&self.report, out)?,
+        }
+        Ok(CommandStatus::Done)
     }
 
-    fn json(&self, span: &ArchivedSpan, verdict: Option<&SpanVerdict>) -> serde_json::Value {
+    /// What JSON has besides the report.
+    fn details(&self) -> Value {
+        let spans = Vec::from_iter(self.rows.iter().map(|(span, it)| self.json(span, it.as_ref())));
+        json!({
+            "federation": self.genesis.hash(), "manifest": self.export.map(ExportAudit::manifest_hash),
+            "missing": self.archive.gaps, "chain": self.archive.chain, "spans": spans,
+            "unsampled_spans": self.unsampled,
+        })
+    }
+
+    fn json(&self, span: &ArchivedSpan, verdict: Option<&SpanVerdict>) -> Value {
         json!({
             "member": span.author_name(self.genesis),
             "seat": span.seat,
@@ -329,3 +357,5 @@ impl<'a> Report<'a> {
         })
     }
 }
+
+const PROGRESS_PERIOD: Duration = Duration::from_secs(60);

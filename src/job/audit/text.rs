@@ -54,8 +54,10 @@ impl NamedText {
                 report.named(format!("the text {}", path.display()));
             }
         }
-        if arguments.is_empty() {
-            let path = scratch.join("stories.jsonl");
+        // The members of a federation may have added their text to the stories.
+        let mut inputs = recipes.iter().flat_map(|recipe| &recipe.inputs);
+        if arguments.is_empty() || inputs.any(|input| input.name == STORIES_FILE) {
+            let path = scratch.join(STORIES_FILE);
             files::replace(&path, data::generate_stories().as_bytes())?;
             text.files.push(NamedFile { argument: None, name: STORIES.to_owned(), path });
         }
@@ -178,4 +180,5 @@ impl NamedText {
     }
 }
 
+const STORIES_FILE: &str = "stories.jsonl";
 const STORIES: &str = "the built-in stories";

@@ -266,7 +266,7 @@ fn describe_format(manifest: &ExportManifest) -> String {
 }
 
 /// Whether one copy of a parent model may have this file and another not, such as notes or a log.
-fn is_optional(name: &str) -> bool {
+pub(super) fn is_optional(name: &str) -> bool {
     let is_auxiliary = KeptFile::from_checkpoint(name, Vec::new()).is_some();
     is_auxiliary && name != CARD_FILE && !KeptFile::is_essential(name)
 }

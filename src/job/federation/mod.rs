@@ -71,8 +71,8 @@ pub use trainer::{FederatedTrainer, IdleLimit, MemberEvent, TrainerConfig};
 #[doc(hidden)]
 pub use verification::verify_chain;
 pub(crate) use verification::{
-    Archive, ArchiveAudit, ArchivedExport, ArchivedSpan, ExportComparison, InvitationSummary,
-    SpanVerdict, TrustedFederation, check_regular_files, verify_record,
+    Archive, ArchiveAudit, ArchivedExport, ArchivedSpan, InvitationSummary, SpanVerdict,
+    TrustedFederation, check_regular_files, verify_record,
 };
 pub(crate) use volunteer::{
     Activity, Condition, Costs, HostedAccount, Service, ServiceStart, VolunteerConfig,

@@ -368,7 +368,7 @@ const POOLING: &str =
 /// staller never makes the first.
 const STALLING: &str = "federation.audit_window_s = 30";
 /// The shared copy of the genesis file.
-const GENESIS_FILE: &str = "genesis.toml";
+pub const GENESIS_FILE: &str = "genesis.toml";
 const DEFAULT_MEMBERS: usize = 4;
 /// The fewest that can audit each other.
 const POOL_MEMBERS: usize = 2;

@@ -15,6 +15,7 @@ use neuroshard_train::train::{Evaluation, StopSignal};
 use serde_json::{Value, json};
 
 use super::Args;
+use super::arguments::GENESIS_FILE;
 use super::pools::Pools;
 use super::view::{copy_proofs, sample};
 use super::volunteers::VolunteerSummary;
@@ -193,7 +194,9 @@ impl Outcome {
             .map(|path| path.display().to_string());
         commands.push(("try the model", command_line(["chat", &run])));
         commands.push(("export it", command_line(["export", &host, &export])));
-        commands.push(("audit the export", command_line(["audit", &export, "--data", &host])));
+        let genesis = dir.join(GENESIS_FILE).display().to_string();
+        let audit = ["audit", &export, "--data", &host, "--trust", &genesis];
+        commands.push(("audit the export", command_line(audit)));
         if !self.is_finished() {
             commands.push(("resume training", args.command(dir)));
         }

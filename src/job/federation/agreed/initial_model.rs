@@ -117,6 +117,12 @@ impl InitialModel {
         )
     }
 
+    /// Whether `genesis` has its architecture.
+    pub fn is_model_of(&self, genesis: &Genesis) -> Result<bool, Error> {
+        Ok(Dims { cut_every: self.dims.cut_every, lora: None, ..genesis.model.dims()? }
+            == self.dims)
+    }
+
     /// Checks that the tokens of `dataset` are the model's.
     pub fn check_dataset(&self, dataset: &Dataset) -> Result<(), Error> {
         // A model that came without a tokenizer may know these tokens.

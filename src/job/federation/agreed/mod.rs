@@ -19,5 +19,7 @@ pub(crate) use datasets::{
 pub(crate) use export::StreamedModel;
 pub(crate) use initial_model::{FrozenWeights, InitialModel, model_files};
 pub(crate) use job::{FederatedJob, federation_settings};
-pub(crate) use model::{AgreedModel, lineage_of, newest_mixture, newest_sources, node_history};
+pub(crate) use model::{
+    AgreedModel, RoundMixture, lineage_of, newest_mixture, newest_sources, node_history, origin_of,
+};
 pub(crate) use work::{CHAIN_FILE, ModelWork};

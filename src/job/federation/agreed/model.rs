@@ -242,7 +242,7 @@ pub(crate) fn lineage_of(files: &[Attachment], totals: VolunteerTotals) -> Linea
 }
 
 /// What a manifest says about the model after `rounds`, as far as that needs no chain.
-pub(super) fn origin_of(
+pub(crate) fn origin_of(
     genesis: &Genesis,
     rounds: u64,
     mixture: Option<&RoundMixture>,

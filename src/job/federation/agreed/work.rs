@@ -12,7 +12,7 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{self, ChainFile};
 use neuroshard_protocol::{
     Amendment, BlobRef, Block, CodeKind, Conviction, DataSource, Ledger, LedgerEvent, Payload,
-    Seat, SpanId, VolunteerTotals,
+    Seat, SpanId, UpdateScale, VolunteerTotals,
 };
 use neuroshard_train::train::provenance::{
     AgreedSnapshot, ChainSummary, ConvictedWork, DatasetShare, rounds_in_model,
@@ -59,6 +59,10 @@ pub(crate) struct CountedUpdate {
     pub span: SpanId,
     pub seat: Seat,
     pub batches: u64,
+    /// Whether it has counted in the round after its own.
+    pub is_late: bool,
+    /// Whether the validators have voted to let it count less.
+    pub is_scaled: bool,
     is_private: bool,
     code: Option<CodeKind>,
 }
@@ -132,6 +136,8 @@ impl ModelWork {
                         span: SpanId { first: update.receipt.span_start, author: update.member },
                         seat: update.seat,
                         batches: closed.plan.steps.saturating_mul(update.receipt.batches.into()),
+                        is_late: update.receipt.round < round,
+                        is_scaled: update.scale < UpdateScale::FULL,
                         is_private: update.receipt.result.execution_key.is_none(),
                         code: update.code,
                     }));
@@ -215,6 +221,13 @@ impl ModelWork {
         (!sources.is_empty()).then(|| RoundMixture { round, sources: sources.clone() })
     }
 
+    /// Every mixture of datasets in the rounds of the model.
+    pub fn mixtures(&self) -> impl Iterator<Item = &[DataSource]> {
+        let of_update = |it: &CountedUpdate| self.mixtures.range(..=it.round).next_back();
+        let used = BTreeMap::from_iter(self.updates().filter_map(of_update));
+        used.into_values().map(Vec::as_slice)
+    }
+
     /// The updates that are in the model, oldest first.
     pub fn updates(&self) -> impl Iterator<Item = &CountedUpdate> {
         let rounds = self.rounds();
@@ -285,6 +298,8 @@ mod tests {
                 span: SpanId { first: round, author },
                 seat: Seat(seat as u32),
                 batches: 1,
+                is_late: false,
+                is_scaled: false,
                 is_private: false,
                 code: None,
             });

@@ -12,7 +12,6 @@ use neuroshard_diloco::genesis::{Genesis, GenesisMember, fit_rounds};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_node::node::{self, KEY_FILE, SPOOL};
 use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
-use neuroshard_train::model::Dims;
 
 use super::fit::{budget_settings, size_settings};
 use super::predecessor::Predecessor;
@@ -247,8 +246,7 @@ impl GenesisConfig {
         let node = self.founder.as_ref().map(|founder| founder.dir.path());
         let mut genesis = self.settings(file, model, None)?;
         if let Some(model) = model
-            && (Dims { cut_every: model.dims.cut_every, lora: None, ..genesis.model.dims()? })
-                != model.dims
+            && !model.is_model_of(&genesis)?
         {
             let flag = if self.predecessor.is_some() { "--continue" } else { "--from" };
             let reason = format!("{flag} determines the model; leave out the keys of [model]");

@@ -128,7 +128,7 @@ impl Predecessor {
     }
 
     /// Loads the weights of the last agreed snapshot.
-    pub(super) fn model(&self) -> Result<InitialModel, Error> {
+    pub(crate) fn model(&self) -> Result<InitialModel, Error> {
         let history = node_history(self.dir.path());
         let round = self.round();
         if let Some((_, point)) = self.snapshot {

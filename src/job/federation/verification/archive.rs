@@ -215,7 +215,7 @@ impl ArchivedSpan {
 }
 
 /// Checks the weights in the bundle `id` against their hash.
-pub(super) fn check_initial_weights(id: BlobRef, history: &History) -> Result<(), Error> {
+fn check_initial_weights(id: BlobRef, history: &History) -> Result<(), Error> {
     let bundle = history.open_bundle(id)?;
     let file = bundle.files().iter().find(|file| file.name == WEIGHTS_FILE);
     let path = history.bundle_dir(id).join(WEIGHTS_FILE);

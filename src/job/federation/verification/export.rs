@@ -4,65 +4,63 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 
-use neuroshard_base::files;
 use neuroshard_diloco::diloco::OuterSource;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, OuterModel, OuterSetup};
-use neuroshard_protocol::BlobRef;
 use neuroshard_train::train::StopSignal;
-use neuroshard_train::train::provenance::{FederationOrigin, Lineage, TokenCounts};
-use serde::{Deserialize, Serialize};
+use neuroshard_train::train::provenance::{FederationOrigin, Lineage};
 
-use super::archive::{Archive, ArchivedSpan, check_initial_weights};
+use super::archive::{Archive, ArchivedSpan};
 use crate::job::export_audit::create_scratch;
 use crate::job::federation::agreed::{
-    AgreedModel, ModelWork, StreamedModel, lineage_of, model_files, with_local_data,
+    AgreedModel, ModelWork, RoundMixture, StreamedModel, lineage_of, model_files, origin_of,
+    with_local_data,
 };
-use crate::job::federation::error::FederationError;
-use crate::job::{Error, ExportAudit, ExportAuditReport, ExportFormat};
+use crate::job::{AuditReport, Error, ExportAudit, ExportFormat, NamedInputs};
 
 /// An export, and the archive that it claims to come from.
 pub struct ArchivedExport<'a> {
     pub export: &'a ExportAudit,
     pub origin: &'a FederationOrigin,
+    /// The auditor's text and parent model.
+    pub named: &'a NamedInputs,
     /// The directory of the archive or the member.
     pub dir: &'a Path,
+    /// Its `data.dir` is the auditor's.
     pub genesis: &'a Genesis,
     pub history: &'a History,
     pub archive: &'a Archive,
 }
 
-/// What follows from an archive about an export, if all its updates are taken as they are.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct ExportComparison {
-    pub report: ExportAuditReport,
-    /// The tokens in the model, by the whole chain.
-    pub tokens: Option<TokenCounts>,
-    /// The spans that are in the model, each up to its last round in it.
-    pub spans: Vec<ArchivedSpan>,
-}
-
 impl ArchivedExport<'_> {
-    /// Checks the manifest's claims, repeats the outer steps, and compares the files.
-    pub fn compare(&self) -> Result<ExportComparison, Error> {
+    /// Checks the inputs and the manifest's claims, repeats the outer steps, and compares the files.
+    /// That takes all updates as they are.
+    ///
+    /// Returns the spans that are in the model, each up to its last round in it, or `None` if a
+    /// replay of those could not change the verdict.
+    pub fn compare(&self, report: &mut AuditReport) -> Result<Option<Vec<ArchivedSpan>>, Error> {
         let Self { origin, genesis, .. } = self;
-        let mut report = self.export.verify_files()?;
         if origin.hash != genesis.hash() || origin.genesis != genesis.hashed_text() {
-            report.differences.push("the manifest's genesis is not the archive's".to_owned());
+            report.different(MANIFEST, "its genesis file is not the archive's");
         }
-        if !report.differences.is_empty() {
-            return Ok(ExportComparison { report, ..ExportComparison::default() });
+        if report.has_difference() {
+            return Ok(None);
         }
         let work = self.read_work()?;
-        self.check_claims(&work, &mut report);
-        if let Some(rounds) = self.repeat_outer_steps(&work, &mut report)? {
-            self.compare_files(rounds, &work, &mut report)?;
+        self.report_choices(&work, report);
+        if !self.check_inputs(&work, report)? || report.has_difference() {
+            return Ok(None);
         }
-        if genesis.federation.initial_weights.is_some() {
-            report.unchecked_parts.push("how the initial model was made".to_owned());
+        self.check_claims(&work, report);
+        if let Some(rounds) = self.repeat_outer_steps(&work, report)? {
+            self.compare_files(rounds, &work, report)?;
         }
-        let tokens = Some(work.summarize(0, u64::MAX).tokens);
-        Ok(ExportComparison { report, tokens, spans: self.spans_in(&work) })
+        Ok((!report.has_difference()).then(|| self.spans_in(&work)))
+    }
+
+    /// The mixture from which the export has its chat template.
+    pub(super) fn mixture(&self, work: &ModelWork) -> Option<RoundMixture> {
+        self.origin.mixture_round.and_then(|round| work.mixture_in(round))
     }
 
     /// Fails unless the verified chain confirms every record that the model depends on.
@@ -83,23 +81,28 @@ impl ArchivedExport<'_> {
         ModelWork::read(self.dir, self.genesis, rounds)
     }
 
-    fn check_claims(&self, work: &ModelWork, report: &mut ExportAuditReport) {
-        let Some(claimed) = &self.origin.chain else { return };
+    fn check_claims(&self, work: &ModelWork, report: &mut AuditReport) {
+        let Self { origin, genesis, .. } = *self;
+        let derived = origin_of(genesis, origin.rounds, self.mixture(work).as_ref());
+        if derived != (FederationOrigin { is_from_site: false, chain: None, ..origin.clone() }) {
+            report.different(MANIFEST, "its start or its mixture is not the federation's");
+        }
+        let Some(claimed) = &origin.chain else { return };
         if self.archive.chain.is_some_and(|chain| chain.height < claimed.height) {
             let why = format!("they need a chain up to block {}", claimed.height);
-            return report.unchecked_claims.push(format!("the manifest's token counts: {why}"));
+            let remedy = "--data with an archive that has a longer chain";
+            return report.not_checked("the manifest's counts", why, Some(remedy));
         }
         let found = work.summarize(claimed.first_round, claimed.height);
-        if found.tokens != claimed.tokens {
-            let text =
-                format!("the chain does not confirm the manifest's tokens, {}", claimed.tokens);
-            report.differences.push(text);
-        }
-        if found.convictions != claimed.convictions {
-            report.differences.push("the manifest's convictions are not the chain's".to_owned());
-        }
-        if found.snapshot != claimed.snapshot {
-            report.differences.push("the manifest's snapshot is not the agreed one".to_owned());
+        for (what, is_equal) in [
+            ("counts of tokens", found.tokens == claimed.tokens),
+            ("datasets", found.datasets == claimed.datasets),
+            ("convictions", found.convictions == claimed.convictions),
+            ("snapshot", found.snapshot == claimed.snapshot),
+        ] {
+            if !is_equal {
+                report.different(MANIFEST, format!("the chain does not confirm its {what}"));
+            }
         }
     }
 
@@ -108,12 +111,9 @@ impl ArchivedExport<'_> {
     fn repeat_outer_steps(
         &self,
         work: &ModelWork,
-        report: &mut ExportAuditReport,
+        report: &mut AuditReport,
     ) -> Result<Option<Range<u64>>, Error> {
         let Self { genesis, history, .. } = self;
-        if let Some(id) = genesis.federation.initial_weights {
-            check_initial_weights(id, history)?;
-        }
         let setup = OuterSetup::new(genesis, &genesis.member_plan(0)?)?;
         let snapshots = history.snapshots()?;
         let mut stretches = Vec::new();
@@ -130,9 +130,8 @@ impl ArchivedExport<'_> {
             let round = after.start;
             let derived = hash_state(&history.load(&setup, before.clone())?);
             if derived != hash_state(&history.load(&setup, round..round)?) {
-                let text =
-                    format!("the snapshot before round {round} does not follow from the updates");
-                report.differences.push(text);
+                let what = format!("the snapshot before round {round}");
+                report.different(what, "it does not follow from the updates");
                 return Ok(None);
             }
         }
@@ -143,20 +142,11 @@ impl ArchivedExport<'_> {
         &self,
         rounds: Range<u64>,
         work: &ModelWork,
-        report: &mut ExportAuditReport,
+        report: &mut AuditReport,
     ) -> Result<(), Error> {
         let Self { export, origin, genesis, history, .. } = *self;
-        let mixture = origin.mixture_round.and_then(|round| work.mixture_in(round));
+        let mixture = self.mixture(work);
         let mixture = mixture.as_ref();
-        let sources = mixture.iter().flat_map(|it| &it.sources).map(|source| source.bundle);
-        for id in sources.chain(genesis.federation.data_bundle) {
-            if history.has_bundle(id) {
-                check_bundle(history, id)?;
-            } else {
-                let text = "the chat template: it comes from data.dir, and not from the archive";
-                report.unchecked_parts.push(text.to_owned());
-            }
-        }
         let lineage = self.lineage(work)?;
         export.compare_export(lineage, report, |out, manifest| {
             if origin.is_from_site && manifest.export == ExportFormat::default() {
@@ -202,20 +192,10 @@ impl ArchivedExport<'_> {
     }
 }
 
-/// Checks the small files of a dataset, from which the model gets its chat template.
-fn check_bundle(history: &History, id: BlobRef) -> Result<(), Error> {
-    let bundle = history.open_bundle(id)?;
-    let dir = history.bundle_dir(id);
-    let is_known =
-        |name: &str| name.starts_with('.') || bundle.files().iter().any(|it| it.name == name);
-    match files::list_names(&dir)?.iter().find(|name| !is_known(name)) {
-        Some(name) => Err(FederationError::ForgedArchive(dir.join(name)).into()),
-        None => Ok(()),
-    }
-}
-
 /// Unlike the hash in receipts, this covers the momentum, which moves the weights later.
 fn hash_state(model: &OuterModel) -> [blake3::Hash; 2] {
     let state = model.slice();
     [&state.weights, &state.momentum].map(|values| blake3::hash(bytemuck::cast_slice(values)))
 }
+
+const MANIFEST: &str = "the manifest";
