@@ -108,10 +108,12 @@ fn the_dataset_of_a_federation_is_hashed() {
 }
 
 #[test]
-fn spans_outside_of_the_sample_count_as_not_checked() {
-    let text = in_golden("audit archive --set device.threads=1").stdout;
-    assert!(text.contains("not checked; --all replays every span"), "{text}");
-    assert!(!text.contains(" 0 not checked"), "{text}");
+fn a_sample_of_an_archive_says_how_much_it_leaves_out() {
+    let text = in_golden("audit archive --json --set device.threads=1").stdout;
+    let report: serde_json::Value = serde_json::from_str(&text).unwrap();
+    let mut facts = report["facts"].as_array().unwrap().iter();
+    assert!(facts.any(|fact| fact["label"] == "sample"), "{text}");
+    assert!(report["unsampled_spans"].as_u64().unwrap() > 0, "{text}");
 }
 
 #[test]

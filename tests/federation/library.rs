@@ -512,7 +512,10 @@ fn members_train_and_audit_a_lora_adapter() {
     wait_for_status(second, "the run ends", |status| status.next_round == status.round);
     let published = final_weights(second);
     drop(nodes);
-    ok(&["audit", published.to_str().unwrap(), "--data", second.path().to_str().unwrap()]);
+    let [base, genesis] = [founders.path("base"), second.path().join("genesis.toml")];
+    let [export, archive, base, genesis] =
+        [&*published, second.path(), &base, &genesis].map(|path| path.to_str().unwrap());
+    ok(&["audit", export, "--data", archive, "--from", base, "--trust", genesis]);
 
     let logits = |name| Model::open(founders.path(name)).unwrap().logits(&[1, 2, 3]).unwrap();
     second.write_model(&founders.path("adapted")).unwrap();

@@ -32,6 +32,6 @@ fn a_federation_convicts_a_cheater_and_undoes_its_work() {
     for words in [training.as_str(), &heldout, "You are anna", " tiles)"] {
         assert!(page.contains(words), "no `{words}` in {page}");
     }
-    dir.run("export federation/anna model");
-    dir.run("audit model --data federation/anna --set device.threads=1");
+    dir.run("export federation/anna federation/export");
+    dir.run("audit federation/export --data federation/anna --trust federation/genesis.toml");
 }

@@ -97,7 +97,7 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
         exits(&[&args, more].concat(), code, words)
     };
     audit(&["--sample=0"], 0, &["confirm 12 of 12 rounds", "m0, rounds 4 to 7 (4 batches)"]);
-    audit(&["--member=m0", "--all"], 0, &["3 equal, 0 different, 0 not checked"]);
+    audit(&["--member=m0", "--all"], 0, &["equal       m0, 3 spans in rounds 0 to 11"]);
     audit(&["--member=m1", "--at=10"], 1, &["DIFFERENT   m1, rounds 8 to 11", "has the loss"]);
     audit(&["--member=nobody"], 2, &["--member", "--sample 0"]);
     let ranks = ["--sample=7", "--json", "--ranks=2", "--set=parallel.oversubscribe=true"];
@@ -125,7 +125,7 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
         audit(&[flag], code, words);
         fs::remove_file(copy).unwrap();
     };
-    audit(&["--at=5"], 0, &["NOT VERIFIED", "1 equal"]);
+    audit(&["--at=5"], 2, &["there is no chain", "equal       m0, rounds 4 to 7"]);
 
     let foreign = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/formats/node/chain");
     audit_with(foreign, "--at=5", 2, &["history/chain: this is not the chain of"]);
@@ -138,7 +138,7 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
     };
     let closed = history.require_closed(4).unwrap();
     let update = history.update_path(closed.updates[0].receipt.result.update.hash);
-    let damaged = "0 different, 1 not checked";
+    let damaged = "NOT CHECKED m0, rounds 4 to 7";
     for (file, words) in [(update, damaged), (history.snapshot_path(4), "contradicts")] {
         flip(&file);
         audit_with(chain, "--at=5", 2, &[words]);
@@ -149,7 +149,7 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
     let mut appended = closed.clone();
     appended.plan.round = 14;
     history.add_round(&appended, |hash| Some(history.update_path(hash))).unwrap();
-    audit_with(chain, "--all", 2, &["3 equal, 0 different", "NOT CHECKED 1 later"]);
+    audit_with(chain, "--all", 2, &["equal       m0, 3 spans", "NOT CHECKED the other rounds"]);
     fs::remove_file(history.round_path(14)).unwrap();
 
     // Only the chain tells a forged receipt from a false one.
@@ -158,10 +158,10 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
         update.receipt.result.losses[0] ^= 1;
     }
     history.add_round(&forged, |hash| Some(history.update_path(hash))).unwrap();
-    audit(&["--at=5"], 1, &["NOT VERIFIED", "in round 4, step 5 has the loss"]);
+    audit(&["--at=5"], 1, &["there is no chain", "in round 4, step 5 has the loss"]);
     audit_with(chain, "--at=5", 2, &["rounds/000000000004 contradicts the chain"]);
 
     history.remove_round(4).unwrap();
-    let words = ["missing     rounds 4 to 4", "0 different", "NOT CHECKED m0, rounds 4 to 7"];
+    let words = ["missing     rounds 4 to 4", "NOT CHECKED m0, rounds 4 to 7"];
     audit_with(chain, "--all", 2, &words);
 }

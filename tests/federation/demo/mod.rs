@@ -6,6 +6,7 @@
 mod checks;
 mod dashboard;
 mod data;
+mod export_audit;
 mod jobs;
 mod joining;
 mod live_terminal;

@@ -42,6 +42,28 @@ impl Federation {
         node.0.wait().unwrap();
     }
 
+    /// Without a rollback, the status, the page, `export` and the card name the same rounds.
+    fn check_that_all_tell_of_the_conviction(&self) {
+        let status = NodeStatus::read(&self.path(0)).unwrap();
+        let [work] = &status.convicted_work[..] else { panic!("{:?}", status.convicted_work) };
+        assert!(work.has_false_update(), "{work:?}");
+        let printed = |args: &[&str]| {
+            let output = program(args).output().unwrap();
+            String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+        };
+        let export = self.file("with-false-work");
+        let warning = printed(&["export", &self.dir(0), &export]);
+        let card = fs::read_to_string(format!("{export}/README.md")).expect(&warning);
+        let of_node = [printed(&["status", &self.dir(0)]), self.get("/")];
+        for text in of_node.iter().chain([&warning, &card]) {
+            let text = Vec::from_iter(text.split_whitespace()).join(" ");
+            assert!(text.contains(&work.describe_remains()), "{work:?} is not in {text}");
+        }
+        for text in of_node {
+            assert!(text.contains("--rollback 0"), "{text}");
+        }
+    }
+
     /// The slashings that `verify` finds in the first node's chain.
     fn verified_slashings(&self) -> Vec<String> {
         let chain = self.temp.path().join("chain").display().to_string();
@@ -99,6 +121,7 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
     let headline = format!("m3 was caught cheating in round {round}, and has been removed.");
     assert_eq!(fraud.headline, headline);
     assert!(fraud.proof.is_some() && federation.get("/").contains(&headline));
+    federation.check_that_all_tell_of_the_conviction();
     federation.stop_node(0);
     let record = federation.check_picture();
     assert_eq!(record.picture().rows[3].state, "removed for fraud");
