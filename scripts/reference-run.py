@@ -344,8 +344,13 @@ def export():
 def audit():
     neuroshard("verify", "fraud.proof", "--trust=federation.toml")
     sample = [f"--sample={ARGS.sample}"] if ARGS.sample else []
-    report = json.loads(neuroshard("audit", "model", "--data", HOST, "--trust=federation.toml", "--json", *sample))
-    return {"equal_spans": len(report["spans"]), "unsampled_spans": report["unsampled_spans"], "tokens": report["tokens"]}
+    inputs = ["--data", HOST, *ARGS.books, "--trust=federation.toml"]
+    # A spot check leaves the verdict open, but only because of the spans outside of its sample.
+    report = json.loads(neuroshard("audit", "model", *inputs, "--json", *sample, accept=(0, 2) if sample else (0,)))
+    if report["verdict"] != "equal" and report["settled_by"] != ["--all"]:
+        sys.exit(f"the audit has left more open than its sample; see {Path('commands.log').resolve()}")
+    tokens = json.loads(Path("model/provenance.json").read_text())["origin"]["federation"]["chain"]["tokens"]
+    return {"equal_spans": len(report["spans"]), "unsampled_spans": report["unsampled_spans"], "tokens": tokens}
 
 
 def train(out, *arguments):

@@ -348,6 +348,8 @@ fn the_model_of_a_federation_is_tied_to_its_archive() {
     forge(dir, |_, _| {});
     let printed = run(dir, &format!("{audit} {ELSEWHERE}")).refused(1).stdout;
     let mut different = printed.lines().filter(|line| line.starts_with("DIFFERENT")).peekable();
+    let convicted = |line: &str| line.starts_with("convicted") && line.contains("david");
+    assert!(printed.lines().any(convicted), "{printed}");
     assert!(different.peek().is_some() && different.all(|it| it.contains("david")), "{printed}");
 
     let listed = run(dir, &format!("audit {archive} --sample 0 --json")).ok().stdout;

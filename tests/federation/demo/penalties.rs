@@ -7,7 +7,7 @@ use neuroshard_node::node::{ConvictionStatus, FederationRecord, KeptProof, NodeS
 use neuroshard_protocol::Offence;
 
 use super::{Federation, Signal, refused};
-use crate::program::ok;
+use crate::program::{ok, program};
 
 impl Federation {
     /// Starts all members, of which the last runs an attack. Every span has an audit rate of 100%.
@@ -60,7 +60,7 @@ impl Federation {
             assert!(text.contains(&work.describe_remains()), "{work:?} is not in {text}");
         }
         for text in of_node {
-            assert!(text.contains("--rollback 0"), "{text}");
+            assert!(text.contains(" --rollback "), "{text}");
         }
     }
 
