@@ -182,7 +182,8 @@ fn every_file_of_the_export_is_computed_again(federation: &Federation) {
 fn every_file_of_the_archive_is_checked(federation: &Federation) {
     let audit_forged = || {
         _ = fs::remove_dir_all(federation.file("forged"));
-        let export = if federation.run("export mirror forged").0 == 0 { "forged" } else { "export" };
+        let export =
+            if federation.run("export mirror forged").0 == 0 { "forged" } else { "export" };
         federation.run(&format!("audit {export} {}", INPUTS.replace("archive", "mirror"))).0
     };
     federation.copy("archive", "mirror");
