@@ -89,7 +89,7 @@ enum Command {
     /// Prove that a dataset contains a sequence.
     Prove(prove::Args),
     /// See how long a run would take, and whether it fits.
-    Plan(plan::Args),
+    Plan(Box<plan::Args>),
     /// Show how a run, model, dataset, member or pool is doing.
     Status(status::Args),
     /// Check hashes, signatures and proofs, without training.

@@ -155,6 +155,8 @@ impl ChatEncoder {
                 let tokens: Vec<_> = run.iter().map(|token| token & !MASKED).collect();
                 notes.add_to_first_chat(self.tokenizer.decode(&tokens)?, run[0] & MASKED == 0);
             }
+            // Many templates end with a line break, which would show as an empty line.
+            notes.first_chat.pop_if(|(text, is_target)| !*is_target && text.trim().is_empty());
         }
         drop(notes);
         for tokens in sequences {

@@ -58,7 +58,7 @@ impl RecordNotes {
     /// What may make the chats teach something other than what their author meant.
     pub fn chat_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let names = self.unused_fields.iter().filter(|name| !is_metadata(name));
+        let names = self.unused_fields.iter().filter(|name| !is_metadata(&name.to_lowercase()));
         let names: Vec<_> = names.map(|name| format!("{name:?}")).collect();
         if !names.is_empty() {
             let names: Vec<_> = names.iter().map(String::as_str).collect();
