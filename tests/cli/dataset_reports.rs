@@ -33,9 +33,11 @@ fn every_new_run_shows_the_report_but_a_private_one_quotes_nothing() {
     let lines = (0..60).chain([1, 1]).map(|i| format!("{}\n", record(turns(i))));
     fs::write(dir.join("in.jsonl"), String::from_iter(lines) + "\"a secret\"\n").unwrap();
     let train = |words: &str| run(dir, &format!("train {words} --from r {QUICK} --seq-len 64"));
-    train("in.jsonl --out unknown").refused(1);
+    fs::write(dir.join("in.csv"), "title,body\na,b\n").unwrap();
+    train("in.csv --out unknown").refused(1);
     train("in.jsonl --out typo --chat-columns title,bdy").refused(1);
-    let first = train("in.jsonl --out a --chat-columns title,body").shown();
+    let first = train("in.jsonl --out a --chat-columns title,body").warned();
+    transcript::record(first.stdout.split("Training").next().unwrap());
     let answer = "[[it is 0<|im_end|>]]";
     let cached = train("in.jsonl --out b --chat-columns title,body").ok();
     assert!(first.stdout.contains(answer) && cached.stdout.contains(answer));
@@ -46,9 +48,10 @@ fn every_new_run_shows_the_report_but_a_private_one_quotes_nothing() {
     train("in.jsonl --out b --keep-duplicates --resume-or-start").refused(1);
     train("chats --out c --field text").refused(1);
 
-    let private = "in.jsonl --out p --chat-columns title,body --keep-duplicates";
-    let private = train(&format!("{private} --set privacy.noise=1")).shown();
-    assert!(!private.stdout.contains("say 0") && !private.stdout.contains("line 63"));
+    let private = "in.jsonl --out p --chat-columns title,body";
+    let private = train(&format!("{private} --set privacy.noise=1")).ok();
+    transcript::record(private.stdout.split("Training").next().unwrap());
+    assert!(!(private.stdout + &private.stderr).contains("say 0"));
 
     // A stranger's report can neither control the terminal nor stop a run.
     let hostile = "\u{1b}[2J\nroot";

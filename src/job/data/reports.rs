@@ -23,14 +23,8 @@ pub(crate) fn dataset_reports(settings: &RunConfig) -> Vec<NamedReport> {
         let mut report = Report::load(dir, &manifest);
         if settings.privacy.is_on() {
             report = report.without_text();
-            if manifest.recipe.options.text.keep_duplicates {
-                report.warnings.push(PRIVATE_DUPLICATES.into());
-            }
         }
         reports.push(NamedReport { name: dir.display().to_string(), report });
     }
     reports
 }
-
-const PRIVATE_DUPLICATES: &str = "with --keep-duplicates, epsilon covers each copy on its own, so \
-                                  repeated text is less private than it says";

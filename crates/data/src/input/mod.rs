@@ -333,11 +333,10 @@ impl std::fmt::Display for Missing {
         let same = all().find(|known| last(known) == name.to_lowercase());
         let near = same.or_else(|| nearest(name, all()));
         let hint = near.map(|near| format!("; did you mean {near:?}?")).unwrap_or_default();
-        let pair = if known.len() > 1 { ", and --chat-columns the two of chats" } else { "" };
-        write!(
-            f,
-            "no {what} {name:?}; it has {listed}{more} (--field names that of text{pair}{hint})"
-        )
+        let pair =
+            if known.len() > 1 { ", or --chat-columns QUESTION,ANSWER for chats" } else { "" };
+        let remedy = format!("`train` and `prepare` take --field NAME{pair}{hint}");
+        write!(f, "no {what} {name:?}; it has {listed}{more} ({remedy})")
     }
 }
 

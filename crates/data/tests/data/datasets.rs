@@ -114,7 +114,11 @@ fn loaded_tokenizer_is_used_unchanged() {
     let again = dir.path().join("again");
     let options = Options { tokenizer: Some(path), ..options() };
     let second = prepare(&[dir.path().join("texts")], &again, &options, &quiet).unwrap();
-    assert_eq!(second, manifest);
+    assert_eq!(second.recipe.tokenizer, Some(manifest.tokenizer));
+    assert_eq!(
+        Manifest { root: manifest.root, recipe: manifest.recipe.clone(), ..second },
+        manifest
+    );
 }
 
 #[test]
@@ -382,10 +386,12 @@ fn hostile_manifests_are_rejected() {
         check("/split/heldout_one_in", n.into());
     }
     check("/version", 1.into());
-    check("/version", 3.into());
+    check("/version", 4.into());
     check("/root", "00".repeat(32).into());
-    check("/inputs/0/name", "other".into());
-    check("/inputs/0/origin/licence", "other".into());
+    check("/recipe/inputs/0/name", "other".into());
+    check("/recipe/inputs/0/licence", "other".into());
+    check("/recipe/options/rows", 5.into());
+    check("/documents_by_input", serde_json::json!([3]));
     check("/tokenizer", "00".into());
     check("/tokenizer", "00".repeat(32).into());
     check("/shards/0/hash", "00".repeat(32).into());

@@ -324,7 +324,7 @@ fn file_types_are_detected_from_contents() {
     for (name, bytes) in forms {
         let (manifest, said) = base.prepare_dir(&[(name, &bytes)]).unwrap();
         assert_eq!(manifest.shards, base.manifest.shards, "{name}");
-        assert_eq!(said, "", "{name}");
+        assert_eq!(said.lines().count(), 2, "only empty and duplicate documents: {name}: {said}");
     }
 }
 

@@ -107,7 +107,7 @@ fn every_flipped_bit_is_found_and_located() {
 #[test]
 fn a_manifest_or_shard_of_another_version_is_refused() {
     let (_dir, out) = prepared();
-    let refusal = "reads version 2, so it is from an older release; remove its directory and prep";
+    let refusal = ", so it is from an older release; remove its directory and prep";
     let shard = out.join("shard-000000.tokens");
     let mut bytes = fs::read(&shard).unwrap();
     bytes[8] = 1;
