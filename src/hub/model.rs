@@ -1,18 +1,18 @@
 //! [`HubSnapshot`]: the files of a model on the Hub.
 //!
 //! A download has two phases, so that an unsupported model is refused before its weights arrive:
-//! [`HubSnapshot::open`] fetches the small files, and [`HubSnapshot::download_weights`] the rest.
+//! [`HubSnapshot::open`] fetches the small files, and [`HubSnapshot::download`] the weights that
+//! its [`HfListing`] chooses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::files;
-use neuroshard_train::export::KeptFile;
+use neuroshard_train::export::{HfListing, KeptFile};
 use walkdir::WalkDir;
 
 use super::environment::Environment;
-use super::name::{RepositoryKind, is_plain_name};
+use super::name::RepositoryKind;
 use super::repository::Repository;
 use super::server::HubServer;
 use super::{HubError, HubName};
@@ -20,8 +20,7 @@ use super::{HubError, HubName};
 /// One commit of a model or a LoRA adapter, as a directory in the format of transformers or PEFT.
 pub struct HubSnapshot {
     repository: Repository,
-    /// The paths of its files, whether they are here or not. If the server does not list them, the
-    /// parts of split weights are missing.
+    /// The paths of its files, whether they are here or not.
     files: BTreeSet<String>,
 }
 
@@ -37,16 +36,17 @@ impl HubSnapshot {
 
     pub(super) fn open_in(environment: Environment, name: &HubName) -> Result<Self, HubError> {
         let repository = Repository::open(environment, RepositoryKind::Model, name, find_commit)?;
-        let snapshot = match list_files(&repository) {
+        let mut snapshot = match list_files(&repository) {
             Ok(files) => Self { repository, files },
             // Python keeps no listing, so a file that it has not downloaded may not exist.
             Err(error) if error.is_disconnection() => {
                 let cached = Self { files: cached_files(repository.dir()), repository };
-                return if cached.has_weights() { Ok(cached) } else { Err(error) };
+                return if cached.is_complete() { Ok(cached) } else { Err(error) };
             }
             Err(error) => return Err(error),
         };
         snapshot.fetch_small_files()?;
+        snapshot.find_unlisted_shards()?;
         snapshot.repository.remember_revision();
         Ok(snapshot)
     }
@@ -61,25 +61,29 @@ impl HubSnapshot {
         self.repository.pinned_name()
     }
 
-    /// Downloads the safetensors files that the cache lacks.
-    ///
-    /// # Errors
-    /// If the model has none, or they cannot be downloaded or stored.
-    pub fn download_weights(&self) -> Result<(), HubError> {
-        self.weight_files()?.iter().try_for_each(|file| self.fetch(file, u64::MAX))
+    /// All of its files, including those that have not been downloaded.
+    pub fn listing(&self) -> HfListing {
+        HfListing::new(self.dir(), self.files.iter().cloned())
     }
 
-    /// Whether the cache has all of the safetensors files.
-    pub fn has_weights(&self) -> bool {
-        self.weight_files().is_ok_and(|files| files.iter().all(|file| self.repository.has(file)))
+    /// Downloads those of `files` that the cache lacks.
+    ///
+    /// # Errors
+    /// If they cannot be downloaded or stored.
+    pub fn download(&self, files: &[String]) -> Result<(), HubError> {
+        files.iter().try_for_each(|file| self.fetch(file, u64::MAX))
+    }
+
+    fn is_complete(&self) -> bool {
+        let listing = self.listing();
+        listing.weight_files(listing.main_part()).is_ok()
     }
 
     fn fetch_small_files(&self) -> Result<(), HubError> {
         let name = &self.repository.server.name;
-        if !CONFIG_FILES.iter().any(|file| self.files.contains(*file)) {
-            return Err(no_such_file(name, CONFIG_FILES[0]));
-        }
-        let is_needed = |file: &&str| CONFIG_FILES.contains(file) || SIDE_FILES.contains(file);
+        let is_needed = |file: &&str| {
+            HfListing::CONFIG_FILES.contains(file) || HfListing::SIDE_FILES.contains(file)
+        };
         let (needed, mut further): (Vec<_>, Vec<_>) =
             self.files.iter().map(String::as_str).partition(is_needed);
         let fetch = |file: &&str| self.fetch(file, MAX_SIDE_FILE_BYTES);
@@ -92,29 +96,16 @@ impl HubSnapshot {
         Ok(())
     }
 
-    fn weight_files(&self) -> Result<BTreeSet<String>, HubError> {
-        #[derive(serde::Deserialize)]
-        struct WeightIndex {
-            weight_map: BTreeMap<String, String>,
+    /// Asks a mirror that does not list files for those that the index names.
+    fn find_unlisted_shards(&mut self) -> Result<(), HubError> {
+        // A damaged index is reported when the weights are chosen.
+        let mut shards = self.listing().shards().unwrap_or_default();
+        shards.retain(|shard| !self.files.contains(shard));
+        if !shards.is_empty() && self.repository.list()?.is_none() {
+            let shards = shards.iter().take(MAX_UNLISTED_SHARDS).map(String::as_str);
+            self.files.extend(find_files(&self.repository, shards)?);
         }
-        let [model_config, adapter_config] = CONFIG_FILES.map(|file| self.files.contains(file));
-        let mut names = BTreeSet::new();
-        if adapter_config {
-            names.insert("adapter_model.safetensors".to_owned());
-        }
-        if self.files.contains(INDEX_FILE) {
-            let path = self.dir().join(INDEX_FILE);
-            let bytes = files::read_bounded(&path, MAX_SIDE_FILE_BYTES);
-            let index = serde_json::from_slice(&bytes.map_err(files::Error::new("read", &path))?);
-            let is_safe =
-                |index: &WeightIndex| index.weight_map.values().all(|it| is_plain_name(it));
-            let server = &self.repository.server;
-            let invalid = || server.invalid(INDEX_FILE, "is not a list of plain file names");
-            names.extend(index.ok().filter(is_safe).ok_or_else(invalid)?.weight_map.into_values());
-        } else if model_config && !adapter_config || names.is_empty() {
-            names.insert("model.safetensors".to_owned());
-        }
-        Ok(names)
+        Ok(())
     }
 
     fn fetch(&self, file: &str, max_bytes: u64) -> Result<(), HubError> {
@@ -127,12 +118,14 @@ impl HubSnapshot {
 
 /// Asks for a file instead of the revision, since not every mirror has the Hub's API.
 fn find_commit(server: &HubServer) -> Result<String, HubError> {
-    for file in CONFIG_FILES {
+    for file in HfListing::CONFIG_FILES {
         if let Some(remote) = server.describe(server.name.revision(), file)? {
             return Ok(remote.commit);
         }
     }
-    Err(no_such_file(&server.name, CONFIG_FILES[0]))
+    // The list of its files may show what it has instead.
+    let commit = server.info(server.name.revision()).map(|info| info.commit);
+    commit.map_err(|_| no_such_file(&server.name, HfListing::CONFIG_FILES[0]))
 }
 
 /// The paths of a model's files. A mirror that does not list them is asked for the usual ones.
@@ -140,8 +133,23 @@ fn list_files(repository: &Repository) -> Result<BTreeSet<String>, HubError> {
     if let Some(listing) = repository.list()? {
         return Ok(listing.sizes.into_keys().collect());
     }
+    let usual = [
+        &HfListing::CONFIG_FILES[..],
+        &HfListing::SIDE_FILES,
+        &HfListing::WEIGHT_FILES,
+        &FURTHER_FILES,
+        &PICKLES,
+    ];
+    find_files(repository, BTreeSet::from_iter(usual.concat()))
+}
+
+/// Those of the `candidates` that the commit has.
+fn find_files<'a>(
+    repository: &Repository,
+    candidates: impl IntoIterator<Item = &'a str>,
+) -> Result<BTreeSet<String>, HubError> {
     let mut files = BTreeSet::new();
-    for file in [&CONFIG_FILES[..], &SIDE_FILES, &FURTHER_FILES, &WEIGHT_FILES].concat() {
+    for file in candidates {
         if repository.has(file) || repository.server.describe(&repository.commit, file)?.is_some() {
             files.insert(file.to_owned());
         }
@@ -161,22 +169,9 @@ fn no_such_file(name: &HubName, file: &str) -> HubError {
         .into()
 }
 
-/// A model has the first of these, and an adapter the second.
-const CONFIG_FILES: [&str; 2] = ["config.json", "adapter_config.json"];
-const WEIGHT_FILES: [&str; 2] = ["model.safetensors", "adapter_model.safetensors"];
-/// Lists the files of a model whose weights are split.
-pub(super) const INDEX_FILE: &str = "model.safetensors.index.json";
-/// The other small files that affect a model's behavior.
-const SIDE_FILES: [&str; 8] = [
-    INDEX_FILE,
-    "generation_config.json",
-    "tokenizer.json",
-    "tokenizer_config.json",
-    "special_tokens_map.json",
-    "added_tokens.json",
-    "chat_template.jinja",
-    "provenance.json",
-];
+/// These are never downloaded, but a refusal names them.
+const PICKLES: [&str; 3] =
+    ["pytorch_model.bin", "pytorch_model.bin.index.json", "adapter_model.bin"];
 /// The usual names of the card, licenses, vocabularies and further templates.
 const FURTHER_FILES: [&str; 9] = [
     "README.md",
@@ -189,5 +184,6 @@ const FURTHER_FILES: [&str; 9] = [
     "merges.txt",
     "additional_chat_templates/tool_use.jinja",
 ];
+const MAX_UNLISTED_SHARDS: usize = 1024;
 const MAX_FURTHER_FILES: usize = 64;
 const MAX_SIDE_FILE_BYTES: u64 = 64 << 20;

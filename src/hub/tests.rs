@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use neuroshard_base::files;
+use neuroshard_train::export::HfPart;
 use stand_in::{COMMIT, StandInHub, sha256};
 
 use super::environment::Environment;
-use super::model::INDEX_FILE;
 use super::*;
 
 /// A server with the model `a/b`, and a client's home.
@@ -54,7 +54,7 @@ impl TestHub {
     /// Downloads a model, and returns its weights.
     fn download(&self, name: &str) -> Result<Vec<u8>, HubError> {
         let snapshot = self.open(name)?;
-        snapshot.download_weights()?;
+        snapshot.download(&["model.safetensors".into()])?;
         Ok(fs::read(snapshot.dir().join("model.safetensors")).unwrap())
     }
 
@@ -157,10 +157,11 @@ fn split_weights_are_downloaded_but_cannot_leave_their_directory() {
         let hub = TestHub::start();
         let index = format!(r#"{{"weight_map": {{"a": "{shard}"}}}}"#).into_bytes();
         hub.remove("a/b/model.safetensors");
-        hub.upload(&format!("a/b/{INDEX_FILE}"), &index);
+        hub.upload("a/b/model.safetensors.index.json", &index);
         hub.upload(&format!("a/b/{shard}"), &weights());
         let snapshot = hub.open("a/b").unwrap();
-        assert_eq!(snapshot.download_weights().is_ok(), is_safe);
+        let files = snapshot.listing().weight_files(HfPart::Model);
+        assert_eq!(files.is_ok_and(|files| snapshot.download(&files).is_ok()), is_safe);
         assert_eq!(snapshot.dir().join(shard).exists(), is_safe);
     }
 }

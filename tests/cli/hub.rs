@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::fine_tuning::pretrained;
-use crate::process::{PROGRAM, Ran, state_hash};
+use crate::process::{PROGRAM, Ran, shell, state_hash};
 use crate::serve::Server;
 use crate::stand_in_hub::{COMMIT, StandInHub};
 use crate::transcript::Transcript;
@@ -64,6 +64,81 @@ fn weights_are_not_requested_unless_they_can_be_used() {
     }
     hub.run("prepare text.txt --tokenizer lab/other --out data").ok();
     assert_eq!(hub.count(".safetensors "), 0);
+}
+
+#[test]
+fn a_directory_and_a_repository_with_the_same_files_are_the_same_model() {
+    let _transcript = Transcript::start();
+    let hub = FakeHub::start();
+    let dir = hub.temp.path();
+    hub.run("train chats --lora 2 --steps 2 --lr 0.1 --from lab/tiny --out tuned").ok();
+    for export in ["tuned merged", "tuned peft --format adapter", "r shards --format hf:30000"] {
+        hub.run(&format!("export {export}")).ok();
+    }
+    let logits = |model: &str| hub.run(&format!("eval {model} --logits 5,6"));
+    for (name, copies, same_as) in LAYOUTS {
+        let folder = format!("hub/lab/{name}");
+        for copy in copies.split(' ') {
+            let (from, to) = copy.split_once('>').unwrap_or((copy, "./"));
+            let script =
+                format!("cd $1 && mkdir -p $(dirname {folder}/{to}x) && cp {from} {folder}/{to}");
+            shell(&script, &[dir.to_str().unwrap()]).ok();
+        }
+        let local = match same_as {
+            Some(_) => logits(&folder).warned(),
+            None => logits(&folder).refused(1),
+        };
+        assert!(same_as.is_none_or(|it| logits(it).ok().stdout == local.stdout), "{name}");
+        for is_mirror in [true, false] {
+            // Nothing tells a mirror's client which other files there are.
+            let is_alike = !is_mirror || !["checkpoints", "no-index"].contains(&name);
+            hub.server.state().is_mirror = is_mirror;
+            let downloads = hub.count("GET /storage/");
+            let remote = logits(&format!("lab/{name}"));
+            assert_eq!((remote.code, &remote.stdout), (local.code, &local.stdout), "{name}");
+            assert!(
+                !is_alike || remote.stderr == local.stderr.replace("hub/", ""),
+                "{}",
+                remote.stderr
+            );
+            assert!(same_as.is_some() || hub.count("GET /storage/") == downloads, "{name}");
+        }
+    }
+    assert_eq!(hub.count("GET /storage/lab/extras/consolidated"), 0);
+    assert_eq!(logits("lab/tiny+lab/both").ok().stdout, logits("peft").ok().stdout);
+}
+
+/// A name, the files to copy there as `FROM` or `FROM>TO`, and the model that they make, if any.
+const LAYOUTS: [(&str, &str, Option<&str>); 10] = [
+    (
+        "extras",
+        "shards/* merged/model.safetensors>consolidated.safetensors merged/*>original/",
+        Some("lab/tiny"),
+    ),
+    ("stale-index", "shards/*.index.json merged/*", Some("merged")),
+    ("both", "peft/* merged/*", Some("merged")),
+    ("adapter", "peft/* merged/config.json", Some("peft")),
+    ("two", "shards/* merged/model.safetensors", None),
+    ("incomplete", "shards/*.json shards/model-00001-*", None),
+    ("no-index", "shards/config.json shards/model-00001-*>part.safetensors", None),
+    ("pickle", "merged/*.json text.txt>pytorch_model.bin", None),
+    ("pickled-adapter", "peft/*.json text.txt>adapter_model.bin", None),
+    ("checkpoints", "merged/*>checkpoint-500/ merged/*>checkpoint-1000/", None),
+];
+
+#[test]
+fn an_adapter_whose_base_model_cannot_be_used_takes_another() {
+    let _transcript = Transcript::start();
+    let hub = FakeHub::start();
+    hub.run("train chats --lora 2 --steps 1 --from lab/tiny --out tuned").ok();
+    hub.run("export tuned peft --format adapter").ok();
+    hub.run("export r hub/lab/small").ok();
+    hub.edit("hub/lab/small/config.json", "quantization_config", "4 bits");
+    for base in ["lab/small", "lab/gated"] {
+        hub.edit("peft/adapter_config.json", "base_model_name_or_path", base);
+        hub.run("eval peft --logits 5").refused(1);
+    }
+    hub.run("eval lab/tiny+peft --logits 5").warned();
 }
 
 #[test]

@@ -17,6 +17,11 @@ struct Model {
 
 impl Model {
     fn new() -> Self {
+        Self::with_spare_rows(0)
+    }
+
+    /// Its embedding has `spare` more rows than its tokenizer has tokens.
+    fn with_spare_rows(spare: u64) -> Self {
         let model = Self { temp: tempfile::tempdir().unwrap(), vocab: 0 };
         let lines = (0..300).map(|i| format!("page {i}: {} and {}\n", i + 7, 2 * i + 7));
         fs::write(model.at("text.txt"), lines.collect::<String>()).unwrap();
@@ -24,7 +29,7 @@ impl Model {
         let data = model.at("data");
         neuroshard(&["prepare", &text, "--out", &data, "--vocab-size", "280"]).ok();
         let vocab = read(&format!("{data}/manifest.json"))["vocab_size"].as_u64().unwrap();
-        let sets = [format!("data.dir={data}"), format!("model.vocab={vocab}")];
+        let sets = [format!("data.dir={data}"), format!("model.vocab={}", vocab + spare)];
         train(Path::new(&model.at("run")), &[&sets[0], &sets[1], "train.steps=1"]).ok();
         neuroshard(&["export", &model.at("run"), &model.at("hf")]).ok();
         Self { vocab, ..model }
@@ -42,8 +47,11 @@ impl Model {
     /// Appends a token to the directory's tokenizer.
     fn add_token(&self, text: &str, special: bool) {
         self.change("tokenizer.json", |tokenizer| {
-            tokenizer["added_tokens"].as_array_mut().unwrap().push(json!({
-                "id": self.vocab, "content": text, "single_word": false, "lstrip": false,
+            let added = tokenizer["added_tokens"].as_array_mut().unwrap();
+            let appended = added.iter().filter(|it| it["id"].as_u64() >= Some(self.vocab)).count();
+            let id = self.vocab + appended as u64;
+            added.push(json!({
+                "id": id, "content": text, "single_word": false, "lstrip": false,
                 "rstrip": false, "normalized": false, "special": special,
             }));
         });
@@ -248,4 +256,72 @@ fn side_files_without_effect_are_reported() {
     assert_eq!(read(&model.at("out/generation_config.json"))["eos_token_id"], json!([7, 8]));
     model.run("prepare text.txt --tokenizer=data/tokenizer.json --end-token=z --out=d").ok();
     model.run("eval hf d --sequences=1").warned();
+}
+
+#[test]
+fn sampling_settings_count_in_config_json_too() {
+    let model = Model::new();
+    fs::remove_file(model.at("hf/generation_config.json")).unwrap();
+    model.change("config.json", |config| config["top_k"] = 7.into());
+    let opened = neuroshard::job::Model::open(model.at("hf")).unwrap();
+    assert_eq!(opened.generate_options().unwrap().sampling.top_k, 7);
+}
+
+#[test]
+fn chat_passes_variables_to_the_template() {
+    let _transcript = Transcript::start();
+    let model = Model::new();
+    let chat = |variables: &str| {
+        model.run(&format!("chat hf page --tokens=1 --chat-template-kwargs={variables}"))
+    };
+    chat("{}").refused(1);
+    let template =
+        "{{ raise_exception('off') if enable_thinking is false }}{{ messages[0].content }}";
+    fs::write(model.at("hf/chat_template.jinja"), template).unwrap();
+    chat(r#"{"enable_thinking":false}"#).refused(1);
+    chat(r#"{"enable_thinking":true,"typo":1}"#).warned();
+    chat(r#"{"enable_thinking":"<|endoftext|>"}"#).refused(1);
+}
+
+#[test]
+fn a_template_takes_unused_reserved_tokens_before_real_ones() {
+    let _transcript = Transcript::start();
+    let model = Model::with_spare_rows(3);
+    // As in Llama 3, the reserved tokens follow the vocabulary, and the settings list them again.
+    let [pad, first, second] = [0, 1, 2].map(|i| format!("<|reserved_special_token_{i}|>"));
+    let mut listed = json!({});
+    for (id, text) in (model.vocab..).zip([&pad, &first, &second]) {
+        model.add_token(text, true);
+        listed[id.to_string()] = json!({"content": text, "special": true});
+    }
+    model.change("tokenizer_config.json", |config| {
+        config["added_tokens_decoder"] = listed;
+        config["additional_special_tokens"] = json!([first, second]);
+        config["pad_token"] = pad.as_str().into();
+    });
+    let load = |dir: &str| {
+        let path = PathBuf::from(model.at(dir)).join("tokenizer.json");
+        neuroshard_data::Tokenizer::load_pretrained(&path, None).unwrap()
+    };
+    let changed = |dir: &str| {
+        let [old, new] = ["hf", dir].map(load);
+        assert!(new.extends(&old) && new.vocab_size() == old.vocab_size());
+        let ids = 0..old.vocab_size() as u32;
+        Vec::from_iter(ids.filter(|&id| old.token_text(id) != new.token_text(id)).map(u64::from))
+    };
+    model.run("prepare text.txt --tokenizer=hf --chat-template=chatml --out=d").ok();
+    assert_eq!(changed("d"), [model.vocab + 1, model.vocab + 2]);
+
+    let template = "{% for m in messages %}<|a|>{{ m.content }}<|b|><|c|>{% endfor %}";
+    fs::write(model.at("three.jinja"), template).unwrap();
+    model.run("prepare text.txt --tokenizer=hf --chat-template=three.jinja --out=three").ok();
+    assert_eq!(changed("three"), [model.vocab - 1, model.vocab + 1, model.vocab + 2]);
+
+    model.run("train d --from=hf --out=tuned --steps=1 --batch=1 --lora=2").warned();
+    model.run("export tuned adapter --format=adapter").ok();
+    for source in ["tuned", "adapter"] {
+        let out = format!("{source}-hf");
+        model.run(&format!("export {source} {out}")).warned();
+        assert_eq!(changed(&out), changed("d"));
+    }
 }

@@ -71,14 +71,23 @@ fn exports_preserve_the_model() {
     for file in ["adapter_config.json", "adapter_model.safetensors"] {
         fs::copy(dir.join("peft").join(file), dir.join("base").join(file)).unwrap();
     }
-    check(&dir.join("base"));
-    run(dir, "export base again").ok();
+    check(format!("{0}/base+{0}/base", dir.display()).as_ref());
+    run(dir, "export base+base again").ok();
     assert!(!dir.join("again/adapter_config.json").exists());
 
     let path = dir.join("base/adapter_config.json");
     let config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    let mut harmless = config.clone();
+    harmless["fan_in_fan_out"] = true.into();
+    harmless["trained_by"] = "me".into();
+    harmless["init_lora_weights"] = "eva".into();
+    harmless["eva_config"] = json!({"rho": 1.0});
+    fs::write(&path, harmless.to_string()).unwrap();
+    run(dir, "eval base+base --logits 1").warned();
     for (key, value) in [
+        ("peft_type", json!("IA3")),
         ("use_dora", json!(true)),
+        ("future_config", json!({"rank": 1})),
         ("use_rslora", json!(1)),
         ("alpha_pattern", json!({"q_proj": 1})),
         ("init_lora_weights", json!("pissa")),
@@ -97,7 +106,7 @@ fn exports_preserve_the_model() {
         let mut config = config.clone();
         config[key] = value;
         fs::write(&path, config.to_string()).unwrap();
-        run(dir, "eval base --logits 1").refused(1);
+        run(dir, "eval base+base --logits 1").refused(1);
     }
 }
 

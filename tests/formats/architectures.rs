@@ -68,6 +68,33 @@ fn equivalent_configs_are_the_same_model() {
 }
 
 #[test]
+fn settings_without_effect_are_reported_unless_they_are_neutral_or_mere_notes() {
+    let notes = json!({"is_llama_config": true, "transformers.js_config": {"dtype": "q4"},
+        "use_mrope": false, "_name_or_path": "a/b", "is_causal": true, "pretraining_tp": 1,
+        "unsloth_fixed": true, "top_k": 5, "quantization_config": null});
+    for (name, changes, ignored) in [
+        ("linear", notes, &[][..]),
+        ("yarn", json!({}), &[]),
+        ("qwen3", json!({}), &[]),
+        ("linear", json!({"attention_multiplier": 0.5}), &["attention_multiplier"]),
+        ("linear", json!({"pretraining_tp": 2}), &["pretraining_tp"]),
+        ("linear", json!({"attention_dropout": 0.1}), &["attention_dropout"]),
+        ("linear", json!({"auto_map": {"AutoModel": "code.Model"}}), &["auto_map"]),
+        ("qwen2", json!({"mlp_bias": true}), &["mlp_bias"]),
+        ("llama3", llama3("attn_factor", json!(0.8)), &["rope_scaling.attn_factor"]),
+        ("llama3", llama3("beta_fast", json!(32)), &["rope_scaling.beta_fast"]),
+    ] {
+        let temp = changed(name, &changes);
+        let dir = HfDir::open(temp.path()).unwrap_or_else(|error| panic!("{changes}: {error}"));
+        let keys = dir.ignored_settings().iter().flat_map(|it| it.split([':', ' ']).next());
+        assert_eq!(Vec::from_iter(keys), ignored, "{changes}");
+        assert_eq!(dir.model().dims, dims(name, &json!({})).unwrap(), "{changes}");
+        let export = exported(dir.model().dims, &dir.kept_files().unwrap().files);
+        assert_eq!(export.get("auto_map"), None);
+    }
+}
+
+#[test]
 fn unsupported_features_are_rejected_by_file_key_and_value() {
     let rope = |parameters: Value| json!({ "rope_parameters": parameters });
     let window = |key: &str, value: Value| {
@@ -85,15 +112,20 @@ fn unsupported_features_are_rejected_by_file_key_and_value() {
         ("linear", json!({"hidden_act": "gelu"}), "hidden_act: \"gelu\""),
         ("linear", json!({"attention_bias": true}), "attention_bias: true"),
         ("qwen3", json!({"attention_bias": true}), "attention_bias: true"),
-        ("qwen2", json!({"mlp_bias": true}), "mlp_bias: true"),
+        ("linear", json!({"mlp_bias": true}), "mlp_bias: true"),
+        ("qwen2", json!({"is_causal": false}), "is_causal: false"),
+        ("linear", json!({"is_encoder_decoder": true}), "is_encoder_decoder: true"),
+        ("linear", json!({"attention_chunk_size": 8}), "attention_chunk_size: 8"),
+        ("qwen3", json!({"layer_types": ["linear_attention"]}), "layer_types: ["),
+        ("qwen3", json!({"per_layer_config": {"1": {"skip": ["mlp"]}}}), "per_layer_config: {"),
+        ("linear", json!({"transformers_weights": "w.safetensors"}), "transformers_weights: "),
+        ("linear", json!({"configuration_files": ["config.4.0.json"]}), "configuration_files: ["),
         ("linear", json!({"sliding_window": "x"}), "sliding_window: \"x\""),
         ("linear", mistral, "sliding_window: 4096, the default"),
         ("qwen2", window("max_window_layers", json!(1)), "sliding_window: 16"),
         ("qwen3", window("layer_types", json!(["sliding_attention"])), "sliding_window: 16"),
-        ("linear", json!({"pretraining_tp": 2}), "pretraining_tp: 2"),
         ("linear", json!({"partial_rotary_factor": 0.5}), "partial_rotary_factor: 0.5"),
-        ("linear", json!({"attention_dropout": 0.1}), "attention_dropout: 0.1"),
-        ("linear", json!({"auto_map": "x".repeat(1000)}), "xxx...; it names Python code"),
+        ("linear", json!({"hidden_act": "x".repeat(1000)}), "xxx...; "),
         (
             "linear",
             json!({"quantization_config": {"bits": 4}}),
@@ -103,13 +135,13 @@ fn unsupported_features_are_rejected_by_file_key_and_value() {
         ("qwen2", rope(json!({"type": "yarn", "mscale": "1"})), "mscale is not a number"),
         ("qwen2", rope(json!({"type": "yarn", "attention_factor": 0})), "attention_factor: 0"),
         ("qwen3", rope(json!({"rope_type": "dynamic"})), "rope_parameters: rope_type \"dynamic\""),
-        ("qwen3", rope(json!({"partial_rotary_factor": 0.5})), "rope_parameters: {\"partial"),
+        ("qwen3", rope(json!({"partial_rotary_factor": 0.5})), "rope_parameters: partial_rotary"),
+        ("qwen3", rope(json!({"full_attention": {"rope_theta": 5}})), "full_attention: {"),
         ("qwen3", rope(json!(3)), "rope_parameters: 3"),
         ("qwen3", json!({"rope_theta": "big"}), "rope_theta: \"big\""),
         ("qwen3", json!({"rope_theta": 5e5}), "rope_theta: ["),
         ("llama3", json!({"rope_scaling": {"type": "linear", "factor": 2}}), "differ"),
         ("llama3", llama3("factor", json!(null)), "rope_scaling: missing field `factor`"),
-        ("llama3", llama3("beta_fast", json!(32)), "rope_scaling: unknown field `beta_fast`"),
         ("llama3", llama3("factor", json!(0)), "rope_scaling.factor: 0 is not at least 1"),
         ("llama3", llama3("high_freq_factor", json!(1)), "rope_scaling.high_freq_factor: 1 is"),
     ] {

@@ -216,21 +216,11 @@ impl Fields {
         Ok(Chat { messages, tools, variables: self.template_variables()? })
     }
 
-    /// Variables for the chat template. Of texts, only plain words: these cannot forge a turn.
+    /// Variables for the chat template.
     fn template_variables(&mut self) -> Result<Value, ApiError> {
         let name = "chat_template_kwargs";
-        let wanted = "expected booleans, numbers or words by name";
-        let options: Map<String, Value> = self.take(name, wanted)?.unwrap_or_default();
-        let is_word = |text: &str| text.len() <= 32 && text.chars().all(char::is_alphanumeric);
-        let is_plain = |it: &Value| it.as_str().map_or(!it.is_array() && !it.is_object(), is_word);
-        if !options.values().all(is_plain) {
-            return Err(ApiError::wrong_field(name, wanted));
-        }
-        let variables = Value::Object(options);
-        // Every rendering copies them.
-        if variables.to_string().len() > 4096 {
-            return Err(ApiError::wrong_field(name, "at most 4096 bytes"));
-        }
+        let variables = self.take(name, "expected JSON")?.unwrap_or_else(|| Map::new().into());
+        Chat::check_variables(&variables).map_err(|why| ApiError::wrong_field(name, why))?;
         Ok(variables)
     }
 

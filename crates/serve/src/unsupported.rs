@@ -47,4 +47,6 @@ const OFF_IF_EMPTY: &str = "prompt messages echo suffix audio web_search_options
     banned_strings custom_token_bans suppress_tokens sequence_bias no_repeat_ngram_size \
     begin_suppress_tokens forced_bos_token_id forced_eos_token_id stop_strings \
     use_beam_search penalty_alpha negative_prompt mirostat mirostat_mode top_a epsilon_cutoff \
-    eta_cutoff dynamic_temperature dynatemp_range smoothing_factor dry_multiplier xtc_probability";
+    eta_cutoff dynamic_temperature dynatemp_range smoothing_factor dry_multiplier xtc_probability \
+    top_h exponential_decay_length_penalty encoder_no_repeat_ngram_size force_words_ids \
+    constraints dola_layers token_healing watermarking_config";

@@ -63,6 +63,11 @@ pub struct Args {
     /// Above 1, tokens that are already in the text become less likely.
     #[arg(long, value_name = "R", help_heading = "Advanced")]
     repetition_penalty: Option<f64>,
+    /// Variables for the chat template, as in a request to `serve`. Qwen 3 answers without
+    /// reasoning with '{"enable_thinking": false}'.
+    #[arg(long, value_name = "JSON", conflicts_with = "raw", help_heading = "Advanced")]
+    #[arg(value_parser = |text: &str| text.parse::<serde_json::Value>())]
+    chat_template_kwargs: Option<serde_json::Value>,
     /// Spell out special tokens such as <|endoftext|> in a text to continue, instead of parsing
     /// them. Use it for untrusted text. Chat messages are always read this way.
     #[arg(long, help_heading = "Advanced")]
@@ -107,7 +112,8 @@ impl Args {
 
     fn format(&self) -> PromptFormat {
         let Self { raw, split_special_tokens, .. } = *self;
-        PromptFormat { system: self.system.clone(), raw, split_special_tokens }
+        let template_variables = self.chat_template_kwargs.clone().unwrap_or_default();
+        PromptFormat { system: self.system.clone(), template_variables, raw, split_special_tokens }
     }
 
     /// Applies the flags to the model's defaults.

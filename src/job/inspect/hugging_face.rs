@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files;
+use neuroshard_train::export::HfPart;
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::provenance::ExportLocation;
 
@@ -29,7 +29,7 @@ pub(crate) struct HuggingFaceSummary {
 impl HuggingFaceSummary {
     pub fn read(name: &Path) -> Result<Self, Error> {
         let model = open(name)?;
-        let weights = weight_files(model.files.base.dir())?;
+        let weights = weight_files(&model.files.base, HfPart::Model)?;
         Ok(Self {
             origin: model.files.origin(),
             dims: model.dims()?,
@@ -53,7 +53,10 @@ pub(super) fn verify_model(
         found.add(Inconclusive, format!("the trusted hash is that of its manifest; {remedy}"));
         return Ok(());
     }
-    if matches!(&model.files.base, HfLocation::Hub(snapshot) if !snapshot.has_weights()) {
+    let base = &model.files.base;
+    if matches!(base, HfLocation::Hub(_))
+        && !weight_files(base, HfPart::Model)?.iter().all(|path| path.exists())
+    {
         let origin = model.files.origin();
         found.add(Inconclusive, format!("the weights of {origin} have not been downloaded"));
         return Ok(());
@@ -90,8 +93,8 @@ pub(super) fn verify_model(
 /// Compares the files that came from the Hub with their checksums. Returns whether all have one.
 fn compare_checksums(model: &Pretrained, found: &mut Verification) -> Result<bool, Error> {
     let mut has_all = true;
-    for location in model.files.adapter.iter().chain([&model.files.base]) {
-        for path in weight_files(location.dir())? {
+    for (location, part) in model.files.parts() {
+        for path in weight_files(location, part)? {
             let name = path.file_name().unwrap_or_default().display();
             match hub::matches_checksum(&path)? {
                 Some(true) => found.add(Verified, format!("{name} has the Hub's SHA-256")),
@@ -118,8 +121,6 @@ fn open(name: &Path) -> Result<Pretrained, Error> {
     }
 }
 
-fn weight_files(dir: &Path) -> Result<Vec<PathBuf>, files::Error> {
-    let names = files::list_names(dir)?.into_iter();
-    let paths = names.filter(|name| name.ends_with(".safetensors")).map(|name| dir.join(name));
-    Ok(paths.filter(|path| path.is_file()).collect())
+fn weight_files(location: &HfLocation, part: HfPart) -> Result<Vec<PathBuf>, Error> {
+    Ok(location.weight_files(part)?.iter().map(|name| location.dir().join(name)).collect())
 }

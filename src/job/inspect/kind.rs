@@ -11,6 +11,7 @@ use std::{fmt, fs};
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_train::export::{HfListing, HfPart};
 use serde::Serialize;
 
 use crate::job::model::did_you_mean;
@@ -256,8 +257,10 @@ fn directory_kind(dir: &Path, model: Option<StoredModel>) -> Option<PathKind> {
         Some(StoredModel::Member) if has_members() => PathKind::Demo,
         Some(StoredModel::Member) => PathKind::Member,
         Some(StoredModel::Checkpoint) => PathKind::Checkpoint,
-        Some(StoredModel::HuggingFace) if has("config.json") => PathKind::HuggingFaceModel,
-        Some(StoredModel::HuggingFace) => PathKind::Adapter,
+        Some(StoredModel::HuggingFace) => match HfListing::read(dir).map(|it| it.main_part()) {
+            Ok(HfPart::Adapter) => PathKind::Adapter,
+            Ok(HfPart::Model) | Err(_) => PathKind::HuggingFaceModel,
+        },
         Some(StoredModel::Run(_)) => PathKind::Run,
         // An export that has lost its config.
         None if head("provenance.json").contains("\"neuroshard export\"") => {

@@ -8,6 +8,7 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_base::nearest::nearest;
 use neuroshard_data as data;
 use neuroshard_train::checkpoint::SavedCheckpoint;
+use neuroshard_train::export::{HfListing, HfPart};
 use neuroshard_train::{checkpoint, collective};
 
 use super::{ModelError, StoredModel};
@@ -81,6 +82,12 @@ pub fn explain(dir: &Path, error: checkpoint::Error) -> Diagnostic {
     } else if let Some(run) = runs_in(dir).into_iter().min() {
         Diagnostic::new(format!("{name} is not a run"))
             .with_remedy(format!("choose one inside it, such as {}", dir.join(run).display()))
+    } else if StoredModel::list(dir).is_empty()
+        && let Ok(listing) = HfListing::read(dir)
+        && listing.resembles_model()
+        && let Err(refusal) = listing.weight_files(HfPart::Model)
+    {
+        refusal.into()
     } else {
         error.into()
     }

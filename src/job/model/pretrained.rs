@@ -11,7 +11,8 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Tokenizer;
 use neuroshard_train::checkpoint::{self, Attachment, SavedCheckpoint};
 use neuroshard_train::export::{
-    self, BaseModelName, HfDir, HfWeightReader, KeptFile, KeptFiles, PeftAdapter, SavedModules,
+    self, BaseModelName, HfDir, HfListing, HfPart, HfWeightReader, KeptFile, KeptFiles,
+    PeftAdapter, SavedModules,
 };
 use neuroshard_train::model::{self, Dims};
 use neuroshard_train::train::provenance::Lineage;
@@ -55,8 +56,9 @@ pub struct PretrainedWeights {
 impl Pretrained {
     /// Reads the settings and the tokenizer of `files`, which the user calls `name`.
     pub fn open(name: &Path, files: HfFiles) -> Result<Self, Error> {
-        let mut source = files.base.open_without_weights()?;
+        let mut source = files.open_base()?;
         let adapter = open_adapter(&files, &mut source)?;
+        warn_of_ignored(name, &files, &source, adapter.as_ref())?;
         let dims = adapter.as_ref().map_or(source.model().dims, PeftAdapter::dims);
         let positions = source.model().positions;
         // Only f32 has kernels for very wide heads.
@@ -119,7 +121,7 @@ impl Pretrained {
 
     /// Downloads the weights if necessary, and checks their names and shapes.
     pub fn open_weights(self) -> Result<PretrainedWeights, Error> {
-        self.files.base.fetch_weights()?;
+        self.files.base.fetch_weights(HfPart::Model)?;
         let mut base = self.source.with_weights()?;
         let mut config = self.config.clone();
         if let Some(adapter) = &self.adapter {
@@ -235,17 +237,11 @@ fn read_lineage(files: &HfFiles) -> Lineage {
 
 /// Opens the adapter, if there is one. Its side files replace those of `source`.
 fn open_adapter(files: &HfFiles, source: &mut HfDir) -> Result<Option<PeftAdapter>, Error> {
-    let dims = source.model().dims;
-    let location = files.adapter.as_ref().unwrap_or(&files.base);
+    let Some(location) = &files.adapter else { return Ok(None) };
     let dir = location.dir();
-    if files.adapter.is_none() && !PeftAdapter::is_in(dir) {
-        return Ok(None);
-    }
-    location.fetch_weights()?;
-    let adapter = PeftAdapter::open(dir, &dims)?;
-    if files.adapter.is_none() {
-        return Ok(Some(adapter));
-    }
+    location.fetch_weights(HfPart::Adapter)?;
+    let adapter =
+        PeftAdapter::open(dir, &source.model().dims).map_err(|it| location.name_in(it))?;
     // Neither one's privacy statement would hold for the combination.
     if Lineage::from_export(files.base.dir()).privacy.is_some() {
         return Err(Error::private_parent(files.base.dir()));
@@ -262,6 +258,33 @@ fn open_adapter(files: &HfFiles, source: &mut HfDir) -> Result<Option<PeftAdapte
         );
     }
     Ok(Some(adapter))
+}
+
+/// Warns of the settings and of the adapter that the model `name` has, but that have no effect.
+fn warn_of_ignored(
+    name: &Path,
+    files: &HfFiles,
+    base: &HfDir,
+    adapter: Option<&PeftAdapter>,
+) -> Result<(), ModelError> {
+    let name = name.display();
+    let of_adapter = adapter.map_or(&[][..], |it| &it.ignored_settings);
+    for (file, settings) in
+        HfListing::CONFIG_FILES.iter().zip([base.ignored_settings(), of_adapter])
+    {
+        if !settings.is_empty() {
+            let shown = settings[..settings.len().min(MAX_SHOWN_SETTINGS)].join(", ");
+            let more = if settings.len() > MAX_SHOWN_SETTINGS { ", ..." } else { "" };
+            tracing::warn!("{name}: these settings in {file} have no effect: {shown}{more}");
+        }
+    }
+    if adapter.is_none() && files.base.listing()?.has_unused_adapter() {
+        tracing::warn!(
+            "{name}: the adapter beside the weights is not applied, because such weights usually \
+             have it merged in. If these do not, name the model as {name}+{name}"
+        );
+    }
+    Ok(())
 }
 
 /// The defaults of a run with this architecture, after `overrides`.
@@ -307,5 +330,6 @@ enum TokenizerProblem {
 
 /// The hash of the dataset in the plan of an import, which has none.
 const NO_DATA: Hash = Hash([0; 32]);
+const MAX_SHOWN_SETTINGS: usize = 8;
 const OTHER_BASE: &str = "the adapter was trained on other weights; unless these are a rounded \
     copy of them, use its own base model, or its run's merged export";

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_data::{ChatMessage, ChatTemplate, OutputParser, Tokenizer};
+use neuroshard_data::{Chat, ChatMessage, ChatTemplate, OutputParser, Tokenizer};
 
 use super::{Model, ModelError};
 
@@ -13,6 +13,9 @@ use super::{Model, ModelError};
 pub struct PromptFormat {
     /// The system message, which needs a chat template.
     pub system: Option<String>,
+    /// A JSON object of variables for the chat template, such as Qwen 3's `enable_thinking`, or
+    /// null.
+    pub template_variables: serde_json::Value,
     /// Whether to continue the text although the model has a chat template.
     pub raw: bool,
     /// Whether to spell out the special tokens in a text to continue, instead of parsing them.
@@ -32,7 +35,7 @@ pub(crate) struct PromptEncoder<'a> {
     pub tokenizer: &'a Tokenizer,
     template: Option<ChatTemplate>,
     format: PromptFormat,
-    has_warned: Cell<bool>,
+    has_rendered: Cell<bool>,
 }
 
 impl Model {
@@ -42,13 +45,23 @@ impl Model {
     ) -> Result<PromptEncoder<'_>, ModelError> {
         let tokenizer = self.tokenizer()?;
         let template = if format.raw { None } else { self.chat_template()? };
-        if template.is_none() && format.system.is_some() {
-            return Err(Diagnostic::new("--system: the model has no chat template")
-                .with_remedy("omit --system, or fine-tune the model on chats first")
+        Chat::check_variables(&format.template_variables)
+            .map_err(|why| Diagnostic::new(why).at(VARIABLES_FLAG))?;
+        let system = format.system.as_ref().map(|_| "--system");
+        let variables = format.template_variables.is_object().then_some(VARIABLES_FLAG);
+        if let Some(flag) = system.or(variables).filter(|_| template.is_none()) {
+            return Err(Diagnostic::new(format!("{flag}: the model has no chat template"))
+                .with_remedy(format!("omit {flag}, or fine-tune the model on chats first"))
                 .into());
         }
         let format = format.clone();
-        Ok(PromptEncoder { model: self, tokenizer, template, format, has_warned: Cell::new(false) })
+        Ok(PromptEncoder {
+            model: self,
+            tokenizer,
+            template,
+            format,
+            has_rendered: Cell::new(false),
+        })
     }
 }
 
@@ -91,11 +104,19 @@ impl PromptEncoder<'_> {
             messages.push(ChatMessage::new("assistant", answer));
         }
         messages.push(ChatMessage::new("user", text));
-        let prompt = template.prompt(self.tokenizer, &messages.into())?;
-        let is_dropped = system.is_some() && prompt.omitted.contains("messages[0]");
-        if is_dropped && !self.has_warned.replace(true) {
-            tracing::warn!("the chat template drops --system; put its text into the prompt");
+        let variables = self.format.template_variables.clone();
+        let prompt = template.prompt(self.tokenizer, &Chat { variables, ..messages.into() })?;
+        if !self.has_rendered.replace(true) {
+            if system.is_some() && prompt.omitted.contains("messages[0]") {
+                tracing::warn!("the chat template drops --system; put its text into the prompt");
+            }
+            let omitted = prompt.omitted.iter();
+            for name in omitted.filter_map(|it| it.strip_prefix("chat_template_kwargs.")) {
+                tracing::warn!("{VARIABLES_FLAG}: the chat template does not read {name:?}");
+            }
         }
         Ok(prompt.tokens)
     }
 }
+
+const VARIABLES_FLAG: &str = "--chat-template-kwargs";

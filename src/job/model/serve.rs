@@ -2,6 +2,7 @@
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_serve::{ModelIdentity, ServedModel, TokenTrie, read_generation_config};
+use neuroshard_train::export::{CONFIG_FILE, GENERATION_CONFIG, generation_config};
 use neuroshard_train::model::{PackedModel, Sampling};
 
 use super::{Model, ModelError};
@@ -46,9 +47,15 @@ impl Model {
         })
     }
 
-    /// The sampling settings of the model's `generation_config.json`, if it has any.
+    /// The sampling settings of the model's `generation_config.json`, if it has any. As in
+    /// transformers, a model without that file may have them in its `config.json`.
     pub(super) fn recommended_sampling(&self) -> Result<Option<Sampling>, ModelError> {
-        let json = self.checkpoint.attachment(neuroshard_train::export::GENERATION_CONFIG)?;
+        let json = match self.checkpoint.attachment(GENERATION_CONFIG)? {
+            Some(json) => Some(json),
+            None => {
+                self.checkpoint.attachment(CONFIG_FILE)?.map(|it| generation_config(&it).into())
+            }
+        };
         let sampling = json.map_or(Ok(None), |json| read_generation_config(&json));
         sampling.map_err(|why| {
             Diagnostic::new(format!(

@@ -3,12 +3,13 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_train::export::{self, BaseModelName, HfDir, KeptFile, PeftAdapter, TOKENIZER_FILE};
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
+use neuroshard_train::export::{
+    self, BaseModelName, CONFIG_FILE, HfDir, HfListing, HfPart, KeptFile, TOKENIZER_FILE,
+};
 use neuroshard_train::train::provenance::CARD_FILE;
 
 use super::locate::{check_directory, checkpoints_of, find_checkpoint};
-use super::stored::has_model_weights;
 use super::{ModelError, StoredModel, member};
 use crate::hub::{HubName, HubSnapshot};
 
@@ -22,12 +23,13 @@ pub enum ModelSource {
     HuggingFace(Box<HfFiles>),
 }
 
-/// A Hugging Face model, possibly with a PEFT adapter in the same directory or in another.
+/// A Hugging Face model, possibly with a PEFT adapter.
 #[derive(Debug)]
 pub struct HfFiles {
     pub base: HfLocation,
-    /// An adapter that is not in the directory of `base`.
     pub adapter: Option<HfLocation>,
+    /// Whether the adapter's settings have chosen the base model, and not the user.
+    is_base_implied: bool,
 }
 
 /// A directory on this machine, or a model on the Hub whose weights may not be here yet.
@@ -47,7 +49,8 @@ impl ModelSource {
                 Some(StoredModel::HuggingFace) => HfFiles::new(HfLocation::Local(name.to_owned()))?,
             }
         } else if let Some((base, adapter)) = split_at_plus(name) {
-            HfFiles::with_adapter(HfLocation::open(base)?, HfLocation::open(adapter)?)
+            let base = HfLocation::open(base)?;
+            HfFiles { base, adapter: Some(HfLocation::open(adapter)?), is_base_implied: false }
         } else {
             HfFiles::new(HfLocation::open(name)?)?
         };
@@ -85,8 +88,8 @@ impl HfFiles {
     /// The model at `location`. If that is only an adapter, its settings name the base model.
     fn new(location: HfLocation) -> Result<Self, ModelError> {
         let dir = location.dir();
-        if !PeftAdapter::is_in(dir) || has_model_weights(dir) {
-            return Ok(Self { base: location, adapter: None });
+        if location.listing()?.main_part() == HfPart::Model {
+            return Ok(Self { base: location, adapter: None, is_base_implied: false });
         }
         let BaseModelName { base_model_name_or_path, revision } = BaseModelName::from_adapter(dir)?;
         let name = base_model_name_or_path.unwrap_or_default();
@@ -96,18 +99,28 @@ impl HfFiles {
         let on_hub =
             if is_local { HubName::from_path(pinned.as_ref()) } else { HubName::parse(&pinned) };
         let base = if is_local && Path::new(&name).is_dir() {
-            HfLocation::open(name.as_ref())?
+            HfLocation::open(name.as_ref())
         } else if let Some(name) = on_hub {
-            HfLocation::Hub(Box::new(HubSnapshot::open(&name)?))
+            HfLocation::on_hub(&name)
         } else {
             return Err(unknown_base(&location.origin(), &name).into());
         };
-        Ok(Self::with_adapter(base, location))
+        let base = base.map_err(|error| location.blame_base(&error))?;
+        Ok(Self { base, adapter: Some(location), is_base_implied: true })
     }
 
-    fn with_adapter(base: HfLocation, adapter: HfLocation) -> Self {
-        let is_same = base.dir().canonicalize().ok() == adapter.dir().canonicalize().ok();
-        Self { base, adapter: Some(adapter).filter(|_| !is_same) }
+    /// Checks that the base model is supported and complete, without downloading its weights.
+    pub fn open_base(&self) -> Result<HfDir, ModelError> {
+        self.base.open_without_weights().map_err(|error| match &self.adapter {
+            Some(adapter) if self.is_base_implied => adapter.blame_base(&error),
+            _ => error,
+        })
+    }
+
+    /// Each location, with the part that it supplies.
+    pub fn parts(&self) -> impl Iterator<Item = (&HfLocation, HfPart)> {
+        let adapter = self.adapter.iter().map(|it| (it, HfPart::Adapter));
+        adapter.chain([(&self.base, HfPart::Model)])
     }
 
     /// A name for these files that does not depend on the working directory or on the Hub's state.
@@ -153,11 +166,15 @@ impl HfFiles {
 impl HfLocation {
     fn open(name: &Path) -> Result<Self, ModelError> {
         if let Some(name) = HubName::from_path(name).filter(|_| !name.exists()) {
-            return Ok(Self::Hub(Box::new(HubSnapshot::open(&name)?)));
+            return Self::on_hub(&name);
         }
         check_directory(name)?;
         StoredModel::find(name)?;
         Ok(Self::Local(name.to_owned()))
+    }
+
+    fn on_hub(name: &HubName) -> Result<Self, ModelError> {
+        Ok(Self::Hub(Box::new(HubSnapshot::open(name)?)))
     }
 
     pub fn dir(&self) -> &Path {
@@ -167,23 +184,63 @@ impl HfLocation {
         }
     }
 
-    /// Checks that the architecture is supported. An error names the model, not the cache.
-    pub fn open_without_weights(&self) -> Result<HfDir, export::Error> {
-        HfDir::open_without_weights(self.dir()).map_err(|error| match (self, error) {
-            (Self::Hub(snapshot), export::Error::Rejected { what, remedy, .. }) => {
-                let path = snapshot.pinned_name().repository().into();
-                export::Error::Rejected { path, what, remedy }
-            }
-            (_, error) => error,
-        })
+    /// Its files. On the Hub, these include those that have not been downloaded.
+    pub fn listing(&self) -> Result<HfListing, ModelError> {
+        match self {
+            Self::Local(dir) => Ok(HfListing::read(dir)?),
+            Self::Hub(snapshot) => Ok(snapshot.listing()),
+        }
     }
 
-    /// Downloads the weights, unless they are here.
-    pub fn fetch_weights(&self) -> Result<(), ModelError> {
+    /// The names of the files with the weights of `part`.
+    pub fn weight_files(&self, part: HfPart) -> Result<Vec<String>, ModelError> {
+        self.listing()?.weight_files(part).map_err(|error| self.name_in(error))
+    }
+
+    /// Downloads the weights of `part`, unless they are here.
+    pub fn fetch_weights(&self, part: HfPart) -> Result<(), ModelError> {
+        let files = self.weight_files(part)?;
         match self {
             Self::Local(_) => Ok(()),
-            Self::Hub(snapshot) => Ok(snapshot.download_weights()?),
+            Self::Hub(snapshot) => Ok(snapshot.download(&files)?),
         }
+    }
+
+    fn open_without_weights(&self) -> Result<HfDir, ModelError> {
+        let open = || HfDir::open_without_weights(self.dir()).map_err(|error| self.name_in(error));
+        let listing = self.listing()?;
+        let files = self.weight_files(HfPart::Model);
+        // Nobody should fetch other files of a model whose architecture is not supported.
+        if files.is_err() && listing.has(CONFIG_FILE) && listing.main_part() == HfPart::Model {
+            open()?;
+        }
+        files.and_then(|_| open())
+    }
+
+    /// Makes an `error` about its files name the model on the Hub, and not the cache.
+    pub fn name_in(&self, error: export::Error) -> ModelError {
+        match (self, error) {
+            (Self::Hub(snapshot), export::Error::Rejected { path, what, remedy }) => {
+                let mut name = PathBuf::from(snapshot.pinned_name().repository());
+                name.extend(path.strip_prefix(snapshot.dir()).unwrap_or(&path));
+                export::Error::Rejected { path: name, what, remedy }.into()
+            }
+            (_, error) => error.into(),
+        }
+    }
+
+    /// The `error` of the base model that this adapter names. An adapter from QLoRA, for example,
+    /// names a quantized copy, and also works with the original.
+    fn blame_base(&self, error: &ModelError) -> ModelError {
+        let adapter = match self {
+            Self::Local(dir) => dir.display().to_string(),
+            Self::Hub(snapshot) => snapshot.pinned_name().to_string(),
+        };
+        let cause = error.diagnose();
+        let own = cause.remedy().map(|it| format!("{it}. ")).unwrap_or_default();
+        let remedy = format!("{own}To choose another base model, name both: BASE+{adapter}");
+        let message = format!("cannot use the base model that the adapter {adapter} names");
+        cause.context(message).with_remedy(remedy).into()
     }
 
     /// The absolute path, or `OWNER/MODEL@COMMIT`.

@@ -10,7 +10,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_train::checkpoint;
-use neuroshard_train::export::{CONFIG_FILE, PeftAdapter};
+use neuroshard_train::export::HfListing;
 use serde_json::{Map, Value};
 
 use super::ModelError;
@@ -23,7 +23,7 @@ pub enum StoredModel {
     /// A copy of a federation's history.
     Archive,
     Checkpoint,
-    /// A model of transformers, an adapter of PEFT, or a model with its adapter.
+    /// A model of transformers or an adapter of PEFT. [`HfListing`] says which files make it.
     HuggingFace,
     /// Checkpoints, which are in this directory.
     Run(PathBuf),
@@ -76,11 +76,6 @@ impl StoredModel {
     }
 }
 
-/// Whether `dir` has the weights of a whole Hugging Face model.
-pub(super) fn has_model_weights(dir: &Path) -> bool {
-    ["model.safetensors", "model.safetensors.index.json"].iter().any(|it| dir.join(it).exists())
-}
-
 fn is_checkpoint(dir: &Path) -> bool {
     let [manifest, tensors @ ..] = checkpoint::FILES.map(|name| dir.join(name));
     tensors.iter().any(|file| file.exists())
@@ -88,18 +83,18 @@ fn is_checkpoint(dir: &Path) -> bool {
 }
 
 fn is_hugging_face(dir: &Path) -> bool {
-    let config = dir.join(CONFIG_FILE);
-    let has_weights = has_model_weights(dir) || dir.join("adapter_model.safetensors").exists();
+    let [config, adapter_config] = HfListing::CONFIG_FILES.map(|name| dir.join(name));
+    let has_weights = HfListing::WEIGHT_FILES.iter().any(|name| dir.join(name).exists());
     // Other programs have files of this name too.
     let is_unrelated = || {
         serde_json::from_str::<Map<String, Value>>(&read_start(&config))
             .is_ok_and(|settings| !settings.contains_key("model_type"))
     };
     if has_weights {
-        config.exists() || PeftAdapter::is_in(dir)
+        config.exists() || adapter_config.exists()
     } else {
         // A checkpoint keeps the settings of the model that its run began with.
-        !is_checkpoint(dir) && (PeftAdapter::is_in(dir) || config.exists() && !is_unrelated())
+        !is_checkpoint(dir) && (adapter_config.exists() || config.exists() && !is_unrelated())
     }
 }
 

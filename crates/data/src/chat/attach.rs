@@ -47,6 +47,10 @@ impl ChatTemplate {
         let is_name = |name: &&str| name.chars().all(|c| c.is_alphanumeric() || "_-".contains(c));
         let names = written.split("<|").skip(1).filter_map(|rest| Some(rest.split_once("|>")?.0));
         let mut tokens: Vec<_> = names.filter(is_name).map(|name| format!("<|{name}|>")).collect();
+        // A reserved token may already have a job, for example as padding.
+        let added = tokenizer.added_tokens().into_iter().filter_map(|it| tokenizer.token_text(it));
+        let is_named = |text: &String| template.variables.values().any(|it| it == text);
+        tokens.extend(added.filter(|text| written.contains(text) || is_named(text)));
         tokens.sort();
         tokens.dedup();
         tokenizer.with_special_tokens(choice, &tokens)?.with_template(template)

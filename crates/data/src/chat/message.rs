@@ -18,6 +18,23 @@ pub struct Chat {
 }
 
 impl Chat {
+    /// Checks the variables that a user passes to a template. Of texts, it takes only plain words,
+    /// which cannot forge a turn. The error says what is expected.
+    pub fn check_variables(variables: &Json) -> Result<(), &'static str> {
+        let is_word = |text: &str| text.len() <= 32 && text.chars().all(char::is_alphanumeric);
+        let is_plain = |it: &Json| it.as_str().map_or(!it.is_array() && !it.is_object(), is_word);
+        if !variables.is_null()
+            && !variables.as_object().is_some_and(|it| it.values().all(is_plain))
+        {
+            return Err("expected booleans, numbers or words by name");
+        }
+        // Every rendering copies them.
+        if variables.to_string().len() > 4096 {
+            return Err("at most 4096 bytes");
+        }
+        Ok(())
+    }
+
     /// The variables that are set but not read, as `chat_template_kwargs.NAME`.
     pub fn unused_variables(&self, is_read: impl Fn(&str) -> bool) -> Vec<String> {
         let fields = self.variables.fields();

@@ -124,6 +124,13 @@ impl<'a> SideFiles<'a> {
     /// The tokenizer file `json` with all listed tokens, parsed and as bytes. If it has them, it
     /// keeps its bytes.
     fn add_tokens(&self, json: Vec<u8>) -> Result<(Value, Vec<u8>), DataError> {
+        if !self.config["fast_tokenizer_files"].is_null() {
+            let reason = format!(
+                "fast_tokenizer_files in {TOKENIZER_CONFIG} makes transformers read another file; \
+                 remove that key, and put the right tokenizer into this file"
+            );
+            return Err(DataError::Tokenizer { path: self.tokenizer_path.into(), reason });
+        }
         let mut whole = supported::parse(self.tokenizer_path, &json)?;
         let vocab = whole["model"]["vocab"].as_object();
         let (Some(vocab), Some(original)) = (vocab, whole["added_tokens"].as_array()) else {
@@ -275,5 +282,10 @@ const SPECIAL_TOKENS_MAP: &str = "special_tokens_map.json";
 /// The options that decide where an added token matches.
 const FLAGS: [&str; 3] = ["single_word", "lstrip", "rstrip"];
 /// Settings with which some tokenizer classes of transformers depart from `tokenizer.json`.
-const IGNORED_SETTINGS: [&str; 4] =
-    ["add_eos_token", "add_prefix_space", "do_lower_case", "split_special_tokens"];
+const IGNORED_SETTINGS: [&str; 5] = [
+    "add_eos_token",
+    "add_prefix_space",
+    "do_lower_case",
+    "fix_mistral_regex",
+    "split_special_tokens",
+];

@@ -1,6 +1,6 @@
 //! Special tokens: finds them in a text, finds those that begin every text, and adds new ones.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
 
 use aho_corasick::{AhoCorasick, Anchored, BuildError, Input, MatchKind, StartKind};
@@ -98,9 +98,42 @@ pub(crate) fn leading_tokens(processor: &Value) -> Vec<u32> {
     }
 }
 
+/// Edits a `tokenizer.json` so that the special tokens `new` take the place of its reserved tokens,
+/// except those that are `in_use`. Returns those for which no reserved token was left.
+pub(crate) fn replace_reserved<'a>(
+    json: &mut Value,
+    new: &'a [&'a String],
+    in_use: &[String],
+) -> Option<&'a [&'a String]> {
+    let in_use = HashSet::<&str>::from_iter(in_use.iter().map(String::as_str));
+    let added = json["added_tokens"].as_array()?.iter().enumerate();
+    let mut reserved = Vec::from_iter(added.filter_map(|(index, token)| {
+        let text =
+            token["content"].as_str().filter(|it| is_reserved(it) && !in_use.contains(it))?;
+        Some((token["id"].as_u64()?, index, text.to_owned()))
+    }));
+    reserved.sort();
+    for (&text, (id, index, old)) in new.iter().zip(&reserved) {
+        if json["model"]["vocab"].as_object_mut()?.shift_remove(old).is_some() {
+            json["model"]["vocab"][text] = (*id).into();
+        }
+        let token = &mut json["added_tokens"][index];
+        token["content"] = text.as_str().into();
+        token["special"] = true.into();
+    }
+    Some(&new[reserved.len().min(new.len())..])
+}
+
+/// Whether an added token is a numbered placeholder, such as `<|reserved_special_token_7|>`.
+fn is_reserved(text: &str) -> bool {
+    let letters = String::from_iter(text.chars().filter(|c| c.is_alphabetic()));
+    text.starts_with(['<', '['])
+        && text.contains(|c: char| c.is_ascii_digit())
+        && RESERVED_NAMES.iter().any(|name| letters.eq_ignore_ascii_case(name))
+}
+
 /// Edits a `tokenizer.json` so that the special tokens `new` take the place of its rarest tokens,
-/// those of the last merges. The vocabulary keeps its size, so every model has rows for them, and
-/// all other tokens keep their IDs. `None` if there are too few merges.
+/// those of the last merges. `None` if there are too few merges.
 pub(crate) fn replace_rarest(json: &mut Value, new: &[&String]) -> Option<()> {
     let pair = |merge: &Value| match merge.as_str() {
         Some(text) => text.split_once(' ').map(|(a, b)| [a.to_owned(), b.to_owned()]),
@@ -119,3 +152,18 @@ pub(crate) fn replace_rarest(json: &mut Value, new: &[&String]) -> Option<()> {
     }
     Some(())
 }
+
+/// The letters in the names of placeholders, as Llama 3, Mistral, Phi, OLMo and DeepSeek have them.
+const RESERVED_NAMES: [&str; 11] = [
+    "reservedspecialtoken",
+    "reservedtoken",
+    "reserved",
+    "unused",
+    "special",
+    "control",
+    "dummy",
+    "extra",
+    "extraid",
+    "placeholder",
+    "placeholderno",
+];

@@ -4,8 +4,8 @@ use serde_json::{Map, Value};
 
 use super::kept::{KeptFile, SOURCE_ADAPTER};
 use super::peft_targets::PeftTargets;
+use super::settings::{non_null, short_json};
 use super::side_files::object;
-use super::unsupported::{non_null, short_json};
 
 /// The modules that the imported adapter among `files` targeted, if there is one.
 pub(super) fn source_targets(files: &[KeptFile]) -> Option<PeftTargets> {

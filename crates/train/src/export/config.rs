@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::{Map, Value, json};
 
 use super::model_type::{LLAMA, ModelType};
-use super::{Error, rope, unsupported};
+use super::{Error, rope, settings, unsupported};
 use crate::model;
 use crate::model::Dims;
 
@@ -54,6 +54,7 @@ impl HfConfig {
         });
         let original = original.and_then(|text| serde_json::from_slice(text).ok());
         let mut config: Map<String, Value> = original.unwrap_or_default();
+        config.retain(|key, _| settings::is_exported(key));
         let trained = rope::context_length(&config);
         for (key, value) in own.as_object().into_iter().flatten() {
             let is_known = !(model_type.is_qwen() && ONLY_IN_LLAMA.contains(&&key[..]));
@@ -73,14 +74,17 @@ impl HfConfig {
         sorted_json(config.into())
     }
 
-    /// Parses the `config.json` at `path`. The error names any unsupported setting.
-    pub(super) fn from_json(path: &Path, text: &[u8]) -> Result<Self, Error> {
+    /// Parses the `config.json` at `path`. The error names any unsupported setting. Also returns
+    /// the settings that have no effect.
+    pub(super) fn from_json(path: &Path, text: &[u8]) -> Result<(Self, Vec<String>), Error> {
         let parsed = serde_json::from_slice(text);
         let value: Map<String, Value> = parsed.map_err(|e| {
             let what = format!("not a JSON object: {e}");
             Error::rejected(path, what, "restore the file")
         })?;
-        let model_type = unsupported::check(path, &value)?;
+        let model_type = unsupported::model_type(path, &value)?;
+        let mut ignored = settings::check_model(path, &value, model_type)?;
+        ignored.extend(rope::ignored_settings(&value));
         let positions = rope::context_length(&value).unwrap_or(model_type.positions);
         unsupported::check_window(path, &value, model_type, positions)?;
         let fields = Fields { path, value: &value };
@@ -126,11 +130,8 @@ impl HfConfig {
         let eos_token = value.get("eos_token_id");
         // Chat models may have several.
         let eos_token = eos_token.and_then(|v| v.as_u64().or_else(|| v[0].as_u64()));
-        Ok(Self {
-            dims,
-            positions,
-            eos_token: eos_token.and_then(|token| u32::try_from(token).ok()),
-        })
+        let eos_token = eos_token.and_then(|token| u32::try_from(token).ok());
+        Ok((Self { dims, positions, eos_token }, ignored))
     }
 }
 
@@ -187,7 +188,7 @@ impl Fields<'_> {
         match self.value.get(key) {
             None | Some(Value::Null) => Ok(None),
             Some(value) => read(value).map(Some).ok_or_else(|| {
-                let what = format!("{key}: {} is not {kind}", unsupported::short_json(value));
+                let what = format!("{key}: {} is not {kind}", settings::short_json(value));
                 Error::rejected(self.path, what, "set the model's value")
             }),
         }
@@ -250,7 +251,7 @@ mod tests {
     use crate::export::tensors::tests::DIMS;
 
     fn read(text: &str) -> Result<HfConfig, Error> {
-        HfConfig::from_json(Path::new("m/config.json"), text.as_bytes())
+        HfConfig::from_json(Path::new("m/config.json"), text.as_bytes()).map(|(model, _)| model)
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Reads a Hugging Face model directory, which may be unsupported, damaged or malicious.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -12,9 +11,9 @@ use super::Error;
 use super::config::{CONFIG_FILE, HfConfig};
 use super::header::{self, TensorEntry};
 use super::kept::{KeptFile, KeptFiles};
+use super::listing::{ADAPTER_WEIGHTS, HfListing, HfPart, INDEX_FILE, SINGLE_FILE};
 use super::peft_modules::ReplacedWeights;
 use super::reader::{HfWeightReader, TensorReader};
-use super::shards::{INDEX_FILE, SINGLE_FILE};
 use super::side_files::remove_stale_vocabulary;
 use super::tensors::{EMBEDDING, LM_HEAD, Weight, weights};
 use super::tokenizer::TOKENIZER_FILE;
@@ -27,6 +26,7 @@ pub struct HfDir {
     /// A directory whose tokenizer and other files take precedence.
     overlay: Option<PathBuf>,
     model: HfConfig,
+    ignored_settings: Vec<String>,
     weights: Vec<Weight>,
     tensors: BTreeMap<String, TensorLocation>,
     /// An adapter's tensors that take precedence.
@@ -43,26 +43,21 @@ struct TensorLocation {
 impl HfDir {
     /// Opens the directory `dir`. Only names and dimensions are kept in memory.
     pub fn open(dir: &Path) -> Result<Self, Error> {
+        HfListing::read(dir)?.weight_files(HfPart::Model)?;
         Self::open_without_weights(dir)?.with_weights()
     }
 
     /// Checks only that the architecture is supported. The weights need not be there yet.
     pub fn open_without_weights(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(CONFIG_FILE);
-        let text = header::read_bounded(&path, MAX_CONFIG_BYTES).map_err(|error| match error {
-            Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
-                let remedy = "pass a directory written by transformers' save_pretrained; \
-                              `neuroshard export` writes one for a run";
-                Error::rejected(dir, format!("not a Hugging Face model: no {CONFIG_FILE}"), remedy)
-            }
-            other => other,
-        })?;
-        let model = HfConfig::from_json(&path, &text)?;
+        let text = header::read_bounded(&path, MAX_CONFIG_BYTES)?;
+        let (model, ignored_settings) = HfConfig::from_json(&path, &text)?;
         let dir = dir.to_owned();
         Ok(Self {
             dir,
             overlay: None,
             model,
+            ignored_settings,
             weights: Vec::new(),
             tensors: BTreeMap::new(),
             replaced: None,
@@ -89,6 +84,7 @@ impl HfDir {
             dir: dir.clone(),
             overlay: overlay.clone(),
             model: *model,
+            ignored_settings: self.ignored_settings.clone(),
             weights,
             tensors,
             replaced: None,
@@ -112,6 +108,11 @@ impl HfDir {
 
     pub fn model(&self) -> &HfConfig {
         &self.model
+    }
+
+    /// The settings of its `config.json` that have no effect, although their author may expect one.
+    pub fn ignored_settings(&self) -> &[String] {
+        &self.ignored_settings
     }
 
     /// Its weights, in canonical order.
@@ -162,10 +163,9 @@ impl HfDir {
     pub fn kept_files(&self) -> Result<KeptFiles, Error> {
         let mut kept = KeptFiles::read(&self.dir)?;
         for name in neuroshard_base::files::list_names(&self.dir)? {
-            let is_read = self.tensors.values().any(|tensor| tensor.file == name)
-                || name == super::peft::ADAPTER_WEIGHTS
-                    && self.overlay.is_none()
-                    && super::PeftAdapter::is_in(&self.dir);
+            // An adapter is either applied, or has a warning of its own.
+            let is_read =
+                name == ADAPTER_WEIGHTS || self.tensors.values().any(|it| it.file == name);
             if name.ends_with(".safetensors") && !name.starts_with('.') && !is_read {
                 kept.left_out.push(format!("{name} (weights that are not the model's)"));
             }
@@ -179,6 +179,7 @@ impl HfDir {
             kept.overlay(KeptFiles::read(dir)?);
         }
         kept.left_out.sort();
+        kept.left_out.dedup();
         Ok(kept)
     }
 
@@ -299,22 +300,12 @@ impl HfDir {
 
 /// All tensors of a directory, by name.
 fn find_tensors(dir: &Path) -> Result<BTreeMap<String, TensorLocation>, Error> {
-    let single = dir.join(SINGLE_FILE);
-    let index = dir.join(INDEX_FILE);
-    match (single.exists(), index.exists()) {
-        (true, true) => {
-            let what = format!("has {SINGLE_FILE} and {INDEX_FILE}: two models");
-            Err(Error::rejected(dir, what, "remove the wrong one"))
-        }
-        (true, false) => {
-            let entries = header::read(&single)?.into_iter();
-            let tensor =
-                |(name, entry)| (name, TensorLocation { file: SINGLE_FILE.to_owned(), entry });
-            Ok(entries.map(tensor).collect())
-        }
-        (false, true) => find_sharded(dir, &index),
-        (false, false) => Err(no_weights(dir)),
+    if HfListing::read(dir)?.weight_files(HfPart::Model)? != [SINGLE_FILE] {
+        return find_sharded(dir, &dir.join(INDEX_FILE));
     }
+    let entries = header::read(&dir.join(SINGLE_FILE))?.into_iter();
+    let tensor = |(name, entry)| (name, TensorLocation { file: SINGLE_FILE.to_owned(), entry });
+    Ok(entries.map(tensor).collect())
 }
 
 /// The tensors in the files that an index names.
@@ -348,28 +339,6 @@ fn find_sharded(dir: &Path, index: &Path) -> Result<BTreeMap<String, TensorLocat
         return Err(Error::rejected(index, what, OTHER_FILES));
     }
     Ok(tensors)
-}
-
-/// The error for a directory without safetensors.
-fn no_weights(dir: &Path) -> Error {
-    let names = fs::read_dir(dir).into_iter().flatten().flatten();
-    let pickle = names
-        .map(|e| e.file_name().to_string_lossy().into_owned())
-        .find(|name| [".bin", ".pt", ".pth", ".ckpt"].iter().any(|end| name.ends_with(end)));
-    match pickle {
-        Some(name) => {
-            let what = format!(
-                "{name} is a pickle file, which can run code; this program does not read it"
-            );
-            let remedy = "if you trust it, load it in transformers; save_pretrained then writes \
-                          safetensors";
-            Error::rejected(dir, what, remedy)
-        }
-        None => {
-            let what = format!("neither {SINGLE_FILE} nor {INDEX_FILE}");
-            Error::rejected(dir, what, "get the model's weights in safetensors")
-        }
-    }
 }
 
 /// The name of a type that this program can read.

@@ -10,6 +10,7 @@ use neuroshard_data::{ADDED_TOKENS, CHAT_TEMPLATE, NAMED_TEMPLATES, SETTINGS_FIL
 use super::Error;
 use super::config::CONFIG_FILE;
 use super::header::read_bounded;
+use super::listing::{ADAPTER_CONFIG, BASE_HASH};
 use super::tokenizer::{GENERATION_CONFIG, TOKENIZER_FILE};
 
 /// An auxiliary file, kept verbatim.
@@ -197,7 +198,7 @@ pub(super) const COPIES_OF_VOCABULARY: [&str; 3] = ["vocab.json", "merges.txt", 
 /// The `adapter_config.json` of an imported adapter. Only the export of an adapter uses it.
 pub const SOURCE_ADAPTER: &str = "source_adapter_config.json";
 /// These make transformers load another model.
-const ADAPTER_FILES: [&str; 2] = [super::peft::ADAPTER_CONFIG, super::peft::BASE_HASH];
+const ADAPTER_FILES: [&str; 2] = [ADAPTER_CONFIG, BASE_HASH];
 /// The prefix, in a checkpoint, of a file whose own name is reserved there.
 const PREFIX: &str = "hf-";
 /// Such files. The tokenizer in a checkpoint is the one that is used.

@@ -15,6 +15,7 @@ mod error;
 mod gguf;
 mod header;
 mod kept;
+mod listing;
 mod model_type;
 mod peft;
 mod peft_modules;
@@ -22,6 +23,7 @@ mod peft_targets;
 mod peft_tokens;
 mod reader;
 mod rope;
+mod settings;
 mod shards;
 pub(crate) mod side_files;
 mod tensors;
@@ -36,11 +38,14 @@ pub use dtype::{ExportDtype, round_as_computed};
 pub use error::Error;
 pub use gguf::{GgufContents, write_gguf};
 pub use kept::{KeptFile, KeptFiles, SOURCE_ADAPTER};
+pub use listing::{HfListing, HfPart};
 pub use peft::{AdapterWeights, BaseModelName, PeftAdapter, write_adapter};
 pub use peft_modules::SavedModules;
 pub use reader::HfWeightReader;
 pub use tensors::{Weight, weights};
-pub use tokenizer::{BosToken, GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens};
+pub use tokenizer::{
+    BosToken, GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, generation_config,
+};
 pub use write::{Contents, DEFAULT_FILE_BYTES, ExportSummary, WeightSource, stage, write};
 
 /// The manifest of an export. It describes only that export, so an import does not keep it.

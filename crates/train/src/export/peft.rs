@@ -12,10 +12,12 @@ use serde_json::{Map, Value, json};
 
 use super::dir::float_name;
 use super::header::{self, TensorEntry};
+use super::listing::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, BASE_HASH};
 use super::peft_modules::{ReplacedWeights, SavedModules};
 use super::peft_targets::PeftTargets;
 use super::peft_tokens::{self, PeftTokens, export_tokens};
 use super::reader::TensorReader;
+use super::settings::{self, is_unset};
 use super::{Error, ExportSummary, HfDir, KeptFile, SOURCE_ADAPTER, adapter_config, stage};
 use crate::model::{AdaptedMatrix, Dims, LORA_FACTORS, Lora, TokenSet};
 
@@ -24,6 +26,8 @@ use crate::model::{AdaptedMatrix, Dims, LORA_FACTORS, Lora, TokenSet};
 pub struct PeftAdapter {
     /// Its rank and scale, and the hash of its base model if this program exported it.
     pub lora: Lora,
+    /// Its settings that have no effect, although their author may expect one.
+    pub ignored_settings: Vec<String>,
     file: PathBuf,
     factors: Vec<(PeftFactor, TensorEntry)>,
     tokens: Vec<PeftTokens>,
@@ -75,28 +79,21 @@ impl BaseModelName {
 }
 
 impl PeftAdapter {
-    /// Whether `dir` has an adapter, which transformers would apply to the model there.
-    pub fn is_in(dir: &Path) -> bool {
-        dir.join(ADAPTER_CONFIG).exists()
-    }
-
     /// Opens the adapter in `dir`, for a model of `dims`.
     ///
     /// # Errors
     /// If it is damaged, belongs to another model, or is a variant such as DoRA.
     pub fn open(dir: &Path, dims: &Dims) -> Result<Self, Error> {
         let config = dir.join(ADAPTER_CONFIG);
-        let (mut lora, targets, settings) = read_config(&config)?;
+        let settings = serde_json::from_slice(&header::read_bounded(&config, MAX_CONFIG_BYTES)?);
+        let settings = settings.map_err(|why| Error::rejected(&config, why.to_string(), MERGE))?;
+        let ignored_settings = settings::check_adapter(&config, &settings)?;
+        let (mut lora, targets) = read_config(&config, &settings)?;
         let base_path = dir.join(BASE_HASH);
         check_link(&base_path).map_err(Error::io("read", &base_path))?;
         let base = header::read_bounded(&base_path, MAX_CONFIG_BYTES).unwrap_or_default();
         lora.base = String::from_utf8_lossy(&base).trim().parse().ok();
         let file = dir.join(ADAPTER_WEIGHTS);
-        if !file.exists() {
-            let what = format!("{ADAPTER_CONFIG} without {ADAPTER_WEIGHTS}");
-            let remedy = "save the adapter as safetensors, or remove the config of a merged model";
-            return Err(Error::rejected(dir, what, remedy));
-        }
         let mut left = header::read(&file)?;
         let replaced = ReplacedWeights::take(&file, &settings, dims, &mut left)?;
         let tokens = PeftTokens::take(&file, &settings, &replaced.dims, &mut left)?;
@@ -123,7 +120,7 @@ impl PeftAdapter {
         let what = match left.keys().next() {
             Some(name) => format!("tensor {name} is not a LoRA factor of a targeted block matrix"),
             None if factors.is_empty() => "it has no tensors of LoRA".to_owned(),
-            None => return Ok(Self { lora, file, factors, tokens, replaced }),
+            None => return Ok(Self { lora, ignored_settings, file, factors, tokens, replaced }),
         };
         Err(Error::rejected(&file, what, MERGE))
     }
@@ -291,30 +288,9 @@ fn write_files(
     Ok(staging.publish()?)
 }
 
-/// Reads rank and scale, the targeted modules, and all keys. PEFT keeps gaining variants, so any
-/// unknown key that is set is an error.
-fn read_config(path: &Path) -> Result<(Lora, PeftTargets, Map<String, Value>), Error> {
+/// Reads rank and scale, and the targeted modules, from the `config` at `path`.
+fn read_config(path: &Path, config: &Map<String, Value>) -> Result<(Lora, PeftTargets), Error> {
     let rejected = |what: &str| Error::rejected(path, what, MERGE);
-    let json = header::read_bounded(path, MAX_CONFIG_BYTES)?;
-    let config: Map<_, _> =
-        serde_json::from_slice(&json).map_err(|error| rejected(&error.to_string()))?;
-    for (key, value) in &config {
-        let is_plain = match key.as_str() {
-            "peft_type" => value == "LORA",
-            "bias" => value == "none",
-            // Python would take 1 or "false" for true.
-            "use_rslora" | "ensure_weight_tying" => value.is_boolean() || value.is_null(),
-            // Others, such as PiSSA, also change the base model.
-            "init_lora_weights" => {
-                value.is_boolean() || value == "gaussian" || value == "orthogonal"
-            }
-            key if SUPPORTED_KEYS.contains(&key) => true,
-            _ => is_unset(value),
-        };
-        if !is_plain {
-            return Err(rejected(&format!("{key}: {value} is not supported in an adapter")));
-        }
-    }
     let rank = config.get("r").and_then(Value::as_u64);
     let rank = rank.ok_or_else(|| rejected("r is not a whole number"))?;
     let alpha = config.get("lora_alpha").and_then(Value::as_f64);
@@ -323,16 +299,8 @@ fn read_config(path: &Path) -> Result<(Lora, PeftTargets, Map<String, Value>), E
         // Its scale is alpha / sqrt(r).
         alpha *= (rank as f64).sqrt();
     }
-    let targets = PeftTargets::from_config(&config).map_err(|why| rejected(&why.to_string()))?;
-    Ok((
-        Lora { rank: rank as usize, alpha, base: None, tokens: TokenSet::default() },
-        targets,
-        config,
-    ))
-}
-
-fn is_unset(value: &Value) -> bool {
-    [json!(null), json!(false), json!([]), json!({})].contains(value)
+    let targets = PeftTargets::from_config(config).map_err(|why| rejected(&why.to_string()))?;
+    Ok((Lora { rank: rank as usize, alpha, base: None, tokens: TokenSet::default() }, targets))
 }
 
 /// The factor A or B of one matrix.
@@ -382,10 +350,6 @@ fn factor_pairs(dims: &Dims) -> Vec<[PeftFactor; 2]> {
 
 /// What precedes the model's own names in those of an adapter's tensors.
 pub(super) const PREFIX: &str = "base_model.model.";
-pub(super) const ADAPTER_CONFIG: &str = "adapter_config.json";
-pub(super) const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
-/// Not a key of the config, because PEFT warns of unknown ones.
-pub(super) const BASE_HASH: &str = "base_model_hash.txt";
 /// In the order of [`AdaptedMatrix::all`].
 const MODULES: [(&str, &str); 7] = [
     ("self_attn", "q_proj"),
@@ -395,26 +359,6 @@ const MODULES: [(&str, &str); 7] = [
     ("mlp", "gate_proj"),
     ("mlp", "up_proj"),
     ("mlp", "down_proj"),
-];
-/// Keys that are read, or that do not affect inference.
-const SUPPORTED_KEYS: &[&str] = &[
-    "r",
-    "lora_alpha",
-    "target_modules",
-    "exclude_modules",
-    "layers_to_transform",
-    "layers_pattern",
-    "modules_to_save",
-    peft_tokens::KEY,
-    "auto_mapping",
-    "base_model_name_or_path",
-    "inference_mode",
-    "lora_dropout",
-    "megatron_core",
-    "peft_version",
-    "qalora_group_size",
-    "revision",
-    "task_type",
 ];
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
 pub(super) const OWN_BASE: &str = "name its own base model, as in BASE+ADAPTER";

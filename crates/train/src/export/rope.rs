@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::Error;
 use super::model_type::ModelType;
-use super::unsupported::{non_null, short_json};
+use super::settings::{describe, is_unset, non_null, short_json};
 use crate::model::{Dims, RopeScaling, Yarn};
 
 /// The RoPE base, from wherever the `config` at `path` has it.
@@ -48,22 +48,28 @@ fn parse_scaling(
 ) -> Result<Option<RopeScaling>, Error> {
     let Some(value) = non_null(config, key) else { return Ok(None) };
     let reject = |why: String| Error::rejected(path, format!("{key}: {why}"), SUPPORTED);
-    let mut fields = value.as_object().ok_or_else(|| reject(short_json(value)))?.clone();
-    fields.retain(|name, value| {
-        let is_neutral = name == "partial_rotary_factor" && value.as_f64() == Some(1.0);
-        !(value.is_null() || is_neutral || name == "rope_theta")
-    });
-    let older_name = fields.shift_remove("type");
-    let kind = fields.shift_remove("rope_type").or(older_name).unwrap_or("default".into());
-    match kind.as_str() {
-        Some("default") if fields.is_empty() => return Ok(None),
-        Some("default") => return Err(reject(short_json(&fields.into()))),
-        Some("linear") => {}
+    let given = value.as_object().ok_or_else(|| reject(short_json(value)))?;
+    let kind = rope_type(given);
+    let own_keys =
+        keys_of(&kind).ok_or_else(|| reject(format!("rope_type {}", short_json(&kind))))?;
+    let mut fields = given.clone();
+    fields.retain(|_, value| !value.is_null());
+    // An object holds the settings of one type of layer.
+    let is_unsupported = |(name, value): &(&String, &Value)| {
+        value.is_object() || *name == PARTIAL && value.as_f64() != Some(1.0)
+    };
+    if let Some((name, value)) = fields.iter().find(is_unsupported) {
+        return Err(reject(describe(name, value)));
+    }
+    if kind == "default" {
+        return Ok(None);
+    }
+    fields.retain(|name, _| own_keys.contains(&name.as_str()));
+    let positions = listed_positions(config).unwrap_or(0);
+    if own_keys.contains(&ORIGINAL) {
         // transformers prefers this key at the top level.
-        Some("llama3" | "yarn") => {
-            fields.extend(non_null(config, ORIGINAL).map(|value| (ORIGINAL.into(), value.clone())));
-        }
-        _ => return Err(reject(format!("rope_type {}", short_json(&kind)))),
+        fields.extend(non_null(config, ORIGINAL).map(|value| (ORIGINAL.into(), value.clone())));
+        fields.entry(ORIGINAL).or_insert(positions.into());
     }
     if kind == "yarn" {
         // Python takes a null for false.
@@ -72,15 +78,41 @@ fn parse_scaling(
         if let Some(key) = MSCALES.into_iter().find(is_invalid) {
             return Err(reject(format!("{key} is not a number")));
         }
-        complete_yarn(&mut fields, listed_positions(config).unwrap_or(0));
+        complete_yarn(&mut fields, positions);
     }
     fields.insert("rope_type".into(), kind);
     serde_json::from_value(fields.into()).map(Some).map_err(|why| reject(why.to_string()))
 }
 
+fn rope_type(fields: &Map<String, Value>) -> Value {
+    let given = non_null(fields, "rope_type").or(non_null(fields, "type"));
+    given.cloned().unwrap_or_else(|| "default".into())
+}
+
+/// The keys that transformers reads for a `rope_type`, if that is supported.
+fn keys_of(rope_type: &Value) -> Option<&'static [&'static str]> {
+    TYPES.iter().find(|(name, _)| rope_type == name).map(|(_, keys)| *keys)
+}
+
+/// The RoPE settings of `config` that have no effect, here or in transformers.
+pub(super) fn ignored_settings(config: &Map<String, Value>) -> Vec<String> {
+    let mut ignored = Vec::new();
+    // Exports have both spellings, and transformers prefers the first.
+    let found = KEYS.iter().find_map(|key| Some((key, config.get(*key)?.as_object()?)));
+    let Some((key, fields)) = found else { return ignored };
+    let own_keys = keys_of(&rope_type(fields)).unwrap_or_default();
+    for (name, value) in fields {
+        let is_known = own_keys.contains(&name.as_str()) || OF_ALL_TYPES.contains(&name.as_str());
+        if !is_known && !is_unset(value) {
+            ignored.push(format!("{key}.{}", describe(name, value)));
+        }
+    }
+    ignored
+}
+
 /// Adds the defaults of transformers to YaRN's `fields`, for a model with so many `positions`.
 fn complete_yarn(fields: &mut Map<String, Value>, positions: u64) {
-    let original = fields.entry(ORIGINAL).or_insert(positions.into()).as_f64().unwrap_or(1.0);
+    let original = fields[ORIGINAL].as_f64().unwrap_or(1.0);
     let factor = fields.entry("factor").or_insert((positions as f64 / original).into());
     let usual = Yarn::new(factor.as_f64().unwrap_or(1.0), 1);
     for (key, turns) in [("beta_slow", usual.beta_slow), ("beta_fast", usual.beta_fast)] {
@@ -93,8 +125,6 @@ fn complete_yarn(fields: &mut Map<String, Value>, positions: u64) {
         let ratio = Yarn::magnitude(usual.factor, own) / Yarn::magnitude(usual.factor, all);
         fields.entry("attention_factor").or_insert(ratio.into());
     }
-    // The paper's own models have this key, which has no effect.
-    fields.shift_remove("finetuned");
 }
 
 fn listed_positions(config: &Map<String, Value>) -> Option<u64> {
@@ -138,11 +168,33 @@ pub(super) fn write(dims: &Dims, config: &mut Map<String, Value>) {
     }
 }
 
+/// Each supported `rope_type`, with its own keys.
+const TYPES: [(&str, &[&str]); 4] = [
+    ("default", &[]),
+    ("linear", &["factor"]),
+    ("llama3", &["factor", ORIGINAL, "low_freq_factor", "high_freq_factor"]),
+    (
+        "yarn",
+        &[
+            "factor",
+            ORIGINAL,
+            "attention_factor",
+            "beta_fast",
+            "beta_slow",
+            "truncate",
+            MSCALES[0],
+            MSCALES[1],
+        ],
+    ),
+];
+/// The last is a note in the models of YaRN's paper.
+const OF_ALL_TYPES: [&str; 5] = ["rope_type", "type", "rope_theta", PARTIAL, "finetuned"];
+const PARTIAL: &str = "partial_rotary_factor";
 const MSCALES: [&str; 2] = ["mscale", "mscale_all_dim"];
 const KEYS: [&str; 2] = ["rope_scaling", "rope_parameters"];
 const ORIGINAL: &str = "original_max_position_embeddings";
 /// The default of transformers.
 const DEFAULT_BASE: f64 = 10_000.0;
 const KEEP_ONE: &str = "keep the one that the model was trained with";
-const SUPPORTED: &str =
-    "the supported rope_types are default, linear, llama3 and yarn, each with only its own keys";
+const SUPPORTED: &str = "the supported rope_types are default, linear, llama3 and yarn, for \
+    whole heads and for all layers alike";

@@ -6,6 +6,7 @@ use safetensors::Dtype;
 use safetensors::tensor::{Metadata, TensorInfo};
 use serde_json::json;
 
+use super::listing::SINGLE_FILE;
 use super::tensors::{HfTensor, Weight};
 
 /// The files of a model.
@@ -106,7 +107,7 @@ impl ShardLayout {
         self.files.iter().map(|f| f.size_bytes - f.head.len() as u64).sum()
     }
 
-    /// The text of [`INDEX_FILE`]. `None` for a single file.
+    /// The text of the index. `None` for a single file.
     pub fn index(&self) -> Option<String> {
         if self.files.len() == 1 {
             return None;
@@ -126,10 +127,6 @@ fn size_of(part: &HfTensor, dtype: Dtype) -> Result<u64, LayoutError> {
     bytes.map(|n| n as u64).ok_or_else(|| LayoutError::TooLarge(part.name.clone()))
 }
 
-/// Name of the file if the model has only one.
-pub(super) const SINGLE_FILE: &str = "model.safetensors";
-/// The index that maps tensors to files.
-pub(super) const INDEX_FILE: &str = "model.safetensors.index.json";
 /// Larger than any tensor that fits a machine. With this limit, sums of sizes cannot overflow.
 const MAX_TENSOR_BYTES: usize = 1 << 45;
 

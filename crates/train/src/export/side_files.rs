@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use neuroshard_data::TOKENIZER_CONFIG;
+use neuroshard_data::{ADDED_TOKENS, TOKENIZER_CONFIG};
 use serde_json::{Map, Value, json};
 
 use super::config::CONFIG_FILE;
 use super::kept::{COPIES_OF_VOCABULARY, KeptFile, KeptFiles, find};
+use super::settings::short_json;
 use super::tokenizer::{GENERATION_CONFIG, TOKENIZER_FILE, end_tokens, generation_config};
-use super::unsupported::short_json;
 
 impl KeptFiles {
     /// Adds the files of an adapter. Only those about tokens and chats replace the model's.
@@ -63,12 +63,14 @@ fn add_card(base: &mut Vec<u8>, adapter: Vec<u8>) {
 /// Gives the files of a `model` what it learns from a `dataset`: the tokenizer, the chat template
 /// and the stop tokens. Returns what that replaces.
 pub(crate) fn adapt_to_dataset(model: &mut Vec<KeptFile>, dataset: &[KeptFile]) -> Vec<String> {
-    let before = model.clone();
     let mut replaced = Vec::new();
-    if let Some((old, new)) = find(&before, TOKENIZER_FILE).zip(find(dataset, TOKENIZER_FILE)) {
-        replaced = remove_stale_vocabulary(model, old, new);
+    let old = find(model, TOKENIZER_FILE).map(<[u8]>::to_vec);
+    if let Some((old, new)) = old.zip(find(dataset, TOKENIZER_FILE)) {
+        replaced = remove_stale_vocabulary(model, &old, new);
         put(model, TOKENIZER_FILE, new.to_vec());
     }
+    // A reserved token that has got a name is no loss.
+    let before = model.clone();
     if !replaced.is_empty() {
         // Other classes would need the removed files.
         edit(model, TOKENIZER_CONFIG, |settings| {
@@ -106,28 +108,69 @@ pub(crate) fn raise_length_limits(model: &mut Vec<KeptFile>, old: usize, new: us
     }
 }
 
-/// Removes the copies of the `old` tokenizer file's vocabulary if the `new` one has another.
-/// Returns what has changed.
+/// Brings the other files of a `model` in line when its `old` tokenizer file gives way to the `new`
+/// one. Copies of a vocabulary that has changed are removed. Returns what has been lost.
 pub(super) fn remove_stale_vocabulary(
     model: &mut Vec<KeptFile>,
     old: &[u8],
     new: &[u8],
 ) -> Vec<String> {
-    let Some(tokens) = describe_replaced_tokens(old, new) else { return Vec::new() };
-    let removed = model
-        .extract_if(.., |it| COPIES_OF_VOCABULARY.iter().any(|name| it.name.starts_with(name)));
-    [tokens].into_iter().chain(removed.map(|file| format!("{} (removed)", file.name))).collect()
-}
-
-/// Names the entries of the vocabulary of the `old` tokenizer file that the `new` one lacks.
-fn describe_replaced_tokens(old: &[u8], new: &[u8]) -> Option<String> {
     if old == new {
-        return None;
+        return Vec::new();
     }
     let [old, new] = [old, new].map(|it| serde_json::from_slice::<Value>(it).unwrap_or_default());
-    let tokens = old["model"]["vocab"].as_object()?.iter();
+    let renamed = renamed_tokens(&old, &new);
+    for name in [TOKENIZER_CONFIG, SPECIAL_TOKENS_MAP, ADDED_TOKENS] {
+        edit(model, name, |settings| rename_tokens(settings, &renamed));
+    }
+    let tokens = old["model"]["vocab"].as_object().into_iter().flatten();
     let lost = Vec::from_iter(tokens.filter(|(text, id)| new["model"]["vocab"][*text] != **id));
-    Some(format!("{} of the tokenizer's rarest tokens (such as {:?})", lost.len(), lost.first()?.0))
+    if lost.is_empty() {
+        return Vec::new();
+    }
+    let words =
+        Vec::from_iter(lost.iter().filter(|(text, _)| !renamed.contains_key(text.as_str())));
+    let tokens = words.first().map(|(first, _)| {
+        format!("{} of the tokenizer's rarest tokens (such as {first:?})", words.len())
+    });
+    let removed = model
+        .extract_if(.., |it| COPIES_OF_VOCABULARY.iter().any(|name| it.name.starts_with(name)));
+    tokens.into_iter().chain(removed.map(|file| format!("{} (removed)", file.name))).collect()
+}
+
+/// The added tokens of the `old` tokenizer that have another text in the `new` one, as reserved
+/// tokens do once a chat template has taken them. Maps the old text to the new.
+fn renamed_tokens<'a>(old: &'a Value, new: &'a Value) -> BTreeMap<&'a str, &'a str> {
+    let [old, new] = [old, new].map(|tokenizer| {
+        let tokens = tokenizer["added_tokens"].as_array().into_iter().flatten();
+        let entry = |token: &'a Value| Some((token["id"].as_u64()?, token["content"].as_str()?));
+        BTreeMap::from_iter(tokens.filter_map(entry))
+    });
+    let pairs = old.iter().filter_map(|(id, text)| Some((*text, *new.get(id)?)));
+    pairs.filter(|(old, new)| old != new).collect()
+}
+
+/// Renames tokens wherever `settings` list them. transformers would otherwise add the old names
+/// again, as tokens without an embedding.
+fn rename_tokens(settings: &mut Map<String, Value>, renamed: &BTreeMap<&str, &str>) {
+    for (old, new) in renamed {
+        if let Some(id) = settings.shift_remove(*old) {
+            settings.insert((*new).into(), id);
+        }
+    }
+    let mut left = Vec::from_iter(settings.values_mut());
+    while let Some(value) = left.pop() {
+        match value {
+            Value::Array(items) => left.extend(items),
+            Value::Object(fields) => left.extend(fields.values_mut()),
+            Value::String(text) => {
+                if let Some(new) = renamed.get(text.as_str()) {
+                    *text = (*new).into();
+                }
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Takes the templates of `dataset` and the special tokens that they use, unless `model` has them.

@@ -64,10 +64,10 @@ pub(super) fn tokenizer_config(
 
 /// The text of `generation_config.json`, from that of a `config.json`. Older models have their
 /// generation settings there, and the new file would hide them.
-pub(super) fn generation_config(model_config: &[u8]) -> String {
+pub fn generation_config(model_config: &[u8]) -> String {
     let model_config: Value = serde_json::from_slice(model_config).unwrap_or_default();
     let mut config = json!({ "_from_model_config": true });
-    for key in GENERATION_KEYS {
+    for key in GENERATION_KEYS.split(' ') {
         if !model_config[key].is_null() {
             config[key] = model_config[key].clone();
         }
@@ -94,24 +94,11 @@ pub fn end_tokens(generation_config: &[u8]) -> Vec<u32> {
 
 /// Name of the file with the settings for generating text.
 pub const GENERATION_CONFIG: &str = "generation_config.json";
-const GENERATION_KEYS: [&str; 16] = [
-    "bos_token_id",
-    "eos_token_id",
-    "pad_token_id",
-    "do_sample",
-    "temperature",
-    "top_k",
-    "top_p",
-    "typical_p",
-    "repetition_penalty",
-    "no_repeat_ngram_size",
-    "num_beams",
-    "length_penalty",
-    "min_length",
-    "max_length",
-    "bad_words_ids",
-    "suppress_tokens",
-];
+/// The generation settings that a `config.json` may have, separated by spaces.
+pub(super) const GENERATION_KEYS: &str = "bos_token_id eos_token_id pad_token_id do_sample \
+    temperature top_k top_p min_p typical_p repetition_penalty no_repeat_ngram_size num_beams \
+    length_penalty min_length max_length bad_words_ids suppress_tokens begin_suppress_tokens \
+    forced_bos_token_id forced_eos_token_id sequence_bias";
 /// Name of the tokenizer's file.
 pub const TOKENIZER_FILE: &str = "tokenizer.json";
 

@@ -1,4 +1,4 @@
-//! Detects the settings of a `config.json` that NeuroLLM does not support.
+//! Detects the architectures and the sliding windows that NeuroLLM does not support.
 
 use std::path::Path;
 
@@ -6,10 +6,13 @@ use serde_json::{Map, Value};
 
 use super::Error;
 use super::model_type::{MISTRAL, ModelType};
+use super::settings::{non_null, short_json};
 
-/// Checks that the model in `config`, read from `path`, is supported, and returns its type. The
-/// error names the unsupported setting and its value.
-pub(super) fn check(path: &Path, config: &Map<String, Value>) -> Result<&'static ModelType, Error> {
+/// The type of the model in `config`, read from `path`, if it is supported.
+pub(super) fn model_type(
+    path: &Path,
+    config: &Map<String, Value>,
+) -> Result<&'static ModelType, Error> {
     let reject = |what: String, remedy: &str| Err(Error::rejected(path, what, remedy));
     let Some(model_type) = ModelType::from_config(config) else {
         let value = config.get("model_type").map_or("missing".to_owned(), short_json);
@@ -24,13 +27,6 @@ pub(super) fn check(path: &Path, config: &Map<String, Value>) -> Result<&'static
     };
     if let Some(value) = non_null(config, "architectures").filter(|v| !class(v)) {
         return reject(format!("architectures: {}", short_json(value)), SUPPORTED);
-    }
-    // Qwen 2 always has its biases, and none in the output projection.
-    let applies = |rule: &&Rule| !(model_type.qkv_bias && rule.0 == "attention_bias");
-    for &(key, is_expressible, remedy) in RULES.iter().filter(applies) {
-        if let Some(value) = non_null(config, key).filter(|v| !is_expressible(v)) {
-            return reject(format!("{key}: {}", short_json(value)), remedy);
-        }
     }
     Ok(model_type)
 }
@@ -75,24 +71,8 @@ fn may_use_window(config: &Map<String, Value>, of: &ModelType) -> bool {
     switch == Some(true) && has_such_layer
 }
 
-/// A value as JSON, truncated if long.
-pub(super) fn short_json(value: &Value) -> String {
-    let text = value.to_string();
-    match text.char_indices().nth(MAX_SHOWN) {
-        Some((end, _)) => format!("{}...", &text[..end]),
-        None => text,
-    }
-}
-
-/// A field that is present and not null.
-pub(super) fn non_null<'a>(config: &'a Map<String, Value>, key: &str) -> Option<&'a Value> {
-    config.get(key).filter(|v| !v.is_null())
-}
-
 const SUPPORTED: &str = "only LlamaForCausalLM (model_type llama), MistralForCausalLM (mistral), \
     Qwen2ForCausalLM (qwen2) and Qwen3ForCausalLM (qwen3) are supported";
-const NO_BIAS: &str = "the output projection and the MLP cannot have biases; choose another model, \
-    or set it to false if the weights have none";
 
 /// Parts of the names of other model types, and the unsupported feature of each.
 const OTHER_TYPES: &[(&str, &str)] = &[
@@ -108,33 +88,3 @@ const OTHER_TYPES: &[(&str, &str)] = &[
     ("smollm3", "some of its layers have no RoPE"),
     ("olmo", "its normalization differs from Llama's"),
 ];
-
-/// The name of a field, a check of its value, and what to do if it fails. Missing and null are
-/// always allowed.
-type Rule = (&'static str, fn(&Value) -> bool, &'static str);
-
-const RULES: &[Rule] = &[
-    ("auto_map", |_| false, "it names Python code, which this program never executes"),
-    ("quantization_config", |_| false, "save the model without quantization first"),
-    ("hidden_act", |v| v == "silu" || v == "swish", "only SwiGLU (silu) is supported"),
-    ("attention_bias", is_false, NO_BIAS),
-    ("mlp_bias", is_false, NO_BIAS),
-    ("pretraining_tp", is_one, "only 1 is supported: matmuls are not split"),
-    ("partial_rotary_factor", is_one, "partial RoPE is not supported"),
-    ("attention_dropout", is_zero, "dropout is not supported; set it to 0.0 if you do not need it"),
-];
-
-fn is_false(value: &Value) -> bool {
-    value == &Value::Bool(false)
-}
-
-fn is_one(value: &Value) -> bool {
-    value.as_f64() == Some(1.0)
-}
-
-fn is_zero(value: &Value) -> bool {
-    value.as_f64() == Some(0.0)
-}
-
-/// The maximum number of characters of a value in an error.
-const MAX_SHOWN: usize = 80;

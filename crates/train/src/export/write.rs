@@ -12,7 +12,8 @@ use serde_json::{Map, Value};
 
 use super::config::{CONFIG_FILE, HfConfig};
 use super::kept::{self, KeptFile, SOURCE_ADAPTER};
-use super::shards::{INDEX_FILE, ShardLayout};
+use super::listing::INDEX_FILE;
+use super::shards::ShardLayout;
 use super::tensors::{HfTensor, Weight, weights};
 use super::tokenizer::{
     BosToken, GENERATION_CONFIG, TOKENIZER_FILE, generation_config, template_bos, tokenizer_config,

@@ -296,7 +296,7 @@ fn an_inconsistent_index_is_rejected() {
         );
     }
     let gone = |dir: &Path| std::fs::remove_file(at(dir, 1)).unwrap();
-    refused(MANY, gone, &["cannot open", "model-00002-of-", "no such file"]);
+    refused(MANY, gone, &["lacks model-00002-of-", INDEX]);
     // The same tensor in two files.
     let twice = |dir: &Path| {
         std::fs::copy(at(dir, 0), at(dir, 1)).unwrap();

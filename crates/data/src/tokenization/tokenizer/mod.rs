@@ -17,7 +17,9 @@ use serde_json::Value;
 use tokenizers::{Encoding, Model, NormalizedString, Normalizer};
 
 use self::warnings::DroppedText;
-use super::special_tokens::{LocatedToken, SpecialTokens, leading_tokens, replace_rarest};
+use super::special_tokens::{
+    LocatedToken, SpecialTokens, leading_tokens, replace_rarest, replace_reserved,
+};
 use super::token_lengths::TokenLengths;
 use super::unusable::Unusable;
 use super::word_cache::WordCache;
@@ -168,24 +170,27 @@ impl Tokenizer {
     /// or the result of [`Self::with_special_tokens`].
     pub fn extends(&self, base: &Self) -> bool {
         let added = self.inner.get_added_tokens_decoder().into_values();
-        let mut texts: Vec<_> = added.filter(|t| t.special).map(|t| t.content).collect();
+        let mut texts: Vec<_> = added.map(|token| token.content).collect();
         texts.sort();
         let extended = || base.clone().with_special_tokens(Path::new(""), &texts);
         self.is_equivalent(base) || extended().is_ok_and(|other| self.is_equivalent(&other))
     }
 
-    /// Adds those of the sorted `texts` that it lacks as special tokens, in place of its rarest
-    /// tokens. `path` is for errors.
+    /// Adds those of the sorted `texts` that it lacks as special tokens. They replace reserved
+    /// tokens that are not among `texts`, and then its rarest ones. The vocabulary keeps its size,
+    /// so every model has rows for them, and all other tokens keep their IDs. `path` is for errors.
     pub fn with_special_tokens(self, path: &Path, texts: &[String]) -> Result<Self, DataError> {
         let new: Vec<_> = texts.iter().filter(|text| self.token_id(text).is_none()).collect();
         if new.is_empty() {
             return Ok(self);
         }
         let mut json = serde_json::from_slice(&self.json).unwrap_or_default();
-        if new.len() > MAX_NEW_TOKENS || replace_rarest(&mut json, &new).is_none() {
+        let left = replace_reserved(&mut json, &new, texts).filter(|_| new.len() <= MAX_NEW_TOKENS);
+        if left.and_then(|left| replace_rarest(&mut json, left)).is_none() {
             let reason = format!(
-                "no room for {} special tokens, such as {}: each replaces a merged token, and at \
-                 most {MAX_NEW_TOKENS} can; use a template with fewer, or a larger vocabulary",
+                "no room for {} special tokens, such as {}: each replaces a reserved or a merged \
+                 token, and at most {MAX_NEW_TOKENS} can; use a template with fewer, or a larger \
+                 vocabulary",
                 new.len(),
                 new[0]
             );
