@@ -209,7 +209,7 @@ def some(value):
 
 def recipe_hash():
     """The first 15 rows of one file from the Hub, with a given tokenizer."""
-    hub = string("a/b") + string("c0") + some(string("en")) + NONE
+    hub = string("a/b") + string("c0") + string("en") + string("train") + u32(1) + string("en/b.jsonl")
     options = (u64(0) + some(string("</s>")) + FALSE + FALSE + NONE + FALSE + some(hub) + some(u64(15)) + b"\0"
                + u64(1 << 26) + some(u64(2049)) + u64(0) + some(u64(2048)) + u64(4, 7) + FALSE + FALSE)
     file = string("jsonl") + u64(77) + bytes(range(32)) + NONE

@@ -36,11 +36,9 @@ pub fn print(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(), Fa
     super::dataset_report::print(&Report::load(dir, manifest), out)?;
     let recipe = &manifest.recipe;
     out.line(format_args!("recipe       {}", recipe.hash()))?;
-    if let Some(HubSource { repository, commit, subset, split }) = &recipe.options.hub {
-        let mut text = format!("{repository}@{commit}");
-        for (name, value) in [("subset", subset), ("split", split)] {
-            text.extend(value.as_ref().map(|value| format!(", {name} {value}")));
-        }
+    if let Some(HubSource { repository, commit, subset, split, .. }) = &recipe.options.hub {
+        let mut text = format!("{repository}@{commit}, subset {subset}, split {split}");
+        text.extend(recipe.options.rows.map(|rows| format!(", at most {rows} rows")));
         out.line(format_args!("from         {}", text.escape_debug()))?;
     }
     let mut inputs = recipe.inputs.iter().zip(&manifest.documents_by_input);

@@ -139,11 +139,14 @@ impl Args {
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let text = job::LocatedText::find(&args.inputs, &args.hub.selection(), args.tokens)?;
+    let options = args.options();
+    let selection = args.hub.selection();
+    let text = job::LocatedText::find(&args.inputs, &selection, &options.text, args.tokens)?;
     if args.tokens.is_some() && text.paths == args.inputs {
-        return Err("--tokens applies only to a dataset on the Hub, named as OWNER/DATASET".into());
+        let reason = "applies only to a dataset on the Hub, named as OWNER/DATASET";
+        return Err(job::Error::invalid("--tokens", reason).into());
     }
-    let options = text.options(args.options());
+    let options = text.options(options);
     let display = PrepareDisplay::start();
     let manifest = job::prepare(&text.paths, &args.out, &options, |it| display.show(it))?;
     drop(display);

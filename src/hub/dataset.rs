@@ -8,7 +8,7 @@ use super::environment::Environment;
 use super::name::RepositoryKind;
 use super::repository::Repository;
 use super::server::HubServer;
-use super::splits::{DataFile, DatasetSplit, find_split};
+use super::splits::{DatasetSplit, find_split};
 use super::{HubError, HubName};
 
 /// One commit of a dataset, of which only the list of files need be here.
@@ -34,9 +34,8 @@ impl HubDataset {
         Ok(Self { repository, listing })
     }
 
-    /// `OWNER/DATASET@COMMIT`, which names these files forever.
-    pub fn pinned_name(&self) -> HubName {
-        self.repository.pinned_name()
+    pub fn commit(&self) -> &str {
+        &self.repository.commit
     }
 
     /// The files of a split, as the library `datasets` would find them. `None` means the default.
@@ -52,24 +51,32 @@ impl HubDataset {
         Ok(find_split(self.repository.server.name.repository(), &self.listing, subset, split)?)
     }
 
-    /// Downloads those of `files` that the cache lacks, and returns the paths of all.
+    /// Downloads those of `files` that the cache lacks, and returns the paths of all. `check_first`
+    /// can refuse them before the second arrives.
     ///
     /// # Errors
-    /// If they cannot be downloaded or stored.
-    pub fn download(&self, files: &[DataFile]) -> Result<Vec<PathBuf>, HubError> {
-        let Self { repository, .. } = self;
-        let missing = Vec::from_iter(files.iter().filter(|file| !repository.has(&file.path)));
-        // The first may have arrived in part, and is checked when it is continued.
-        check_free_space(
-            &repository.server,
-            DataFile::total_bytes(missing.iter().skip(1).copied()),
-        )?;
-        for file in missing {
-            if !repository.fetch(&file.path, file.size_bytes)? {
-                return Err(repository.server.invalid(&file.path, "is listed, but missing"));
+    /// If the commit does not have them, or they cannot be downloaded or stored.
+    pub fn download<E: From<HubError>>(
+        &self,
+        files: &[String],
+        check_first: impl FnOnce(PathBuf) -> Result<(), E>,
+    ) -> Result<Vec<PathBuf>, E> {
+        let Self { repository, listing } = self;
+        let absent = |file: &str| repository.server.invalid(file, "is missing");
+        let size = |file: &String| listing.sizes.get(file).copied().ok_or_else(|| absent(file));
+        // The first may have arrived in part, and its room is checked when it is continued.
+        let missing = files.iter().filter(|file| !repository.has(file)).skip(1);
+        check_free_space(&repository.server, missing.flat_map(size).fold(0, u64::saturating_add))?;
+        let mut check_first = Some(check_first);
+        for file in files {
+            if !repository.fetch(file, size(file)?)? {
+                return Err(absent(file).into());
+            }
+            if let Some(check) = check_first.take() {
+                check(repository.dir().join(file))?;
             }
         }
         repository.remember_revision();
-        Ok(files.iter().map(|file| repository.dir().join(&file.path)).collect())
+        Ok(files.iter().map(|file| repository.dir().join(file)).collect())
     }
 }

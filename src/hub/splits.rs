@@ -31,10 +31,6 @@ pub struct DataFile {
 }
 
 impl DataFile {
-    pub fn total_bytes<'a>(files: impl IntoIterator<Item = &'a Self>) -> u64 {
-        files.into_iter().fold(0, |sum, file| sum.saturating_add(file.size_bytes))
-    }
-
     pub fn is_compressed(&self) -> bool {
         [".parquet", ".gz", ".zst"].iter().any(|ending| self.path.ends_with(ending))
     }

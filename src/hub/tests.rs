@@ -62,7 +62,8 @@ impl TestHub {
     fn download_dataset(&self, name: &str) -> Result<String, HubError> {
         let dataset =
             HubDataset::open_in(self.environment.clone(), &HubName::parse(name).unwrap())?;
-        let paths = dataset.download(&dataset.split(None, None)?.files)?;
+        let files = Vec::from_iter(dataset.split(None, None)?.files.into_iter().map(|it| it.path));
+        let paths = dataset.download(&files, |_| Ok::<_, HubError>(()))?;
         Ok(paths.iter().map(|path| fs::read_to_string(path).unwrap()).collect())
     }
 

@@ -28,11 +28,16 @@ impl FakeHub {
     }
 
     pub fn run(&self, line: &str) -> Ran {
+        Ran::run(&mut self.command(line))
+    }
+
+    pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new(PROGRAM);
         command.args(line.split(' ')).current_dir(self.temp.path());
         command.env("HF_ENDPOINT", &self.server.endpoint).env("NO_PROXY", "127.0.0.1");
         command.env("HF_HOME", self.temp.path().join("cache"));
-        Ran::run(command.env_remove("HF_HUB_CACHE").env_remove("HF_HUB_OFFLINE"))
+        command.env_remove("HF_HUB_CACHE").env_remove("HF_HUB_OFFLINE");
+        command
     }
 
     /// The number of requests that contain `part`.
@@ -161,6 +166,20 @@ fn two_ranks_download_once_and_their_run_outlives_the_cache() {
     assert_eq!(hub.count(""), before);
     hub.run(&format!("{job} --from hub/lab/tiny --out local")).ok();
     assert_eq!(state_hash(&dir.join("tuned")), state_hash(&dir.join("local")));
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn two_jobs_download_once_where_locks_fail_or_hold_only_within_a_host() {
+    let hub = FakeHub::start();
+    let jobs = [libc::ENOSYS, 0].map(|errno| {
+        let mut command = hub.command("eval lab/tiny --logits 5");
+        crate::login_nodes::disable_locks(&mut command, errno);
+        std::thread::spawn(move || Ran::run(&mut command).ok().stdout)
+    });
+    let [first, second] = jobs.map(|job| job.join().unwrap());
+    assert_eq!(first, second);
+    assert_eq!(hub.count("GET /storage/"), 1);
 }
 
 #[test]

@@ -92,7 +92,7 @@ impl Site {
 
 /// Installs a seccomp filter under which `flock` and the locks of `fcntl` only return `errno`.
 #[allow(unsafe_code, reason = "installs the filter between fork and exec")]
-fn disable_locks(command: &mut Command, errno: i32) {
+pub fn disable_locks(command: &mut Command, errno: i32) {
     use libc::*;
     let rule = |code: u32, k: u32, jt, jf| sock_filter { code: code as u16, jt, jf, k };
     let load = |offset| rule(BPF_LD | BPF_W | BPF_ABS, offset, 0, 0);

@@ -33,6 +33,7 @@ mod golden_runs;
 mod grow;
 mod hostile_dirs;
 mod hub;
+mod hub_datasets;
 mod hugging_face;
 mod hugging_face_files;
 mod interrupted;

@@ -34,6 +34,7 @@ pub use loading::mixture::{MixtureSource, WeightedDir, mixture_hash};
 pub use loading::permutation::Permutation;
 pub use loading::repeated_text::{PASSAGE, RepeatedText};
 pub use loading::validation::{ValidationSet, open_validation_sets};
+pub use preparation::glance::{check_inputs, rows_for_text};
 pub use preparation::inputs::Preparation;
 pub use preparation::left_out::{LeftOut, MaxBadRecords, list_names};
 pub use preparation::options::{HubSource, Options, TextOptions};

@@ -16,7 +16,7 @@ use neuroshard_data::{
     self as data, CACHE_DIR, Manifest, Options, Preparation, PrepareProgress, PrepareStage, Recipe,
 };
 
-use super::names;
+use super::{names, shown_names};
 use crate::job::Error;
 use crate::progress::{self, ByteProgress};
 
@@ -27,9 +27,10 @@ pub(crate) fn prepare_cached(
     options: &Options,
     beside: &Path,
 ) -> Result<PathBuf, Error> {
-    let preparation = show_progress(inputs, |show| Preparation::new(inputs, options, show))?;
+    let shown = &shown_names(inputs, options);
+    let preparation = show_progress(shown, |show| Preparation::new(inputs, options, show))?;
     let dir = entry(beside, "", preparation.recipe());
-    fill(&dir, |draft| write(preparation, inputs, draft).map(drop))?;
+    fill(&dir, |draft| write(preparation, shown, draft).map(drop))?;
     Ok(dir)
 }
 

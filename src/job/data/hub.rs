@@ -1,12 +1,13 @@
 //! Chooses what a run takes of a dataset on the Hub: a split, its first files, and their first rows.
 //!
-//! The choice depends only on the commit and on the budget, so every machine makes the same.
+//! The choice depends only on the commit, the columns and the budget, so every machine makes the same.
+
+use std::path::PathBuf;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::units::format_si;
-use neuroshard_data::Options;
+use neuroshard_data::{self as data, HubSource, TextOptions};
 
-use super::locate::LocatedText;
 use crate::hub::{DataFile, DatasetSplit, HubDataset, HubName};
 use crate::job::Error;
 
@@ -29,39 +30,66 @@ impl HubSelection {
         };
         Err(Error::invalid(flag, "applies only to a dataset on the Hub, named as OWNER/DATASET"))
     }
+
+    /// Whether `name` with this selection can mean `source`. A branch may have moved since then.
+    pub(super) fn can_mean(&self, name: &HubName, source: &HubSource) -> bool {
+        name.repository() == source.repository
+            && name.commit().is_none_or(|commit| commit.eq_ignore_ascii_case(&source.commit))
+            && self.subset.as_ref().is_none_or(|subset| *subset == source.subset)
+            && self.split.as_ref().is_none_or(|split| *split == source.split)
+    }
 }
 
-/// What was taken of a dataset on the Hub.
+/// What is taken of a dataset on the Hub. The recipe records it.
 #[derive(Clone, Debug)]
 pub(super) struct HubSample {
-    name: HubName,
+    pub source: HubSource,
+    /// `None` for all rows of its files.
+    pub rows: Option<u64>,
 }
 
-impl HubSample {
-    /// Downloads the split, or with a budget of `tokens` as much of it as that needs.
-    pub fn choose(
-        name: &HubName,
-        selection: &HubSelection,
-        tokens: Option<u64>,
-    ) -> Result<LocatedText, Error> {
-        let dataset = HubDataset::open(name)?;
-        let mut split = dataset.split(selection.subset.as_deref(), selection.split.as_deref())?;
-        match tokens {
-            Some(tokens) => split.files.truncate(files_for(&split.files, tokens.max(MIN_TOKENS))),
-            None => check_is_small(name, &split)?,
-        }
-        let paths = dataset.download(&split.files)?;
-        Ok(LocatedText { paths, sample: Some(Self { name: dataset.pinned_name() }) })
+/// Downloads a split, or with a budget of `tokens` as much of it as that needs.
+pub(super) fn download_sample(
+    name: &HubName,
+    selection: &HubSelection,
+    text: &TextOptions,
+    tokens: Option<u64>,
+) -> Result<(HubSample, Vec<PathBuf>), Error> {
+    let dataset = HubDataset::open(name)?;
+    let mut split = dataset.split(selection.subset.as_deref(), selection.split.as_deref())?;
+    let tokens = tokens.map(|tokens| tokens.max(MIN_TOKENS));
+    match tokens {
+        Some(tokens) => split.files.truncate(files_for(&split.files, tokens)),
+        None => check_is_small(name, &split)?,
     }
+    let source = HubSource {
+        repository: name.repository().to_owned(),
+        commit: dataset.commit().to_owned(),
+        subset: split.subset,
+        split: split.name,
+        files: split.files.into_iter().map(|file| file.path).collect(),
+    };
+    let check = |path| data::check_inputs(&[path], text).map_err(Error::from);
+    let paths = dataset.download(&source.files, check)?;
+    let rows = match tokens {
+        Some(it) => data::rows_for_text(&paths, text, it.saturating_mul(TEXT_BYTES_PER_TOKEN))?,
+        None => None,
+    };
+    Ok((HubSample { source, rows }, paths))
+}
 
-    pub fn pinned_name(&self) -> String {
-        self.name.to_string()
-    }
+/// Downloads the files that a recipe has recorded, unless the cache has them.
+pub(super) fn download_recorded(source: &HubSource) -> Result<Vec<PathBuf>, Error> {
+    let pinned = pinned_name(source);
+    let name = HubName::parse(&pinned).filter(|name| name.commit().is_some());
+    let name =
+        name.ok_or_else(|| Diagnostic::new(format!("{pinned:?} is no commit on the Hub")))?;
+    HubDataset::open(&name)?.download(&source.files, |_| Ok(()))
+}
 
-    pub fn options(&self, options: Options) -> Options {
-        // The split has been chosen, whatever its files are called.
-        Options { ignore_splits: true, ..options }
-    }
+/// `OWNER/DATASET@COMMIT`.
+pub(super) fn pinned_name(source: &HubSource) -> String {
+    format!("{}@{}", source.repository, source.commit)
 }
 
 /// How many of the first `files` have at least this many `tokens`, judging by their sizes.
@@ -81,7 +109,7 @@ fn bytes_per_token(file: &DataFile) -> u64 {
 
 /// Nobody gets a download of days for leaving out a flag.
 fn check_is_small(name: &HubName, split: &DatasetSplit) -> Result<(), Diagnostic> {
-    let total_bytes = DataFile::total_bytes(&split.files);
+    let total_bytes = split.files.iter().map(|file| file.size_bytes).fold(0, u64::saturating_add);
     if total_bytes <= MAX_BYTES_WITHOUT_BUDGET {
         return Ok(());
     }
@@ -97,5 +125,7 @@ fn check_is_small(name: &HubName, split: &DatasetSplit) -> Result<(), Diagnostic
 }
 
 const MAX_BYTES_WITHOUT_BUDGET: u64 = 10_000_000_000;
+/// English has 4 to 5 with a large vocabulary. The rest covers duplicates and held-out text.
+const TEXT_BYTES_PER_TOKEN: u64 = 6;
 /// A smaller sample might not fill a sequence to train on and another to hold out.
 const MIN_TOKENS: u64 = 20_000;

@@ -4,10 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
-use neuroshard_data::Options;
+use neuroshard_data::{self as data, Options, TextOptions};
 
 use super::check_text_options;
-use super::hub::{HubSample, HubSelection};
+use super::hub::{HubSample, HubSelection, download_sample, pinned_name};
 use crate::config::GivenSettings;
 use crate::hub::{self, HubName};
 use crate::job::{Error, JobConfig};
@@ -18,11 +18,11 @@ pub(crate) struct LocatedText {
     /// Files and directories, or one prepared dataset. Empty if no text is named.
     pub paths: Vec<PathBuf>,
     /// Where the files came from, if from the Hub.
-    pub(super) sample: Option<HubSample>,
+    sample: Option<HubSample>,
 }
 
 impl JobConfig {
-    /// Finds `data`, and downloads what it needs of a dataset on the Hub. After that, the same call
+    /// Finds `data`, checks its format, and downloads what it needs from the Hub. Then the same call
     /// with [`LocatedText::pinned_names`] needs neither a network nor write access to the cache.
     pub(crate) fn locate_text(&self) -> Result<LocatedText, Error> {
         if !self.data.is_empty() {
@@ -33,7 +33,12 @@ impl JobConfig {
         }
         let settings = GivenSettings::load(self.file.as_deref(), &self.overrides)?.config;
         let set = settings.train.tokens.filter(|_| self.steps.is_none());
-        LocatedText::find(&self.data, &self.hub, self.tokens.or(set.map(|tokens| tokens as u64)))
+        let tokens = self.tokens.or(set.map(|tokens| tokens as u64));
+        let found = LocatedText::find(&self.data, &self.hub, &self.text, tokens)?;
+        if found.sample.is_none() && !self.data.is_empty() && self.prepared_dataset().is_none() {
+            data::check_inputs(&found.paths, &self.text)?;
+        }
+        Ok(found)
     }
 }
 
@@ -42,10 +47,12 @@ impl LocatedText {
     pub fn find(
         names: &[PathBuf],
         selection: &HubSelection,
+        text: &TextOptions,
         tokens: Option<u64>,
     ) -> Result<Self, Error> {
         if let Some(name) = only_hub_dataset(names)? {
-            return HubSample::choose(&name, selection, tokens);
+            let (sample, paths) = download_sample(&name, selection, text, tokens)?;
+            return Ok(Self { paths, sample: Some(sample) });
         }
         selection.check_is_unused()?;
         Ok(Self { paths: names.to_vec(), sample: None })
@@ -54,26 +61,25 @@ impl LocatedText {
     /// Names for the same text that do not depend on what happens on the Hub later.
     pub fn pinned_names(&self) -> Vec<PathBuf> {
         match &self.sample {
-            Some(sample) => vec![sample.pinned_name().into()],
+            Some(sample) => vec![pinned_name(&sample.source).into()],
             None => self.paths.clone(),
         }
     }
 
     /// `options`, with what the origin of the text adds to them.
     pub fn options(&self, options: Options) -> Options {
-        match &self.sample {
-            Some(sample) => sample.options(options),
-            None => options,
-        }
+        let Some(HubSample { source, rows }) = self.sample.clone() else { return options };
+        // The split has been chosen, whatever its files are called.
+        Options { hub: Some(source), rows, ignore_splits: true, ..options }
     }
 }
 
-/// `path` as the name of a dataset on the Hub. An existing path wins, and a name that ends like a
-/// file is taken for a mistyped path, unless it has a revision.
+/// `path` as the name of a dataset on the Hub. An existing path wins. A name that ends like a file
+/// or starts like a run is taken for a mistyped path, unless it has a revision.
 pub(crate) fn hub_dataset(path: &Path) -> Option<HubName> {
     let text = path.to_str()?;
-    let is_like_file = !text.contains('@') && hub::is_data_file(text);
-    HubName::from_path(path).filter(|_| !is_like_file && !files::exists(path))
+    let is_like_path = !text.contains('@') && (hub::is_data_file(text) || path.starts_with("runs"));
+    HubName::from_path(path).filter(|_| !is_like_path && !files::exists(path))
 }
 
 /// The dataset on the Hub that `names` consist of, if they have one.

@@ -18,6 +18,7 @@ use neuroshard_train::checkpoint;
 
 use self::cache::prepare_cached;
 pub use self::hub::HubSelection;
+use self::locate::only_hub_dataset;
 pub(crate) use self::locate::{LocatedText, hub_dataset};
 pub use self::reports::NamedReport;
 pub(crate) use self::reports::dataset_reports;
@@ -85,7 +86,10 @@ impl JobConfig {
     /// Checks that `data` is still the text of the resumed run with these `settings`, and restores
     /// its dataset if that has been deleted.
     pub(super) fn find_resumed_data(&self, settings: &mut RunConfig) -> Result<(), Error> {
-        if self.data.is_empty() {
+        if only_hub_dataset(&self.data)?.is_none() {
+            self.hub.check_is_unused()?;
+        }
+        if self.data.is_empty() && !has_lost_hub_dataset(settings) {
             let RunConfig { data, model, train, run, .. } = settings;
             check_text_options(&self.text, data.dir.as_deref())?;
             return restore_stories(data, model, train, &run.dir);
@@ -105,17 +109,26 @@ impl JobConfig {
         let is_deleted = !data::is_prepared(own);
         let recipe = if is_deleted { Recipe::load(run)? } else { Manifest::load(own)?.recipe };
         check_same_text_options(&self.text, &recipe)?;
+        let changed = || Error::TextChanged { run: run.clone(), data: names(&self.data) };
+        let paths = match (only_hub_dataset(&self.data)?, &recipe.options.hub) {
+            (None, _) if !self.data.is_empty() => self.data.clone(),
+            (Some(name), Some(source)) if !self.hub.can_mean(&name, source) => {
+                return Err(changed());
+            }
+            (_, Some(source)) if is_deleted => hub::download_recorded(source)?,
+            // A commit cannot change, so its files need not be here.
+            (_, Some(_)) => return Ok(()),
+            (_, None) => return Err(changed()),
+        };
         // The model that the run started from may be gone, but its checkpoints have the tokenizer.
         let newest = if is_deleted { newest_checkpoint(run)? } else { None };
         let tokenizer = newest.as_ref().map_or(own, |(path, _)| path).join(TOKENIZER_FILE);
-        let inputs = &self.data;
+        let inputs = &shown_names(&paths, &recipe.options);
         let preparation = cache::show_progress(inputs, |show| {
-            Preparation::from_recipe(&recipe, inputs, Some(&tokenizer), None, show)
+            Preparation::from_recipe(&recipe, &paths, Some(&tokenizer), None, show)
         });
         let preparation = preparation.map_err(|error| match error {
-            DataError::OtherInput { .. } => {
-                Error::TextChanged { run: run.clone(), data: names(inputs) }
-            }
+            DataError::OtherInput { .. } => changed(),
             error => error.into(),
         })?;
         if is_deleted {
@@ -168,6 +181,13 @@ impl JobConfig {
         let options = options_for_text(tokenizer, settings.model.vocab, seq_len);
         Ok(Options { text: self.text.clone(), ..options })
     }
+}
+
+/// Whether the run's dataset has been deleted, and came from the Hub. Its recipe then names its text.
+fn has_lost_hub_dataset(settings: &RunConfig) -> bool {
+    let is_deleted = |dir| cache::contains(dir) && !data::is_prepared(dir);
+    settings.data.dir.as_deref().is_some_and(is_deleted)
+        && Recipe::load(&settings.run.dir).is_ok_and(|recipe| recipe.options.hub.is_some())
 }
 
 /// Prepares the deleted dataset of a `run` again. It must have the `hash` of its checkpoints.
@@ -230,6 +250,11 @@ fn tokenizer_of(flag: &str, model: &Path) -> Result<PathBuf, Error> {
 /// The hash of the dataset that a checkpoint was trained on.
 fn trained_on(manifest: &checkpoint::Manifest) -> &str {
     manifest.plan.get("data").map_or("", String::as_str)
+}
+
+/// What the user calls the files `paths`: not by their place in the Hub's cache.
+fn shown_names(paths: &[PathBuf], options: &Options) -> Vec<PathBuf> {
+    options.hub.as_ref().map_or_else(|| paths.to_vec(), |it| vec![it.repository.clone().into()])
 }
 
 /// The first few paths, for a message.

@@ -215,7 +215,7 @@ impl Input {
     }
 
     /// Calls `push` with each record and its line or row number.
-    pub(super) fn read_records(
+    pub fn read_records(
         &self,
         mut push: impl FnMut(Result<(u64, Value), BadRecord>) -> Result<(), DataError>,
     ) -> Result<(), DataError> {

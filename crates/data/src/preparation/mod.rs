@@ -2,6 +2,7 @@
 
 pub(crate) mod attribution;
 pub(crate) mod encode;
+pub(crate) mod glance;
 pub(crate) mod inputs;
 pub(crate) mod left_out;
 pub(crate) mod options;

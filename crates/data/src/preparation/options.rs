@@ -90,10 +90,12 @@ pub struct HubSource {
     pub repository: String,
     /// The full hash of the commit.
     pub commit: String,
-    /// The subset, which the Hub also calls a config, if one was chosen.
-    pub subset: Option<String>,
-    /// The split, if one was chosen.
-    pub split: Option<String>,
+    /// The subset, which the Hub also calls a config.
+    pub subset: String,
+    /// The split.
+    pub split: String,
+    /// The paths in the repository of the files that were taken, in order.
+    pub files: Vec<String>,
 }
 
 impl Default for Options {

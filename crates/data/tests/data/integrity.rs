@@ -315,8 +315,8 @@ fn golden_manifest() -> Manifest {
         licence: "CC0-1.0".into(),
         source: "caf\u{e9}".into(),
     };
-    let subset = Some("en".into());
-    let hub = HubSource { repository: "a/b".into(), commit: "c0".into(), subset, split: None };
+    let [repository, commit, subset, split] = ["a/b", "c0", "en", "train"].map(String::from);
+    let hub = HubSource { repository, commit, subset, split, files: vec!["en/b.jsonl".into()] };
     let options = Options {
         end_token: Some("</s>".into()),
         hub: Some(hub),

@@ -43,7 +43,8 @@ fn pair() -> TextOptions {
 
 /// The default options, and each option changed.
 fn variants(info: PathBuf) -> Vec<Options> {
-    let hub = HubSource { repository: "a/b".into(), commit: "c".into(), subset: None, split: None };
+    let [repository, commit, subset, split] = ["a/b", "c", "en", "train"].map(String::from);
+    let hub = HubSource { repository, commit, subset, split, files: vec!["a.jsonl".into()] };
     // Without a rest pattern, a new option does not compile until it has a variant here.
     let Options {
         vocab_size: _,

@@ -259,8 +259,9 @@ impl GenesisConfig {
         }
         let tokenizer = model.and_then(|model| model.tokenizer.clone());
         let options = options_for_text(tokenizer, genesis.model.vocab, Some(genesis.train.seq_len));
-        let text =
-            LocatedText::find(&self.data, &self.hub, genesis.train.tokens.map(|it| it as u64))?;
+        let budget = self.given("train", "tokens")?.or(self.given("federation", "tokens")?);
+        let tokens = budget.and_then(|text| text.parse::<f64>().ok()).map(|tokens| tokens as u64);
+        let text = LocatedText::find(&self.data, &self.hub, &options.text, tokens)?;
         let prepare = || PreparedText::new(&text.paths, node, &text.options(options), observer);
         let prepared = (!text.paths.is_empty()).then(prepare).transpose()?;
         let dataset = prepared.as_ref().map(|text| text.dir.clone()).or(genesis.data.dir.take());
