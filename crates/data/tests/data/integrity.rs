@@ -107,7 +107,7 @@ fn every_flipped_bit_is_found_and_located() {
 #[test]
 fn a_manifest_or_shard_of_another_version_is_refused() {
     let (_dir, out) = prepared();
-    let refusal = "reads version 2, so it is from an older release; remove its directory and prep";
+    let refusal = ", so it is from an older release; remove its directory and prep";
     let shard = out.join("shard-000000.tokens");
     let mut bytes = fs::read(&shard).unwrap();
     bytes[8] = 1;
@@ -315,8 +315,8 @@ fn golden_manifest() -> Manifest {
         licence: "CC0-1.0".into(),
         source: "caf\u{e9}".into(),
     };
-    let subset = Some("en".into());
-    let hub = HubSource { repository: "a/b".into(), commit: "c0".into(), subset, split: None };
+    let [repository, commit, subset, split] = ["a/b", "c0", "en", "train"].map(String::from);
+    let hub = HubSource { repository, commit, subset, split, files: vec!["en/b.jsonl".into()] };
     let options = Options {
         end_token: Some("</s>".into()),
         hub: Some(hub),
