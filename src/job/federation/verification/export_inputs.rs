@@ -115,7 +115,8 @@ impl ArchivedExport<'_> {
         let prepared = check_datasets(self.named, &claimed, parent_tokenizer, scratch, report)?;
         for ((number, dataset), dir) in (1..).zip(datasets).zip(prepared) {
             let Some(dir) = dir else { continue };
-            let manifest = Manifest { signed: dataset.manifest.signed, ..Manifest::load(&dir)? };
+            let manifest =
+                Manifest { signed: dataset.manifest.signed.clone(), ..Manifest::load(&dir)? };
             let archived = match dataset.bundle {
                 Some(id) => self.history.open_bundle(id)?,
                 None => Bundle::from_dataset(&dataset.dir, &dataset.manifest)?,
