@@ -1,5 +1,6 @@
 //! The human-readable status, shared by the dashboard and `status`.
 
+use neuroshard_base::event::Event;
 use neuroshard_base::units::{format_duration, format_si};
 pub use neuroshard_page::{Fact, Severity};
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};

@@ -100,7 +100,7 @@ impl FederationRecord {
 
 impl NodeStatus {
     /// The standing of the member on a seat. The ledger deletes a removed member after a while.
-    pub(super) fn standing(&self, seat: Seat) -> Standing {
+    pub(in crate::node::status) fn standing(&self, seat: Seat) -> Standing {
         let member = self.members.iter().find(|member| member.seat == seat);
         member.map_or(Standing::Removed, |member| member.standing)
     }
