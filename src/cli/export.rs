@@ -70,6 +70,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     {
         tracing::warn!("{warning}");
     }
+    if let Some(why) = manifest.audit_obstacle() {
+        tracing::warn!("no audit of this export on other hardware can pass, because {why}");
+    }
     if !args.json {
         print_summary(args, &model, &manifest, summary, out)?;
         return Ok(CommandStatus::Done);

@@ -13,7 +13,8 @@ use crate::job::{self, Check, PathKind, TrustAnchor, Verification, VerifyOutcome
 #[command(after_help = AFTER_HELP)]
 pub struct Args {
     /// A run, checkpoint, model, dataset, member's directory, archive, exported chain, fraud proof,
-    /// inclusion proof, genesis file or invitation.
+    /// inclusion proof, genesis file or invitation. A model may be OWNER/MODEL on the Hub.
+    #[arg(value_parser = super::volunteer_dir::path_or_volunteer())]
     path: PathBuf,
     /// What you got from a source that you trust: a run's `chain` or state hash, the hash of an
     /// export's manifest or of another model's weights, a dataset's root or signer, or
@@ -31,6 +32,7 @@ const AFTER_HELP: &str = "\
 Examples:
   neuroshard verify runs/book
   neuroshard verify data/books
+  neuroshard verify OWNER/MODEL --trust HASH
 
 This checks whatever has a hash, and says what it has not checked. It trains nothing. To replay the
 work itself, use `neuroshard audit`.
@@ -85,7 +87,7 @@ fn print(found: &Verification, is_verbose: bool, out: &mut Stdout) -> Result<(),
     }
     let verdict = match found.outcome() {
         VerifyOutcome::Verified if found.kind == PathKind::FraudProof => "the fraud is proven",
-        VerifyOutcome::Verified => "it passes",
+        VerifyOutcome::Verified => "the checks above hold; this is not an audit",
         VerifyOutcome::Invalid => "it FAILS",
         VerifyOutcome::NotCovered | VerifyOutcome::Inconclusive => "no verdict",
     };

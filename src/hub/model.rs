@@ -4,7 +4,7 @@
 //! [`HubSnapshot::open`] fetches the small files, and [`HubSnapshot::download`] the weights that
 //! its [`HfListing`] chooses.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use neuroshard_base::diagnostic::Diagnostic;
@@ -66,6 +66,14 @@ impl HubSnapshot {
         HfListing::new(self.dir(), self.files.iter().cloned())
     }
 
+    /// The bytes of every file, by its path. `None` from a mirror that does not list them.
+    ///
+    /// # Errors
+    /// If the list is neither in the cache nor within reach.
+    pub fn file_sizes(&self) -> Result<Option<BTreeMap<String, u64>>, HubError> {
+        Ok(self.repository.list()?.map(|listing| listing.sizes))
+    }
+
     /// Downloads those of `files` that the cache lacks.
     ///
     /// # Errors
@@ -108,7 +116,11 @@ impl HubSnapshot {
         Ok(())
     }
 
-    fn fetch(&self, file: &str, max_bytes: u64) -> Result<(), HubError> {
+    /// Downloads `file` unless the cache has it.
+    ///
+    /// # Errors
+    /// Also if it has more than `max_bytes`.
+    pub fn fetch(&self, file: &str, max_bytes: u64) -> Result<(), HubError> {
         if self.repository.fetch(file, max_bytes)? {
             return Ok(());
         }

@@ -143,11 +143,11 @@ impl Error {
     /// The model at `path` has no manifest to check it against.
     pub(crate) fn no_manifest(path: &Path) -> Self {
         Diagnostic::new(format!(
-            "{} has no manifest on this machine. A model that NeuroShard has exported comes with \
+            "{} has no manifest. A model that NeuroShard has exported comes with \
              provenance.json, or with NAME.gguf.provenance.json",
             path.display()
         ))
-        .with_remedy("download all of its files")
+        .with_remedy("ask its author for that file")
         .into()
     }
 }

@@ -65,7 +65,7 @@ pub use inspect::{
     Check, PathKind, RunState, RunStatus, TrustAnchor, Verification, VerifyOutcome, verify,
 };
 pub(crate) use inspect::{
-    HuggingFaceSummary, list_directory, pool_directory, read_inclusion_proof,
+    FoundExport, HuggingFaceSummary, list_directory, pool_directory, read_inclusion_proof,
 };
 pub use model::{
     AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,

@@ -5,7 +5,6 @@ use std::process::Command;
 
 use neuroshard::job::Model;
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
 use crate::fine_tuning::pretrained;
 use crate::process::{PROGRAM, Ran, shell, state_hash};
@@ -194,16 +193,6 @@ fn an_export_does_not_depend_on_what_else_is_in_the_cache() {
     fs::write(snapshot.join("trainer_state.json"), "{}").unwrap();
     hub.run("export lab/tiny second").ok();
     assert!(!hub.temp.path().join("second/trainer_state.json").exists());
-}
-
-#[test]
-fn the_hash_of_a_manifest_is_not_taken_for_that_of_the_weights() {
-    let _transcript = Transcript::start();
-    let hub = FakeHub::start();
-    hub.run("eval lab/tiny --logits 5").ok();
-    let manifest = fs::read(hub.temp.path().join("hub/lab/tiny/provenance.json")).unwrap();
-    let hash = neuroshard::job::Hash(Sha256::digest(manifest).into());
-    hub.run(&format!("verify lab/tiny --trust {hash}")).refused(2);
 }
 
 #[test]

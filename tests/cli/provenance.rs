@@ -45,7 +45,8 @@ pub fn forge(dir: &Path, edit: impl FnOnce(&Path, &mut Value)) {
     let mut manifest = read_manifest(&forged);
     fs::remove_file(forged.join("provenance.json")).unwrap();
     edit(&forged, &mut manifest);
-    for entry in fs::read_dir(&forged).unwrap().map(Result::unwrap) {
+    let entries = fs::read_dir(&forged).unwrap().map(Result::unwrap);
+    for entry in entries.filter(|entry| entry.file_name() != "README.md") {
         let bytes = fs::read(entry.path()).unwrap();
         manifest["files"][entry.file_name().to_str().unwrap()] =
             json!({ "size_bytes": bytes.len(), "sha256": Hash(Sha256::digest(&bytes).into()) });
@@ -287,7 +288,7 @@ fn a_private_run_reveals_only_its_rounded_guarantee() {
     let _transcript = Transcript::start();
     let temp = pretrained(&["privacy.epsilon=8", "privacy.delta=0.000321"]);
     let dir = temp.path();
-    run(dir, "export r hf").ok();
+    run(dir, "export r hf").warned();
     let manifest = read_manifest(&dir.join("hf"));
     assert_eq!(manifest["origin"], json!({ "private": { "parent": null } }));
     assert_eq!(manifest["lineage"]["privacy"], json!({ "epsilon": 8.0, "delta": 0.001 }));
@@ -324,8 +325,8 @@ fn a_hostile_manifest_chooses_no_file_and_exhausts_no_memory() {
     forge(dir, |_, manifest| manifest["gguf_name"] = "../stolen".into());
     run(dir, audit).refused(2);
     forge(dir, |_, it| it["files"]["../hf/config.json"] = it["files"]["config.json"].clone());
-    fs::remove_file(dir.join("forged/README.md")).unwrap();
-    std::os::unix::fs::symlink("/dev/zero", dir.join("forged/README.md")).unwrap();
+    fs::remove_file(dir.join("forged/tokenizer.json")).unwrap();
+    std::os::unix::fs::symlink("/dev/zero", dir.join("forged/tokenizer.json")).unwrap();
     run(dir, "verify forged").refused(1);
     fs::File::create(dir.join("forged/provenance.json")).unwrap().set_len(1 << 40).unwrap();
     run(dir, audit).refused(2);

@@ -41,7 +41,7 @@ fn features(dir: &Path) -> Vec<Change> {
         "sliding_window": 4096});
     let mut all = vec![
         (CONFIG, mistral),
-        (CONFIG, json!({"unknown": {"z": [1, null], "a": 0.1}, "max_position_embeddings": 512})),
+        (CONFIG, json!({"id2label": {"0": "a"}, "max_position_embeddings": 512})),
         (CONFIG, json!({"rope_scaling": yarn, "rope_parameters": null})),
         (CONFIG, json!({"eos_token_id": [0, 7], "top_k": 20})),
         (GENERATION, json!({"eos_token_id": [0, 7, 8], "temperature": 0.5, "top_k": 20})),
@@ -54,12 +54,12 @@ fn features(dir: &Path) -> Vec<Change> {
         ("additional_chat_templates/rag.jinja", named("documents").into()),
         ("README.md", "---\nlicense: mit\n---\nThe card of the source.\n".into()),
     ];
-    let texts = ["LICENSE", "LICENSE-MODEL", "Notice", "merges.txt", "tokenizer.model.v3"];
+    let texts = ["LICENSE", "LICENSE-MODEL", "Notice", "merges.txt", "tokenizer.model"];
     all.extend(texts.map(|name| (name, format!("the text of {name}").into())));
     all
 }
 
-fn apply(dir: &Path, changes: &[Change]) {
+pub fn apply(dir: &Path, changes: &[Change]) {
     for (name, change) in changes {
         let path = dir.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -75,7 +75,7 @@ fn apply(dir: &Path, changes: &[Change]) {
     }
 }
 
-fn read(path: &Path) -> Value {
+pub fn read(path: &Path) -> Value {
     serde_json::from_slice(&fs::read(path).unwrap()).unwrap()
 }
 
@@ -159,7 +159,7 @@ fn check_round_trips(parent: &Path, changes: &[Change]) {
 }
 
 #[test]
-fn an_export_has_every_file_and_key_of_its_source() {
+fn an_export_has_every_known_file_and_key_of_its_source() {
     let temp = chat_model();
     let dir = temp.path();
     let mut all = features(dir);

@@ -10,10 +10,15 @@ use super::{Args, ReportPrinter, on_ranks};
 use crate::cli::output::Stdout;
 use crate::cli::progress::SlowNotice;
 use crate::cli::{CommandStatus, Failure, federation};
-use crate::job::{ExportAudit, ExportAuditOptions, PathKind, Rank, TrustAnchor};
+use crate::job::{ExportAudit, ExportAuditOptions, FoundExport, PathKind, Rank, TrustAnchor};
 
-pub fn run(args: &Args, kind: PathKind, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let audit = ExportAudit::open(&args.path)?;
+pub fn run(args: &Args, found: FoundExport, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    if args.from.is_some() && found.base.is_some() {
+        return Err("--from: BASE+ADAPTER names the parent already; leave out one of them".into());
+    }
+    let args = &Args { from: args.from.clone().or(found.base.clone()), ..args.clone() };
+    let kind = found.kind;
+    let audit = ExportAudit::new(found)?;
     let hash = audit.manifest_hash();
     let allowed =
         ["--data", "--from", "--tokenizer", "--chat-template", "--all", "--trust", "--ranks"];

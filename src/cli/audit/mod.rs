@@ -13,13 +13,14 @@ use super::output::Stdout;
 use super::settings::key_of;
 use super::verify::parse_trust;
 use super::{CommandStatus, Failure, ranks};
-use crate::job::{NamedInputs, PathKind, Rank, TrustAnchor};
+use crate::job::{Error, FoundExport, NamedInputs, PathKind, Rank, TrustAnchor};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Args {
     /// An export, a run, a member's directory, a federation's archive, or a saved response of the
-    /// server. `-` reads a response from standard input.
+    /// server. `-` reads a response from standard input. An export may be OWNER/MODEL on the Hub.
+    #[arg(value_parser = super::volunteer_dir::path_or_volunteer())]
     pub path: PathBuf,
     /// Replay the work that contains this step of a run, or this round of a federation. Default: a
     /// random part.
@@ -97,6 +98,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 fn audit(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    if let Some(found) = FoundExport::find(&args.path)? {
+        return export::run(args, found, out);
+    }
     let kind = args.kind()?;
     match kind {
         PathKind::Run => {
@@ -113,7 +117,7 @@ fn audit(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             super::federation::audit::run(args, kind, None, out)
         }
         PathKind::HuggingFaceModel | PathKind::Adapter | PathKind::Gguf => {
-            export::run(args, kind, out)
+            Err(Error::no_manifest(&args.path).into())
         }
         PathKind::Completion => {
             args.allow_only(kind, &["--model"])?;

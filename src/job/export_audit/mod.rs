@@ -7,20 +7,21 @@
 mod inputs;
 mod settings;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::{Diagnose, OtherVersion};
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
 use neuroshard_train::checkpoint::ARITHMETIC;
-use neuroshard_train::export::{BaseModelName, DEFAULT_FILE_BYTES, KeptFile};
+use neuroshard_train::export::{BaseModelName, DEFAULT_FILE_BYTES};
 use neuroshard_train::train::provenance::{
-    CARD_FILE, ExportLocation, ExportManifest, Lineage, ModelOrigin, RunOrigin,
+    ExportLocation, ExportManifest, Lineage, ModelOrigin, RunOrigin,
 };
 
 use self::inputs::InputSearch;
 use super::audit::find_parent;
+use super::inspect::FoundExport;
 use super::model::ConvertedRun;
 use super::run_audit::describe_steps;
 use super::{
@@ -32,7 +33,7 @@ use crate::progress;
 /// An export with its manifest, ready to [`replay`](Self::replay).
 #[derive(Debug)]
 pub struct ExportAudit {
-    path: PathBuf,
+    export: FoundExport,
     pub(crate) manifest: ExportManifest,
 }
 
@@ -48,17 +49,18 @@ pub struct ExportAuditOptions {
 }
 
 impl ExportAudit {
-    /// Reads the manifest of the directory or GGUF file `path`.
+    /// Reads the manifest of the model `name`: a directory, a GGUF file, or `OWNER/MODEL[@REVISION]`
+    /// on the Hub, whose files it downloads.
     ///
     /// # Errors
     /// If it has none, or that is malformed or from another version of the arithmetic.
-    pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
-        let path = path.as_ref();
-        let location = ExportLocation::new(path);
-        if !location.has_manifest() {
-            return Err(Error::no_manifest(path));
-        }
-        let manifest = location.read_manifest()?;
+    pub fn open(name: impl AsRef<Path>) -> Result<Self, Error> {
+        let name = name.as_ref();
+        Self::new(FoundExport::find(name)?.ok_or_else(|| Error::no_manifest(name))?)
+    }
+
+    pub(crate) fn new(export: FoundExport) -> Result<Self, Error> {
+        let manifest = export.location.read_manifest()?;
         if let Err(versions) = OtherVersion::check(manifest.arithmetic, ARITHMETIC) {
             let remedy = format!("audit it with neuroshard {:?}", manifest.program);
             return Err(versions
@@ -67,7 +69,7 @@ impl ExportAudit {
                 .with_remedy(remedy)
                 .into());
         }
-        Ok(Self { path: path.to_owned(), manifest })
+        Ok(Self { export, manifest })
     }
 
     /// The hash of the manifest, which commits to the whole export.
@@ -118,12 +120,19 @@ impl ExportAudit {
     /// for them.
     pub(crate) fn start_report(&self) -> Result<AuditReport, Error> {
         let mut report = AuditReport::new(AuditSubject::Export);
+        let FoundExport { location, repository, .. } = &self.export;
+        if let Some(repository) = repository {
+            report.fact("repository", repository);
+        }
         report.fact("manifest", self.manifest_hash().to_string());
         report.fact("format", describe_format(&self.manifest));
         if self.manifest.export == ExportFormat::Adapter {
             report.limit(BASE_MAY_CHANGE);
         }
-        for difference in ExportLocation::new(&self.path).compare_files(&self.manifest)? {
+        if location.is_one_file() {
+            report.limit(ONE_FILE);
+        }
+        for difference in location.compare_files(&self.manifest)? {
             report.different(FILES, difference);
         }
         Ok(report)
@@ -186,7 +195,7 @@ impl ExportAudit {
         own: &BaseModelName,
         report: &mut AuditReport,
     ) -> Result<Option<BaseModelName>, Error> {
-        let base = BaseModelName::from_adapter(&self.path)?;
+        let base = BaseModelName::from_adapter(self.export.location.path())?;
         let name = match (&base.base_model_name_or_path, &base.revision) {
             _ if base == *own => return Ok(None),
             (Some(name), Some(revision)) => format!("{name}@{revision}"),
@@ -214,14 +223,7 @@ impl ExportAudit {
         let out = scratch.path().join(claimed.gguf_name.as_deref().unwrap_or("export"));
         let origin = claimed.origin.clone();
         write(&out, ExportManifest::new(claimed.export, claimed.profile, origin, lineage))?;
-        let mut derived = ExportLocation::new(&out).read_manifest()?;
-        let is_spare = |name: &String, _: &mut _| {
-            claimed.gguf_name.is_none() && !claimed.files.contains_key(name) && is_optional(name)
-        };
-        let spare = Vec::from_iter(derived.files.extract_if(.., is_spare).map(|(name, _)| name));
-        if !spare.is_empty() {
-            report.fact("left out", format!("{} of the parent", spare.join(", ")));
-        }
+        let derived = ExportLocation::new(&out).read_manifest()?;
         for (name, file) in &derived.files {
             if claimed.files.get(name) != Some(file) {
                 report.different(FILES, format!("{name} is not what the replay gives"));
@@ -265,12 +267,6 @@ fn describe_format(manifest: &ExportManifest) -> String {
     text
 }
 
-/// Whether one copy of a parent model may have this file and another not, such as notes or a log.
-pub(super) fn is_optional(name: &str) -> bool {
-    let is_auxiliary = KeptFile::from_checkpoint(name, Vec::new()).is_some();
-    is_auxiliary && name != CARD_FILE && !KeptFile::is_essential(name)
-}
-
 /// A place for large files that all ranks can see, unless the working directory is read-only.
 pub(super) fn create_scratch() -> Result<ConvertedRun, files::Error> {
     ConvertedRun::create_in(".".as_ref())
@@ -280,5 +276,7 @@ pub(super) fn create_scratch() -> Result<ConvertedRun, files::Error> {
 const FILES: &str = "the files";
 const PRIVATE: &str = "its steps were private, and nobody can replay them without their data and \
                        their noise";
+const ONE_FILE: &str = "This covers one file. llama.cpp also reads those beside it, if it is given \
+                        their directory or repository.";
 const BASE_MAY_CHANGE: &str = "transformers loads the newest revision of an adapter's base model, \
                                which may not be the audited one.";

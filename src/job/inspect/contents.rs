@@ -51,6 +51,7 @@ pub(super) fn verify_dataset(
         Ok(()) => {
             let extent = format!("{} tokens", manifest.tokens);
             found.add(Verified, format!("{extent}: every byte matches the root"));
+            found.add(NotCovered, "that its tokens follow from the files that it lists");
         }
         Err(error) => found.add_damage(dir, error),
     }

@@ -1,54 +1,143 @@
-//! Verifies the files of an export against its manifest.
+//! Finds the export that a model's name stands for, and verifies its files against its manifest.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_train::train::provenance::{ExportLocation, ExportManifest, ModelOrigin};
+use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::error_chain::abbreviate;
+use neuroshard_train::export::{BaseModelName, HfPart};
+use neuroshard_train::train::provenance::{
+    ExportFormat, ExportLocation, ExportManifest, ModelOrigin,
+};
 
 use super::VerifyOutcome::{Invalid, NotCovered, Verified};
 use super::{PathKind, Verification};
+use crate::hub::{HubName, HubSnapshot};
+use crate::job::model::split_at_plus;
 use crate::job::{Error, command_line};
 
-pub(super) fn verify_export(
-    path: &Path,
-    trusted: Option<Hash>,
-    found: &mut Verification,
-) -> Result<(), Error> {
-    let location = ExportLocation::new(path);
-    if !location.has_manifest() {
-        return Err(Error::no_manifest(path));
-    }
-    let read = location.read_manifest();
-    let Ok(manifest) = read.map_err(|error| found.add_damage(&location.manifest_path(), error))
-    else {
-        return Ok(());
-    };
-    let hash = manifest.hash();
-    found.add_fact("manifest", hash);
-    add_claims(&manifest, found);
-    let differences = location.compare_files(&manifest)?;
-    if differences.is_empty() {
-        found.add(Verified, format!("all {} files match the manifest", manifest.files.len()));
-    }
-    for difference in differences {
-        found.add(Invalid, difference);
-    }
-    match trusted {
-        Some(trusted) if trusted == hash => {
-            found.add(Verified, "the manifest has the trusted hash")
+/// A model that has a manifest, with its files on this machine.
+#[derive(Debug)]
+pub(crate) struct FoundExport {
+    pub location: ExportLocation,
+    pub kind: PathKind,
+    /// `OWNER/MODEL@COMMIT`, if it is on the Hub.
+    pub repository: Option<String>,
+    /// The first part of the name `BASE+ADAPTER`.
+    pub base: Option<PathBuf>,
+}
+
+impl FoundExport {
+    /// Resolves a path, `OWNER/MODEL[@REVISION]` or `BASE+ADAPTER`. `None` if that is no export.
+    /// From the Hub, it downloads the files in the manifest, but not an adapter's base model.
+    pub fn find(name: &Path) -> Result<Option<Self>, Error> {
+        if name.exists() {
+            return Self::find_local(name);
         }
-        Some(trusted) => found.add(Invalid, format!("the hash of the manifest is not {trusted}")),
-        None => found.add(NotCovered, UNSIGNED),
+        if let Some((base, adapter)) = split_at_plus(name) {
+            let found = Self::find(adapter)?.filter(|it| it.kind == PathKind::Adapter);
+            return Ok(found.map(|it| Self { base: Some(base.to_owned()), ..it }));
+        }
+        HubName::from_path(name).map_or(Ok(None), |name| Self::download(&name))
     }
-    if found.kind == PathKind::Adapter {
-        found.add(NotCovered, "the adapter's base model");
+
+    fn find_local(path: &Path) -> Result<Option<Self>, Error> {
+        let kind = PathKind::detect(path)?;
+        let location = match kind {
+            PathKind::Gguf => Some(ExportLocation::new(path)).filter(|it| it.has_manifest()),
+            PathKind::HuggingFaceModel | PathKind::Adapter | PathKind::Directory => {
+                ExportLocation::find_in(path, None)?
+            }
+            _ => None,
+        };
+        let part = if kind == PathKind::Adapter { HfPart::Adapter } else { HfPart::Model };
+        Ok(location.map(|location| Self::new(location, part, None)))
     }
-    let remedy = match manifest.audit_arguments() {
-        Some(rest) => command_line([&["audit", &*path.to_string_lossy()], &rest[..]].concat()),
-        None => "its steps were private, so nobody can replay them".to_owned(),
-    };
-    found.add(NotCovered, format!("that the model was made as the manifest claims: {remedy}"));
-    Ok(())
+
+    fn download(name: &HubName) -> Result<Option<Self>, Error> {
+        let snapshot = HubSnapshot::open(name)?;
+        let listing = snapshot.listing();
+        let Some(location) = ExportLocation::find_in(snapshot.dir(), Some(listing.names()))? else {
+            return Ok(None);
+        };
+        let Some(sizes) = snapshot.file_sizes()? else {
+            let why = format!("the server does not list the files of {name}, so some may be added");
+            let remedy = "set HF_ENDPOINT to another, or name a directory with a complete copy";
+            return Err(Diagnostic::new(why).with_remedy(remedy).into());
+        };
+        let in_repository =
+            |path: &Path| path.file_name().unwrap_or_default().display().to_string();
+        snapshot.fetch(&in_repository(&location.manifest_path()), ExportManifest::MAX_BYTES)?;
+        // A damaged manifest is reported when it is read again, and a wrong size as a change.
+        for (mut file, claimed) in location.read_manifest().into_iter().flat_map(|it| it.files) {
+            if location.is_gguf() {
+                file = in_repository(location.path());
+            }
+            if sizes.get(&file) == Some(&claimed.size_bytes) {
+                snapshot.fetch(&file, claimed.size_bytes)?;
+            }
+        }
+        let repository = Some(snapshot.pinned_name().to_string());
+        Ok(Some(Self::new(location, listing.main_part(), repository)))
+    }
+
+    fn new(location: ExportLocation, part: HfPart, repository: Option<String>) -> Self {
+        let kind = match part {
+            _ if location.is_gguf() => PathKind::Gguf,
+            HfPart::Model => PathKind::HuggingFaceModel,
+            HfPart::Adapter => PathKind::Adapter,
+        };
+        Self { location, kind, repository, base: None }
+    }
+
+    /// Checks its files. The user has called it `name`.
+    pub(super) fn verify(
+        &self,
+        name: &Path,
+        trusted: Option<Hash>,
+        found: &mut Verification,
+    ) -> Result<(), Error> {
+        let location = &self.location;
+        let read = location.read_manifest();
+        let Ok(manifest) = read.map_err(|error| found.add_damage(&location.manifest_path(), error))
+        else {
+            return Ok(());
+        };
+        if let Some(repository) = &self.repository {
+            found.add_fact("repository", repository);
+        }
+        let hash = manifest.hash();
+        found.add_fact("manifest", hash);
+        add_claims(&manifest, found);
+        let differences = location.compare_files(&manifest)?;
+        match manifest.files.len() {
+            _ if !differences.is_empty() => {}
+            1 => found.add(Verified, "the file matches the manifest"),
+            count => found.add(Verified, format!("all {count} files match the manifest")),
+        }
+        for difference in differences {
+            found.add(Invalid, difference);
+        }
+        match trusted {
+            Some(trusted) if trusted == hash => {
+                found.add(Verified, "the manifest has the trusted hash")
+            }
+            Some(other) => found.add(Invalid, format!("the hash of the manifest is not {other}")),
+            None => found.add(NotCovered, UNSIGNED),
+        }
+        if location.is_one_file() {
+            found.add(NotCovered, OTHER_FILES);
+        }
+        if manifest.export == ExportFormat::Adapter {
+            found.add(NotCovered, describe_base(location.path()));
+        }
+        let remedy = match manifest.audit_arguments() {
+            Some(rest) => command_line([&["audit", &*name.to_string_lossy()], &rest[..]].concat()),
+            None => "its steps were private, so nobody can replay them".to_owned(),
+        };
+        found.add(NotCovered, format!("that the model was made as the manifest claims: {remedy}"));
+        Ok(())
+    }
 }
 
 fn add_claims(manifest: &ExportManifest, found: &mut Verification) {
@@ -58,14 +147,32 @@ fn add_claims(manifest: &ExportManifest, found: &mut Verification) {
         ModelOrigin::Converted { .. } => "a conversion of another model".to_owned(),
         ModelOrigin::Federation(it) => format!("{} rounds of federation {}", it.rounds, it.hash),
     };
-    found.add_fact("claims", claim);
-    if let Some(parent) = manifest.origin.parent() {
-        found.add_fact("parent", parent);
+    let parent = manifest.origin.parent().map(|name| format!(", from {}", abbreviate(name, 300)));
+    found.add_fact("claims", claim + &parent.unwrap_or_default());
+    if let ModelOrigin::Federation(federation) = &manifest.origin
+        && let Some(warning) = federation.conviction_warning()
+    {
+        found.add_fact("convictions", warning);
     }
     if let Some(warning) = manifest.lineage.volunteer_warning() {
         found.add_fact("volunteers", warning);
     }
 }
 
+/// The base model of the adapter in `dir`, which loaders fetch on their own.
+fn describe_base(dir: &Path) -> String {
+    let base = BaseModelName::from_adapter(dir).unwrap_or_default();
+    let Some(name) = base.base_model_name_or_path else {
+        return "the base model, which the adapter does not name".to_owned();
+    };
+    let text = match HubName::parse(&name) {
+        Some(_) => "transformers loads its newest revision, whichever one the adapter names",
+        None => "loaders take whatever is at that path",
+    };
+    format!("the base model, {:?}: {text}", abbreviate(&name, 200))
+}
+
 const UNSIGNED: &str = "who made it: anybody can write a manifest for changed files, so get its \
                         hash from the author and pass --trust HASH";
+const OTHER_FILES: &str = "anything but this one file: llama.cpp also reads those beside it if it \
+                           is given their directory or repository, so verify that instead";

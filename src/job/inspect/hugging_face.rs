@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::Hash;
 use neuroshard_train::export::HfPart;
 use neuroshard_train::model::Dims;
-use neuroshard_train::train::provenance::ExportLocation;
 
 use super::Verification;
 use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
@@ -46,13 +45,6 @@ pub(super) fn verify_model(
     found: &mut Verification,
 ) -> Result<(), Error> {
     let model = open(name)?;
-    let export =
-        ExportLocation::new(model.files.adapter.as_ref().unwrap_or(&model.files.base).dir());
-    if trusted.is_some_and(|hash| export.read_manifest().is_ok_and(|it| it.hash() == hash)) {
-        let remedy = "download all of its files into a directory, and verify that";
-        found.add(Inconclusive, format!("the trusted hash is that of its manifest; {remedy}"));
-        return Ok(());
-    }
     let base = &model.files.base;
     if matches!(base, HfLocation::Hub(_))
         && !weight_files(base, HfPart::Model)?.iter().all(|path| path.exists())
@@ -86,7 +78,7 @@ pub(super) fn verify_model(
     }
     let others = "config.json, the tokenizer and the other files are unchanged";
     found.add(NotCovered, format!("that {others}: only weights are compared with hashes"));
-    found.add(NotCovered, "how it was trained: that takes a full copy with a manifest");
+    found.add(NotCovered, "how it was trained: it has no manifest");
     Ok(())
 }
 

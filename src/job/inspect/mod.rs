@@ -12,6 +12,7 @@ mod run_status;
 mod verification;
 
 pub(crate) use contents::read_inclusion_proof;
+pub(crate) use export::FoundExport;
 pub(crate) use hugging_face::HuggingFaceSummary;
 pub use kind::PathKind;
 pub(crate) use kind::{checkpoints_directory, list_directory, pool_directory};

@@ -4,12 +4,11 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_train::train::provenance::ExportLocation;
 use rustix::io::Errno;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{PathKind, checkpoints, contents, export, hugging_face};
+use super::{FoundExport, PathKind, checkpoints, contents, hugging_face};
 use crate::job::Error;
 
 /// Something that you got from a source that you trust. Without one, a verification shows only
@@ -70,21 +69,21 @@ pub enum VerifyOutcome {
 /// mismatch is not an error: see [`Verification::outcome`].
 pub fn verify(path: impl AsRef<Path>, trust: Option<&TrustAnchor>) -> Result<Verification, Error> {
     let path = path.as_ref();
-    let kind = PathKind::resolve(path)?;
+    let export = FoundExport::find(path)?;
+    let kind = export.as_ref().map_or_else(|| PathKind::resolve(path), |it| Ok(it.kind))?;
     let hash = || trust.map(|anchor| anchor.hash_for(path, kind)).transpose();
     let mut found = Verification { kind, facts: Vec::new(), checks: Vec::new() };
+    if let Some(export) = export {
+        export.verify(path, hash()?, &mut found)?;
+        return Ok(found);
+    }
     match kind {
         PathKind::Run => checkpoints::verify_run(path, hash()?, &mut found)?,
         PathKind::Checkpoint => checkpoints::verify_checkpoint(path, hash()?, &mut found)?,
         PathKind::ReceiptLog => checkpoints::verify_receipt_log(path, hash()?, &mut found)?,
         PathKind::Dataset => contents::verify_dataset(path, hash()?, &mut found)?,
         PathKind::InclusionProof => contents::verify_inclusion_proof(path, hash()?, &mut found)?,
-        PathKind::Gguf => export::verify_export(path, hash()?, &mut found)?,
-        PathKind::HuggingFaceModel | PathKind::Adapter
-            if ExportLocation::new(path).has_manifest() =>
-        {
-            export::verify_export(path, hash()?, &mut found)?;
-        }
+        PathKind::Gguf => return Err(Error::no_manifest(path)),
         PathKind::HuggingFaceModel | PathKind::Adapter => {
             hugging_face::verify_model(path, hash()?, &mut found)?;
         }

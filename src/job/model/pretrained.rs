@@ -68,7 +68,6 @@ impl Pretrained {
         config.run.parent = Some(files.origin());
 
         let mut kept = source.kept_files()?.files;
-        kept.retain(|file| files.includes(file));
         kept.extend(adapter.as_ref().map(PeftAdapter::kept_config).transpose()?);
         let mut attachments = Vec::new();
         let mut tokenizer = Mutex::new(None);
@@ -182,16 +181,10 @@ impl PretrainedWeights {
         checkpoint::weights_root(&expected_weights(self.dims()), read)
     }
 
-    /// Warns of the files that a run or an export does not carry, or whose settings it ignores.
+    /// Warns of the files that a run or an export does not carry.
     pub fn warn_of_unused_files(&self) -> Result<(), ModelError> {
-        let KeptFiles { files, left_out, replaced } = self.base.kept_files()?;
+        let KeptFiles { left_out, replaced, .. } = self.base.kept_files()?;
         let name = self.model.name.display();
-        let unused =
-            files.iter().filter(|it| it.is_unused_setting() && self.model.files.includes(it));
-        let unused = Vec::from_iter(unused.map(|file| file.name.as_str()));
-        if !unused.is_empty() {
-            tracing::warn!("{name}: kept for exports, but not used: {}", unused.join(", "));
-        }
         if !replaced.is_empty() {
             tracing::warn!("{name}: the adapter's files replace {}", replaced.join(", "));
         }

@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_train::export::{
-    self, BaseModelName, CONFIG_FILE, HfDir, HfListing, HfPart, KeptFile, TOKENIZER_FILE,
+    self, BaseModelName, CONFIG_FILE, HfDir, HfListing, HfPart, TOKENIZER_FILE,
 };
-use neuroshard_train::train::provenance::CARD_FILE;
 
 use super::locate::{check_directory, checkpoints_of, find_checkpoint};
 use super::{ModelError, StoredModel, member};
@@ -142,16 +141,6 @@ impl HfFiles {
             (HfLocation::Local(_), Some(_)) => named,
             _ => self.base.name_as_base(),
         }
-    }
-
-    /// Whether `file` belongs to the model on every machine. Other programs download more into the
-    /// Hub's cache than this one, and that must not change an export.
-    pub fn includes(&self, file: &KeptFile) -> bool {
-        let mut locations = self.adapter.iter().chain([&self.base]);
-        file.name == CARD_FILE
-            || KeptFile::is_essential(&file.name)
-            || locations
-                .any(|it| matches!(it, HfLocation::Local(dir) if dir.join(&file.name).exists()))
     }
 
     /// The name of the adapter, or else of the model, for display.

@@ -3,8 +3,9 @@
 use serde_json::{Map, Value};
 
 use super::kept::{KeptFile, SOURCE_ADAPTER};
+use super::listing::ADAPTER_CONFIG;
 use super::peft_targets::PeftTargets;
-use super::settings::{non_null, short_json};
+use super::settings::{keep_exported, non_null, short_json};
 use super::side_files::object;
 
 /// The modules that the imported adapter among `files` targeted, if there is one.
@@ -16,7 +17,8 @@ pub(super) fn source_targets(files: &[KeptFile]) -> Option<PeftTargets> {
 /// Lays the keys that describe the exported tensors, `own`, over those of the imported adapter.
 /// `has_source_targets` says that they adapt just the modules of [`source_targets`].
 pub(super) fn merge(own: &Value, files: &[KeptFile], has_source_targets: bool) -> Value {
-    let source = object(files, SOURCE_ADAPTER);
+    let mut source = object(files, SOURCE_ADAPTER);
+    keep_exported(ADAPTER_CONFIG, &mut source);
     let mut config = source.clone();
     config.retain(|key, value| match &key[..] {
         "target_modules" | "exclude_modules" | "layers_to_transform" | "layers_pattern" => {

@@ -21,7 +21,7 @@ pub struct HfConfig {
 
 impl HfConfig {
     /// The text of `config.json` for weights of type `dtype`. `original` is that of the imported
-    /// model, which is preserved except for the fields that the weights determine.
+    /// model, whose known fields are preserved, except for those that the weights determine.
     pub(super) fn to_json(self, dtype: &str, original: Option<&[u8]>) -> String {
         let dims = &self.dims;
         let model_type = ModelType::from_dims(&self.dims);
@@ -54,7 +54,7 @@ impl HfConfig {
         });
         let original = original.and_then(|text| serde_json::from_slice(text).ok());
         let mut config: Map<String, Value> = original.unwrap_or_default();
-        config.retain(|key, _| settings::is_exported(key));
+        settings::keep_exported(CONFIG_FILE, &mut config);
         let trained = rope::context_length(&config);
         for (key, value) in own.as_object().into_iter().flatten() {
             let is_known = !(model_type.is_qwen() && ONLY_IN_LLAMA.contains(&&key[..]));
@@ -298,7 +298,7 @@ mod tests {
                 ("vocab_size", json!(37)),
                 ("torch_dtype", json!("float32")),
                 ("sliding_window", json!((want == 500).then_some(500))),
-                ("new", json!({"a": 1})),
+                ("new", Value::Null),
                 ("hidden_act", json!("silu")),
             ];
             for (key, value) in want {
@@ -307,6 +307,16 @@ mod tests {
             let read = read(&text).unwrap();
             assert_eq!((read.dims, read.eos_token), (DIMS, Some(7)));
         }
+    }
+
+    /// A genesis file can carry settings that an import would refuse.
+    #[test]
+    fn unchecked_settings_cannot_redirect_transformers() {
+        let original = r#"{"transformers_weights": ".cache/w.safetensors", "hidden_act": "gelu",
+            "configuration_files": ["config.4.0.json"], "quantization_config": {"a": 1}}"#;
+        let model = HfConfig { dims: DIMS, positions: 64, eos_token: Some(0) };
+        let exported = model.to_json("float32", Some(original.as_bytes()));
+        assert_eq!(exported, model.to_json("float32", None));
     }
 
     #[test]

@@ -1,17 +1,21 @@
-//! The auxiliary files of a Hugging Face model: chat template, stop tokens, license. Most are
-//! unused here, but they travel with the checkpoints and are written back on export.
+//! The auxiliary files of a Hugging Face model: chat template, stop tokens, license. They travel
+//! with the checkpoints and are written back on export.
+//!
+//! Only files of known names do. Many other JSON files make some loader import code or read further
+//! files, such as `processor_config.json`, `modules.json` or `tekken.json`.
 
 use std::fs;
 use std::path::Path;
 
 use neuroshard_base::files::{self, StagedDir, is_untrusted_link};
 use neuroshard_data::{ADDED_TOKENS, CHAT_TEMPLATE, NAMED_TEMPLATES, SETTINGS_FILES};
+use serde_json::{Map, Value};
 
-use super::Error;
 use super::config::CONFIG_FILE;
 use super::header::read_bounded;
 use super::listing::{ADAPTER_CONFIG, BASE_HASH};
 use super::tokenizer::{GENERATION_CONFIG, TOKENIZER_FILE};
+use super::{Error, settings};
 
 /// An auxiliary file, kept verbatim.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,11 +34,6 @@ impl KeptFile {
         } else {
             self.name.clone()
         }
-    }
-
-    /// Whether it may hold settings for other programs, which this one does not follow.
-    pub fn is_unused_setting(&self) -> bool {
-        !self.is_understood() && (self.name.ends_with(".json") || self.name.ends_with(".jinja"))
     }
 
     /// Whether it is a license or another legal notice.
@@ -71,14 +70,36 @@ impl KeptFile {
         file.strip_suffix(".jinja").filter(|name| !name.is_empty() && !name.contains(['.', '+']))
     }
 
-    /// Writes it where transformers looks for it.
+    /// Writes it where transformers looks for it, as far as an export may have it. The others are
+    /// this program's records, or came with a stranger's checkpoint.
     pub(super) fn write_into(&self, staging: &StagedDir) -> Result<(), Error> {
+        if !Self::is_essential(&self.name) {
+            return Ok(());
+        }
+        if settings::is_settings_file(&self.name) {
+            return self.write_settings(staging);
+        }
         let Some(name) = self.template_name().filter(|_| self.name != CHAT_TEMPLATE) else {
             return Ok(staging.write(&self.name, &self.bytes)?);
         };
         let dir = staging.dir().join(NAMED_TEMPLATES);
         fs::create_dir_all(&dir).map_err(Error::io("create", &dir))?;
         Ok(files::replace(&dir.join(format!("{name}.jinja")), &self.bytes)?)
+    }
+
+    /// The file keeps its bytes unless a setting is left out.
+    fn write_settings(&self, staging: &StagedDir) -> Result<(), Error> {
+        // Python's parser accepts more, so such a file could have any settings.
+        let Ok(mut settings) = serde_json::from_slice::<Map<String, Value>>(&self.bytes) else {
+            tracing::warn!("the export leaves out {}, which is not a JSON object", self.name);
+            return Ok(());
+        };
+        let count = settings.len();
+        settings::keep_exported(&self.name, &mut settings);
+        if settings.len() == count {
+            return Ok(staging.write(&self.name, &self.bytes)?);
+        }
+        Ok(staging.write(&self.name, format!("{:#}\n", Value::Object(settings)).as_bytes())?)
     }
 
     /// The file named `checkpoint_name` in a checkpoint. `None` if an import would not keep it: a
@@ -112,8 +133,8 @@ impl KeptFiles {
             let inner = files::list_names(&templates)?;
             names.extend(inner.iter().map(|name| format!("{NAMED_TEMPLATES}/{name}")));
         }
-        // Logs and results must not use up the limits.
-        names.sort_by_cached_key(|name| (!KeptFile::is_essential(name), name.clone()));
+        // Notices must not use up the limits.
+        names.sort_by_cached_key(|name| (is_notice(name), name.clone()));
         let mut kept = Self::default();
         let mut total_bytes = 0;
         for name in names {
@@ -136,7 +157,7 @@ impl KeptFiles {
             };
             let why = match () {
                 () if is_untrusted_link(&path) => Some("an untrusted symlink"),
-                () if !is_description(&name) && !KeptFile::is_essential(&name) => {
+                () if name != "README.md" && !KeptFile::is_essential(&name) => {
                     Some("code, weights, or of unknown kind")
                 }
                 () if total_bytes + size_bytes > MAX_BYTES => Some("too large"),
@@ -165,11 +186,7 @@ pub(super) fn find<'a>(files: &'a [KeptFile], name: &str) -> Option<&'a [u8]> {
 /// Whether a file of this name only describes a model: no code and no weights.
 fn is_description(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-+ ".contains(c);
-    let endings = [".json", ".jinja", ".txt", ".md", ".model", ".tiktoken"];
-    // Mistral numbers the versions of its tokenizer.
-    let version = name.strip_prefix("tokenizer.model.v");
-    let text = endings.iter().any(|end| name.ends_with(end))
-        || version.is_some_and(|it| it.parse::<u8>().is_ok());
+    let text = [".json", ".jinja", ".txt", ".md", ".model"].iter().any(|end| name.ends_with(end));
     name.len() <= MAX_NAME_BYTES
         && name.chars().all(plain)
         && !name.starts_with(PREFIX)
@@ -202,7 +219,7 @@ const ADAPTER_FILES: [&str; 2] = [ADAPTER_CONFIG, BASE_HASH];
 /// The prefix, in a checkpoint, of a file whose own name is reserved there.
 const PREFIX: &str = "hf-";
 /// Such files. The tokenizer in a checkpoint is the one that is used.
-const RENAMED: &[&str] = &[TOKENIZER_FILE, "manifest.json"];
+const RENAMED: &[&str] = &[TOKENIZER_FILE];
 /// The maximum total size, since every checkpoint has a copy.
 const MAX_BYTES: u64 = 64 << 20;
 const MAX_FILES: usize = 64;
@@ -218,11 +235,11 @@ mod tests {
     fn metadata_is_kept_and_code_is_not() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path();
-        for name in ["config.json", "chat_template.jinja", "LICENSE", "merges.txt", "manifest.json"]
-        {
+        for name in ["config.json", "chat_template.jinja", "LICENSE", "merges.txt", "README.md"] {
             fs::write(dir.join(name), name).unwrap();
         }
-        let others = ["modeling_x.py", "pytorch_model.bin", "hf-config.json", "a\nb.json"];
+        let others =
+            ["modeling_x.py", "pytorch_model.bin", "hf-config.json", "a\nb.json", "modules.json"];
         for name in others {
             fs::write(dir.join(name), "x").unwrap();
         }
@@ -235,12 +252,11 @@ mod tests {
         let names: Vec<_> = kept.files.iter().map(|file| &file.name[..]).collect();
         assert_eq!(
             names,
-            ["LICENSE", "chat_template.jinja", "config.json", "manifest.json", "merges.txt"]
+            ["LICENSE", "README.md", "chat_template.jinja", "config.json", "merges.txt"]
         );
         assert_eq!(kept.left_out.len(), others.len() + 1, "{:?}", kept.left_out);
         for file in kept.files {
             let name = file.checkpoint_name();
-            assert_ne!(name, "manifest.json");
             assert_eq!(KeptFile::from_checkpoint(&name, file.bytes.clone()), Some(file));
         }
     }

@@ -64,6 +64,11 @@ impl HfListing {
         Ok(Self::new(dir, names.into_iter().chain(nested)))
     }
 
+    /// The paths of its files.
+    pub fn names(&self) -> &BTreeSet<String> {
+        &self.names
+    }
+
     /// Whether it has the file `name`.
     pub fn has(&self, name: &str) -> bool {
         self.names.contains(name)

@@ -9,6 +9,7 @@
 
 mod adapter_config;
 mod config;
+mod contained;
 mod dir;
 mod dtype;
 mod error;
@@ -33,6 +34,7 @@ mod write;
 
 pub(crate) use config::trained_context;
 pub use config::{CONFIG_FILE, HfConfig};
+pub use contained::find_redirections;
 pub use dir::HfDir;
 pub use dtype::{ExportDtype, round_as_computed};
 pub use error::Error;

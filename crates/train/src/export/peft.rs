@@ -282,7 +282,7 @@ fn write_files(
     if let Some(base) = lora.base {
         staging.write(BASE_HASH, format!("{base}\n").as_bytes())?;
     }
-    for file in files.iter().filter(|file| !file.bytes.is_empty() && file.name != SOURCE_ADAPTER) {
+    for file in files.iter().filter(|file| !file.bytes.is_empty()) {
         file.write_into(&staging)?;
     }
     Ok(staging.publish()?)

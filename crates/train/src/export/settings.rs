@@ -1,17 +1,24 @@
-//! What becomes of each key of `config.json` and `adapter_config.json`.
+//! What becomes of each key of the settings files that transformers and PEFT read.
 //!
-//! A key with which transformers or PEFT would compute other outputs is honored or refused. Any
-//! other causes at most a warning. The tables follow transformers 5.27 and PEFT 0.22. The keys
-//! inside `rope_scaling` and `rope_parameters` are in [`rope`](super::rope).
+//! On import, a key of `config.json` or `adapter_config.json` with which they would compute other
+//! outputs is honored or refused. Any other causes at most a warning. An export has only the keys
+//! that are listed here, and none that names a file or code. The tables follow transformers 5.27
+//! and PEFT 0.22. The keys inside `rope_scaling` and `rope_parameters` are in
+//! [`rope`](super::rope).
 
 use std::path::Path;
 
+use neuroshard_base::error_chain::abbreviate;
+use neuroshard_data::TOKENIZER_CONFIG;
 use serde_json::{Map, Value, json};
 
-use super::Error;
+use super::listing::ADAPTER_CONFIG;
 use super::model_type::{LLAMA, ModelType};
 use super::peft::MERGE;
-use Treatment::{Honored, Ignored, Irrelevant, NamesCode, Refused};
+use super::side_files::SPECIAL_TOKENS_MAP;
+use super::tokenizer::{GENERATION_CONFIG, GENERATION_KEYS};
+use super::{CONFIG_FILE, Error};
+use Treatment::{Honored, Ignored, Irrelevant, MayNameCode, NamesCode, Refused};
 
 /// What becomes of a key. A null always counts as absent.
 #[derive(Clone, Copy)]
@@ -25,6 +32,8 @@ enum Treatment {
     Ignored(IsNeutral),
     /// Like [`Ignored`], and it is left out of exports: it points to code outside the model.
     NamesCode,
+    /// Like [`Irrelevant`], but exports keep only a neutral value: others can name code to load.
+    MayNameCode(IsNeutral),
     /// Bookkeeping, or a choice among ways to compute the same outputs.
     Irrelevant,
 }
@@ -65,9 +74,50 @@ pub(super) fn check_adapter(
     })
 }
 
-/// Whether an export may keep this key of an imported `config.json`.
-pub(super) fn is_exported(key: &str) -> bool {
-    !matches!(find(MODEL, key), Some(NamesCode))
+/// Whether loaders take settings from the file `name`.
+pub(super) fn is_settings_file(name: &str) -> bool {
+    FILES.iter().any(|(file, _)| *file == name)
+}
+
+/// Removes the `settings` that an export cannot have in `file`, and says so.
+pub(super) fn keep_exported(file: &str, settings: &mut Map<String, Value>) {
+    let mut removed = remove_unexported(file, settings);
+    removed.retain(|(_, value)| !is_unset(value));
+    if !removed.is_empty() {
+        let keys = Vec::from_iter(removed.iter().map(|(key, _)| key.escape_debug().to_string()));
+        tracing::warn!(
+            "the export leaves out these settings of {file}, which are unknown or could point to \
+             other files or code: {}",
+            abbreviate(&keys.join(", "), 4 * MAX_SHOWN)
+        );
+    }
+}
+
+/// Removes and returns the `settings` that an export cannot have in `file`. A checkpoint or a
+/// genesis file may carry settings that no import has checked.
+pub(super) fn remove_unexported(
+    file: &str,
+    settings: &mut Map<String, Value>,
+) -> Vec<(String, Value)> {
+    let table = FILES.iter().find(|(name, _)| *name == file).map_or(&[][..], |(_, table)| table);
+    let has_tokens = [TOKENIZER_CONFIG, SPECIAL_TOKENS_MAP].contains(&file);
+    let mut removed = Vec::new();
+    settings.retain(|key, value| {
+        let is_exported = match find(table, key) {
+            Some(Honored | Ignored(_) | Irrelevant) => true,
+            Some(Refused(is_neutral, _) | MayNameCode(is_neutral)) => {
+                value.is_null() || is_neutral(value)
+            }
+            Some(NamesCode) => false,
+            // A model may give its special tokens any roles, and its chat template may use them.
+            None => has_tokens && key.ends_with("_token"),
+        };
+        if !is_exported {
+            removed.push((key.clone(), value.take()));
+        }
+        is_exported
+    });
+    removed
 }
 
 fn check(
@@ -84,7 +134,7 @@ fn check(
             }
             Ignored(is_neutral) if !is_neutral(value) => ignored.push(describe(key, value)),
             NamesCode => ignored.push(format!("{key} (a model's code is never run)")),
-            Honored | Refused(..) | Ignored(_) | Irrelevant => {}
+            Honored | Refused(..) | Ignored(_) | MayNameCode(_) | Irrelevant => {}
         }
     }
     Ok(ignored)
@@ -134,6 +184,12 @@ fn is_attention(layer_types: &Value) -> bool {
     layer_types.as_array().is_some_and(|all| all.iter().all(is_known))
 }
 
+/// Whether transformers has this kernel itself. It downloads and runs any that is named like a
+/// repository.
+fn is_built_in(implementation: &Value) -> bool {
+    implementation == "eager" || implementation == "sdpa"
+}
+
 /// Whether an adapter with this initialization has left its base model as it was. PiSSA and others
 /// subtract their first factors from it.
 fn keeps_base(init: &Value) -> bool {
@@ -142,6 +198,15 @@ fn keeps_base(init: &Value) -> bool {
 
 /// A key that is in no table. transformers and PEFT ignore it too.
 const UNKNOWN: Treatment = Ignored(is_unset);
+
+const FILES: [(&str, Table); 5] = [
+    (CONFIG_FILE, MODEL),
+    (ADAPTER_CONFIG, ADAPTER),
+    (GENERATION_CONFIG, GENERATION),
+    (TOKENIZER_CONFIG, TOKENIZER),
+    // transformers passes its keys to the tokenizer too, even over the paths that it has resolved.
+    (SPECIAL_TOKENS_MAP, &[(TOKEN_LISTS, Honored)]),
+];
 
 const MODEL: Table = &[
     (
@@ -152,7 +217,7 @@ const MODEL: Table = &[
         Honored,
     ),
     // Older models have their generation settings here.
-    (super::tokenizer::GENERATION_KEYS, Honored),
+    (GENERATION_KEYS, Honored),
     ("quantization_config", Refused(is_unset, "use a copy of the model that is not quantized")),
     ("hidden_act", Refused(|it| it == "silu" || it == "swish", "only SwiGLU (silu) is supported")),
     ("attention_bias mlp_bias", Refused(is_unset, NO_BIAS)),
@@ -166,10 +231,11 @@ const MODEL: Table = &[
     ("attention_dropout", Ignored(is_zero)),
     ("pretraining_tp", Ignored(is_one)),
     ("auto_map custom_pipelines", NamesCode),
+    ("attn_implementation experts_implementation", MayNameCode(is_built_in)),
+    ("name_or_path fusion_config", MayNameCode(is_unset)),
     (
-        "transformers_version dtype torch_dtype initializer_range use_cache attn_implementation \
-         experts_implementation fusion_config gradient_checkpointing chunk_size_feed_forward \
-         name_or_path id2label label2id problem_type return_dict output_attentions \
+        "transformers_version dtype torch_dtype initializer_range use_cache gradient_checkpointing \
+         chunk_size_feed_forward id2label label2id problem_type return_dict output_attentions \
          output_hidden_states output_scores sep_token_id unk_token_id use_bfloat16 tf_legacy_loss",
         Irrelevant,
     ),
@@ -200,14 +266,44 @@ const ADAPTER: Table = &[
     ("bias", Ignored(|it| it == "none")),
     // PEFT switches it off for linear layers.
     ("fan_in_fan_out", Ignored(is_unset)),
+    ("auto_mapping", MayNameCode(is_unset)),
+    ("megatron_core", MayNameCode(|it| it == "megatron.core")),
     (
-        "peft_version task_type auto_mapping inference_mode lora_dropout megatron_core \
-         qalora_group_size runtime_config",
+        "peft_version task_type inference_mode lora_dropout qalora_group_size runtime_config",
         Irrelevant,
     ),
     // These matter only together with `init_lora_weights`.
     ("eva_config loftq_config corda_config astra_config lora_ga_config", Irrelevant),
 ];
+
+/// It lacks the decoding methods whose code transformers downloads, and the choices of a cache or a
+/// compiler, which name packages.
+const GENERATION: Table = &[
+    (GENERATION_KEYS, Honored),
+    (
+        "max_new_tokens min_new_tokens max_time stop_strings early_stopping top_h epsilon_cutoff \
+         eta_cutoff exponential_decay_length_penalty renormalize_logits remove_invalid_values \
+         num_return_sequences use_cache output_attentions output_hidden_states output_scores \
+         output_logits return_dict_in_generate transformers_version _from_model_config",
+        Irrelevant,
+    ),
+];
+
+/// `neuroshard_data` reads the first of these, and warns of those that it does not follow.
+const TOKENIZER: Table = &[
+    (TOKEN_LISTS, Honored),
+    ("added_tokens_decoder chat_template", Honored),
+    (
+        "tokenizer_class backend legacy errors model_max_length model_input_names vocab_size \
+         add_prefix_space do_lower_case fix_mistral_regex split_special_tokens \
+         clean_up_tokenization_spaces spaces_between_special_tokens use_default_system_prompt \
+         padding_side truncation_side truncation_strategy max_length stride pad_to_multiple_of \
+         pad_token_type_id chat_control_tokens sanitize_control_tokens response_template \
+         model_specific_special_tokens is_local local_files_only",
+        Irrelevant,
+    ),
+];
+const TOKEN_LISTS: &str = "additional_special_tokens extra_special_tokens";
 
 const NO_BIAS: &str = "the output projection and the MLP cannot have biases; choose another model, \
     or set it to false if the weights have none";

@@ -11,7 +11,7 @@ use safetensors::Dtype;
 use serde_json::{Map, Value};
 
 use super::config::{CONFIG_FILE, HfConfig};
-use super::kept::{self, KeptFile, SOURCE_ADAPTER};
+use super::kept::{self, KeptFile};
 use super::listing::INDEX_FILE;
 use super::shards::ShardLayout;
 use super::tensors::{HfTensor, Weight, weights};
@@ -136,8 +136,7 @@ fn write_descriptions(
             staging.write(name, &bytes)?;
         }
     }
-    for file in kept.iter().filter(|file| ![CONFIG_FILE, SOURCE_ADAPTER].contains(&&file.name[..]))
-    {
+    for file in kept.iter().filter(|file| file.name != CONFIG_FILE) {
         if has_tokenizer || file.name != TOKENIZER_FILE {
             // The files that come from a dataset name only its end tokens.
             let bytes = match (&file.name[..], bos) {

@@ -7,7 +7,6 @@ use std::cell::RefCell;
 use std::ops::Range;
 use std::path::Path;
 
-use neuroshard_data::SETTINGS_FILES;
 use neuroshard_diloco::codec::{Layout, SLAB};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, InitialWeights, OuterReader, OuterSetup};
@@ -164,16 +163,9 @@ impl<'a> StreamedModel<'a> {
 }
 
 /// A file of the model as strangers get it, or `None` if they do not need it. The initial model may
-/// have come with a model card or logs, and transformers notes local paths in its settings.
+/// have come with a model card or logs.
 fn public_file(attachment: Attachment) -> Option<KeptFile> {
     let mut file = KeptFile::from_checkpoint(&attachment.name, attachment.bytes)?;
-    if SETTINGS_FILES.contains(&file.name.as_str()) {
-        let mut settings: Value = serde_json::from_slice(&file.bytes).ok()?;
-        if remove_paths(&mut settings) {
-            file.bytes = format!("{settings:#}\n").into_bytes();
-        }
-        return Some(file);
-    }
     if file.is_notice() {
         // A web server would run `LICENSE.html` as a page of the host's site, and some run
         // `LICENSE.php.txt` as a program. With an underscore, no server knows the extension.
@@ -188,26 +180,6 @@ fn public_file(attachment: Attachment) -> Option<KeptFile> {
     is_needed.then_some(file)
 }
 
-/// Removes the settings that name a file or a directory, at any depth. Returns whether there were
-/// any.
-fn remove_paths(settings: &mut Value) -> bool {
-    let mut is_changed = false;
-    let children: Vec<&mut Value> = match settings {
-        Value::Object(table) => {
-            let count = table.len();
-            table.retain(|key, _| !PATH_KEYS.iter().any(|ending| key.ends_with(ending)));
-            is_changed = table.len() < count;
-            table.values_mut().collect()
-        }
-        Value::Array(items) => items.iter_mut().collect(),
-        _ => Vec::new(),
-    };
-    for child in children {
-        is_changed |= remove_paths(child);
-    }
-    is_changed
-}
-
 /// The context length with which the initial model was trained, in tokens.
 fn inherited_context(kept: &[KeptFile]) -> Option<usize> {
     let config = kept.iter().find(|file| file.name == CONFIG_FILE)?;
@@ -215,25 +187,16 @@ fn inherited_context(kept: &[KeptFile]) -> Option<usize> {
     config["max_position_embeddings"].as_u64()?.try_into().ok()
 }
 
-/// The endings of settings that name a file or a directory, such as `_name_or_path`.
-const PATH_KEYS: [&str; 3] = ["_path", "_file", "_dir"];
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn inherited_files_lose_their_paths_and_keep_their_license() {
+    fn inherited_files_lose_their_notes_and_keep_their_license() {
         let published = |name: &str, text: &str| {
             let file = public_file(Attachment { name: name.into(), bytes: text.into() })?;
             Some(String::from_utf8(file.bytes).unwrap())
         };
-        let settings = r#"{"_name_or_path": "/home/ada", "vocab_file": "/home/ada", "a": 1}"#;
-        for name in SETTINGS_FILES {
-            assert_eq!(published(name, settings).unwrap(), "{\n  \"a\": 1\n}\n");
-        }
-        let nested = published(CONFIG_FILE, r#"{"runs": [{"output_dir": "/home/ada"}]}"#).unwrap();
-        assert!(nested.contains("runs") && !nested.contains("ada"), "{nested}");
         assert_eq!(published("LICENSE", "terms").unwrap(), "terms");
         for name in ["README.md", "trainer_state.json", "modeling.py"] {
             assert_eq!(published(name, "/home/ada"), None);

@@ -15,7 +15,7 @@ use neuroshard_train::train::provenance::CARD_FILE;
 use super::archive::check_file;
 use super::export::ArchivedExport;
 use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
-use crate::job::export_audit::{create_scratch, is_optional};
+use crate::job::export_audit::create_scratch;
 use crate::job::federation::agreed::{InitialModel, ModelWork, model_files, with_local_data};
 use crate::job::federation::error::FederationError;
 use crate::job::federation::founding::Predecessor;
@@ -213,9 +213,6 @@ impl ArchivedExport<'_> {
                     let base = abbreviate(&base.unwrap_or_default(), 300);
                     let what = format!("the base model that loaders will take, {base}");
                     report.on_authors_word(what, "--from with the base model under that very name");
-                }
-                _ if !claimed.contains_key(name) && is_optional(name) => {
-                    report.fact("left out", format!("{name} of the parent"));
                 }
                 _ => report.different(INITIAL_MODEL, format!("its {name} is not the parent's")),
             }

@@ -2,7 +2,10 @@
 //!
 //! The format: <https://huggingface.co/docs/hub/model-cards>.
 
-use super::{ExportFormat, ExportManifest, FederationOrigin, ModelOrigin, RunOrigin};
+use super::manifest::percent;
+use super::{
+    DatasetIdentity, ExportFormat, ExportManifest, FederationOrigin, ModelOrigin, RunOrigin,
+};
 
 /// The card of an export. `parent_card` is empty if the model came without one.
 pub(super) fn render(manifest: &ExportManifest, parent_card: &str) -> String {
@@ -62,11 +65,11 @@ fn describe_run(run: &RunOrigin) -> Vec<String> {
             planned("train.seq_len")
         ),
     ];
-    if run.datasets.iter().all(|it| it.root.is_none()) {
+    if run.datasets.is_empty() {
         facts.push(format!("Dataset hash: `{}`", planned("data")));
     }
-    facts
-        .extend(run.datasets.iter().filter_map(|it| Some(format!("Dataset root: `{}`", it.root?))));
+    let weights = run.dataset_weights.iter().map(|&weight| u64::from(weight));
+    facts.extend(describe_shares(run.datasets.iter().map(describe_dataset).zip(weights).collect()));
     if let Some(last) = run.log.segments.last() {
         facts.push(format!("Training loss: {:.4} at step {}", last.loss, last.step));
     }
@@ -83,12 +86,20 @@ fn describe_run(run: &RunOrigin) -> Vec<String> {
 fn describe_federation(federation: &FederationOrigin) -> Vec<String> {
     let mut facts = vec![
         format!("Federation: `{}`", federation.hash),
+        match federation.initial_weights {
+            Some(hash) => format!("Start: a parent model whose weights have the hash `{hash}`"),
+            None => "Start: random weights".to_owned(),
+        },
         format!("Rounds: {}", federation.rounds),
     ];
     facts.push(match &federation.chain {
         Some(chain) => format!("Tokens since round {}: {}", chain.first_round, chain.tokens),
-        None => "Tokens: not counted, because the chain was not at hand".to_owned(),
+        None => "Tokens and datasets: unknown, because the chain was not at hand".to_owned(),
     });
+    let datasets = federation.chain.iter().flat_map(|chain| &chain.datasets);
+    facts.extend(describe_shares(
+        datasets.map(|it| (format!("`{}`", it.hash), it.tokens)).collect(),
+    ));
     if let Some(it) = federation.chain.as_ref().and_then(|chain| chain.snapshot) {
         facts.push(format!("Agreed snapshot: `{}`, before round {}", it.state, it.round));
     }
@@ -100,32 +111,58 @@ fn describe_federation(federation: &FederationOrigin) -> Vec<String> {
     parts
 }
 
+/// Its repository on the Hub or its first file, and its root.
+fn describe_dataset(dataset: &DatasetIdentity) -> String {
+    let recipe = &dataset.recipe;
+    let name = match (&recipe.options.hub, &recipe.inputs[..]) {
+        (Some(hub), _) => format!("`{}@{}`", hub.repository, hub.commit),
+        (None, [only]) => format!("`{}`", only.name),
+        (None, [first, ..]) => format!("{} files, such as `{}`", recipe.inputs.len(), first.name),
+        (None, []) => "no files".to_owned(),
+    };
+    match dataset.root {
+        Some(root) => format!("{name}, with the root `{root}`"),
+        None => name,
+    }
+}
+
+/// One line for each dataset, with its part of the sum of their amounts.
+fn describe_shares(datasets: Vec<(String, u64)>) -> impl Iterator<Item = String> {
+    let total = datasets.iter().map(|(_, amount)| *amount).fold(0, u64::saturating_add);
+    datasets.into_iter().map(move |(name, amount)| {
+        format!("Dataset for {:.1}% of the training: {name}", percent(amount, total))
+    })
+}
+
 fn describe_checks(manifest: &ExportManifest) -> String {
     let audit = manifest.audit_arguments().map_or_else(String::new, |arguments| {
         format!(
             "\n\nTo compute these files again, and compare them bit for bit:\n\n\
-             ```sh\n{}\n```",
+             ```sh\n{}\n```\n\n\
+             That shows which inputs and choices made the model, and not that it is harmless.",
             [&["neuroshard", "audit", "EXPORT"], &arguments[..]].concat().join(" ")
         )
     });
     format!(
-        "## Check this model\n\nThis card repeats what the manifest, `provenance.json`, claims. \
-         `neuroshard verify EXPORT` checks that your copy of the files matches the manifest, but \
-         not that the claims are true.{audit}"
+        "## Check this model\n\nThis card is no evidence: its author may edit it, and nothing \
+         checks it. `neuroshard verify EXPORT` checks that the other files match the manifest, \
+         `provenance.json`, but not that its claims are true.{audit}"
     )
 }
 
 impl ExportManifest {
     /// The arguments that its audit needs, with placeholders. `None` if it cannot be audited.
     pub fn audit_arguments(&self) -> Option<Vec<&'static str>> {
-        let (datasets, has_parent) = match &self.origin {
-            ModelOrigin::Run(run) => (run.dataset_weights.len(), run.parent_state().is_some()),
-            ModelOrigin::Converted { .. } => (0, true),
-            ModelOrigin::Federation(_) => return Some(vec!["--data", "ARCHIVE"]),
+        let (mut arguments, has_parent) = match &self.origin {
+            ModelOrigin::Run(run) => (vec!["--data", "TEXT"], run.parent_state().is_some()),
+            ModelOrigin::Converted { .. } => (Vec::new(), true),
+            ModelOrigin::Federation(federation) => (
+                vec!["--data", "ARCHIVE", "TEXT", "--trust", "GENESIS_FILE"],
+                federation.initial_weights.is_some(),
+            ),
             ModelOrigin::Private { .. } => return None,
         };
-        let mut arguments = ["--data", "DATA"].repeat(datasets);
-        if has_parent && self.origin.parent().is_none() {
+        if has_parent {
             arguments.extend(["--from", "PARENT"]);
         }
         Some(arguments)

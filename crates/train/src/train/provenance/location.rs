@@ -1,13 +1,13 @@
 //! Finds the files of an export, and compares them with its manifest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
 use walkdir::WalkDir;
 
-use super::{ExportManifest, ExportedFile};
-use crate::export::{Error, PROVENANCE_FILE};
+use super::{ExportFormat, ExportManifest, ExportedFile};
+use crate::export::{Error, HfPart, PROVENANCE_FILE, find_redirections};
 
 /// The name of the model card.
 pub const CARD_FILE: &str = "README.md";
@@ -17,11 +17,67 @@ pub const CARD_FILE: &str = "README.md";
 pub struct ExportLocation {
     path: PathBuf,
     is_dir: bool,
+    scope: Scope,
+}
+
+/// Which files are compared with the manifest.
+#[derive(Clone, Debug)]
+enum Scope {
+    /// A GGUF file, whatever is beside it.
+    OneFile,
+    /// Everything below the directory, or below that of the GGUF file.
+    Directory,
+    /// The files of a repository, of which the directory may have only some.
+    Listed(BTreeSet<String>),
 }
 
 impl ExportLocation {
+    /// The export that was written to `path`.
     pub fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), is_dir: files::is_dir(path) }
+        let is_dir = files::is_dir(path);
+        let scope = if is_dir { Scope::Directory } else { Scope::OneFile };
+        Self { path: path.to_owned(), is_dir, scope }
+    }
+
+    /// The export in the directory `dir`, in any format. `None` if it has no manifest. `listing`
+    /// has the paths of all files, if `dir` is a partial copy of a repository.
+    ///
+    /// # Errors
+    /// If it cannot be read, or has the manifests of several GGUF files.
+    pub fn find_in(dir: &Path, listing: Option<&BTreeSet<String>>) -> Result<Option<Self>, Error> {
+        let names = match listing {
+            Some(names) => names.iter().filter(|name| !name.contains('/')).cloned().collect(),
+            None => files::list_names(dir)?,
+        };
+        let scope = listing.cloned().map_or(Scope::Directory, Scope::Listed);
+        if names.iter().any(|name| name == PROVENANCE_FILE) {
+            return Ok(Some(Self { path: dir.to_owned(), is_dir: true, scope }));
+        }
+        let stems =
+            names.iter().filter_map(|it| it.strip_suffix(PROVENANCE_FILE)?.strip_suffix('.'));
+        match Vec::from_iter(stems.filter(|stem| stem.ends_with(".gguf")))[..] {
+            [] => Ok(None),
+            [name] => Ok(Some(Self { path: dir.join(name), is_dir: false, scope })),
+            [first, second, ..] => Err(Error::rejected(
+                dir,
+                format!("it has several exports, such as {first:?} and {second:?}"),
+                "name one of these files; from the Hub, download it first with its manifest",
+            )),
+        }
+    }
+
+    /// The directory, or the GGUF file.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub fn is_gguf(&self) -> bool {
+        !self.is_dir
+    }
+
+    /// Whether [`Self::compare_files`] looks at a GGUF file, and at nothing beside it.
+    pub fn is_one_file(&self) -> bool {
+        matches!(self.scope, Scope::OneFile)
     }
 
     pub fn card_path(&self) -> PathBuf {
@@ -42,7 +98,8 @@ impl ExportLocation {
         ExportManifest::read(&self.manifest_path())
     }
 
-    /// Describes each file that is missing, changed, or added where a loader could pick it up.
+    /// Describes each file that is missing or changed, that is added where a loader could pick it
+    /// up, or that would send a loader to files outside the manifest. The card is never read.
     ///
     /// # Errors
     /// If a file cannot be read.
@@ -50,65 +107,120 @@ impl ExportLocation {
         if self.is_dir == manifest.gguf_name.is_some() {
             return Ok(vec!["the manifest is that of an export in another format".to_owned()]);
         }
-        let mut present = self.list_files(manifest)?;
+        let mut present = self.list_files()?;
         let mut differences = Vec::new();
         for (name, claimed) in &manifest.files {
-            let Some(path) = present.remove(name).filter(|path| files::exists(path)) else {
-                differences.push(format!("{name} is missing"));
-                continue;
+            // A GGUF file may have been renamed.
+            let name = if self.is_dir { name.clone() } else { file_name(&self.path) };
+            let problem = match present.remove(&name) {
+                None => "is missing",
+                // Its target may differ between processes, as that of /proc/self/cwd does.
+                Some(path) if files::is_untrusted_link(&path) => "is a symlink; make it a copy",
+                Some(path) if !claimed.describes(&path)? => "has changed",
+                Some(_) => continue,
             };
-            let found = files::metadata(&path).map_err(Error::io("read", &path))?;
-            let has_size = found.is_file() && found.len() == claimed.size_bytes;
-            if !has_size || ExportedFile::from_path(&path)? != *claimed {
-                differences.push(format!("{name} has changed"));
-            }
+            differences.push(format!("{name:?} {problem}"));
         }
-        for name in present.keys().filter(|name| !self.is_dir || !is_ignored_by_loaders(name)) {
-            differences.push(format!("{name} is not in the manifest, and a loader may use it"));
+        if differences.is_empty() && self.is_dir {
+            let is_adapter = manifest.export == ExportFormat::Adapter;
+            let part = if is_adapter { HfPart::Adapter } else { HfPart::Model };
+            let names = manifest.files.keys().map(String::as_str).collect();
+            differences = find_redirections(&self.path, &names, part);
+        }
+        for name in present.keys().filter(|name| !is_ignored_by_loaders(name)) {
+            differences.push(format!("{name:?} is not in the manifest, and a loader may use it"));
+        }
+        if differences.len() > MAX_DIFFERENCES {
+            let more = differences.split_off(MAX_DIFFERENCES - 1).len();
+            differences.push(format!("{more} more files differ"));
         }
         Ok(differences)
     }
 
-    pub(super) fn companion(&self, name: &str) -> PathBuf {
+    fn companion(&self, name: &str) -> PathBuf {
         if self.is_dir { self.path.join(name) } else { self.path.with_added_extension(name) }
     }
 
-    /// The paths of all files but the manifest, by the names that `manifest` would give them.
-    pub(super) fn list_files(
-        &self,
-        manifest: &ExportManifest,
-    ) -> Result<BTreeMap<String, PathBuf>, Error> {
-        if let Some(name) = &manifest.gguf_name {
-            let card = (format!("{name}.{CARD_FILE}"), self.card_path());
-            return Ok([(name.clone(), self.path.clone()), card].into());
-        }
-        let is_skipped = |entry: &walkdir::DirEntry| {
-            entry.depth() == 1 && SKIPPED.iter().any(|name| entry.file_name() == *name)
+    /// The paths of all files but the manifest and the card, by their paths in the directory.
+    pub(super) fn list_files(&self) -> Result<BTreeMap<String, PathBuf>, Error> {
+        let dir = if self.is_dir { &self.path } else { self.path.parent().unwrap_or(&self.path) };
+        let mut all = match &self.scope {
+            Scope::OneFile => [(file_name(&self.path), self.path.clone())].into(),
+            Scope::Directory => walk(dir)?,
+            Scope::Listed(names) => names.iter().map(|it| (it.clone(), dir.join(it))).collect(),
         };
-        let mut all = BTreeMap::new();
-        let entries = WalkDir::new(&self.path).min_depth(1).into_iter();
-        for (count, entry) in entries.filter_entry(|entry| !is_skipped(entry)).enumerate() {
-            let entry = entry.map_err(|error| Error::io("read", &self.path)(error.into()))?;
-            if count == MAX_ENTRIES {
-                let what = format!("more than {MAX_ENTRIES} files");
-                return Err(Error::rejected(&self.path, what, "keep only the export's there"));
-            }
-            if !entry.file_type().is_dir() {
-                let name = entry.path().strip_prefix(&self.path).unwrap_or(entry.path());
-                all.insert(name.to_string_lossy().into_owned(), entry.path().to_owned());
-            }
+        for path in [self.manifest_path(), self.card_path()] {
+            all.remove(&file_name(&path));
         }
         Ok(all)
     }
 }
 
-/// Loaders keep learning new file names, so this lists the harmless ones instead.
-fn is_ignored_by_loaders(name: &str) -> bool {
-    let names = [".gitattributes", ".DS_Store", "index.html", "LICENSE", "LICENSE.txt", "NOTICE"];
-    let endings = [".md", ".png", ".jpg", ".svg", ".pdf"];
-    names.contains(&name) || endings.iter().any(|ending| name.ends_with(ending))
+/// Everything below `dir` that is not a directory. It follows no symlink.
+fn walk(dir: &Path) -> Result<BTreeMap<String, PathBuf>, Error> {
+    let mut all = BTreeMap::new();
+    for (count, entry) in WalkDir::new(dir).min_depth(1).into_iter().enumerate() {
+        let entry = entry.map_err(|error| Error::io("read", dir)(error.into()))?;
+        if count == MAX_ENTRIES {
+            let what = format!("more than {MAX_ENTRIES} files");
+            return Err(Error::rejected(dir, what, "keep only the export's there"));
+        }
+        if !entry.file_type().is_dir() {
+            let name = entry.path().strip_prefix(dir).unwrap_or(entry.path());
+            all.insert(name.to_string_lossy().into_owned(), entry.path().to_owned());
+        }
+    }
+    Ok(all)
 }
 
-/// Git and the Hub's client keep their records in the last two.
-const SKIPPED: [&str; 3] = [PROVENANCE_FILE, ".git", ".cache"];
+fn file_name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Loaders keep learning new file names, so this lists the harmless ones instead. They are harmless
+/// only because no setting of an export can name them.
+fn is_ignored_by_loaders(path: &str) -> bool {
+    let name = path.rsplit('/').next().unwrap_or(path);
+    let has_ending = |endings: &str| {
+        name.rsplit_once('.').is_some_and(|(_, own)| endings.split(' ').any(|it| it == own))
+    };
+    if let Some(rest) = path.strip_prefix(".cache/huggingface/") {
+        let commit = rest.strip_prefix("trees/").and_then(|it| it.strip_suffix(".json"));
+        commit.is_some_and(|it| it.bytes().all(|byte| byte.is_ascii_hexdigit()))
+            || has_ending("metadata lock incomplete gitignore TAG")
+    } else if let Some(rest) = path.strip_prefix(".git/") {
+        // Branches and tags may have dots in their names, as in `v1.0`.
+        let is_ref = ["refs/", "logs/refs/"].iter().any(|dir| rest.starts_with(dir));
+        !name.contains('.')
+            || has_ending("pack idx rev bitmap mtimes promisor graph sample db")
+            || is_ref && name.ends_with(|c: char| c.is_ascii_digit())
+    } else {
+        [".git", ".gitattributes", ".gitignore", "index.html"].contains(&path)
+            || ["LICENSE", "LICENSE.txt", "NOTICE"].contains(&path)
+            || has_ending("md png jpg jpeg gif webp svg pdf DS_Store")
+    }
+}
+
 const MAX_ENTRIES: usize = 100_000;
+const MAX_DIFFERENCES: usize = 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_records_of_git_and_of_the_hubs_client_are_ignored() {
+        let records = ".git/HEAD .git/refs/tags/v1.0 .git/objects/pack/a.pack .git/lfs/objects/0a \
+            .cache/huggingface/.gitignore .cache/huggingface/download/config.json.metadata \
+            .cache/huggingface/trees/0a1b.json assets/loss.png";
+        for path in records.split(' ') {
+            assert!(is_ignored_by_loaders(path), "{path}");
+        }
+        let others = ".git/base/config.json .git/refs/heads/model.safetensors .git/a.gguf \
+            .cache/w.safetensors .cache/huggingface/trees/config.json .cache/huggingface/w.bin \
+            sub/.git/HEAD README.md/config.json preset.ini Modelfile template md";
+        for path in others.split(' ') {
+            assert!(!is_ignored_by_loaders(path), "{path}");
+        }
+    }
+}

@@ -32,7 +32,7 @@ pub struct ExportManifest {
     /// The name under which a GGUF file was written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gguf_name: Option<String>,
-    /// Every file but the manifest. These names are only compared, and never opened.
+    /// Every file but the manifest and the card, which its author may edit. These names are only compared, and never opened.
     pub files: BTreeMap<String, ExportedFile>,
     pub origin: ModelOrigin,
     pub lineage: Lineage,
@@ -182,6 +182,9 @@ pub struct AgreedSnapshot {
 }
 
 impl ExportManifest {
+    /// The size of the largest one that is read.
+    pub const MAX_BYTES: u64 = 64 << 20;
+
     /// A manifest without files, for [`publish`](super::publish).
     pub fn new(
         export: ExportFormat,
@@ -210,7 +213,7 @@ impl ExportManifest {
     pub fn read(path: &Path) -> Result<Self, Error> {
         let reject = |what: &str| Error::rejected(path, abbreviate(what, 300), "get it again");
         files::check_link(path).map_err(Error::io("read", path))?;
-        let json = files::read_regular(path, MAX_BYTES).map_err(Error::io("read", path))?;
+        let json = files::read_regular(path, Self::MAX_BYTES).map_err(Error::io("read", path))?;
         // Check the version first: other versions have other fields.
         if let Ok(Head { format, version }) = serde_json::from_slice(&json)
             && format == FORMAT
@@ -229,13 +232,18 @@ impl ExportManifest {
     fn find_problem(&self) -> Option<String> {
         let is_plain = |name: &String| Path::new(name).file_name().is_some_and(|it| it == &**name);
         let has_fitting_name = match self.export {
-            ExportFormat::Gguf(_) => self.gguf_name.as_ref().is_some_and(is_plain),
+            ExportFormat::Gguf(_) => {
+                self.gguf_name.as_ref().is_some_and(is_plain)
+                    && self.files.keys().eq(&self.gguf_name)
+            }
             _ => self.gguf_name.is_none(),
         };
         if self.format != FORMAT {
             Some(format!("not the format {FORMAT:?}"))
         } else if !has_fitting_name {
-            Some("gguf_name is not the name of a GGUF file".to_owned())
+            Some("gguf_name is not the name of its one GGUF file".to_owned())
+        } else if self.files.is_empty() {
+            Some("it lists no files".to_owned())
         } else if self.origin.parent().is_some_and(|name| public_name(name).is_none()) {
             Some("parent is not of the form OWNER/MODEL@COMMIT".to_owned())
         } else if let ModelOrigin::Run(run) = &self.origin {
@@ -248,6 +256,24 @@ impl ExportManifest {
     /// The SHA-256 of its canonical form, which commits to the whole export.
     pub fn hash(&self) -> Hash {
         Hash(Sha256::digest(self.to_json()).into())
+    }
+
+    /// Why no audit on other hardware can exit with 0, if that is so.
+    pub fn audit_obstacle(&self) -> Option<&'static str> {
+        match &self.origin {
+            ModelOrigin::Private { .. } => Some("its data and its noise are private"),
+            ModelOrigin::Run(run) if run.planned("numerics.profile") == "bf16" => Some(
+                "only the same kind of GPU repeats the profile bf16. To avoid that, train with \
+                 --set numerics.profile=grid",
+            ),
+            ModelOrigin::Run(run) if run.datasets.is_empty() => {
+                Some("the run's dataset is gone or has changed, so the manifest cannot describe it")
+            }
+            ModelOrigin::Federation(it) if it.chain.as_ref()?.tokens.private > 0 => {
+                Some("nobody can replay the work of its private members")
+            }
+            _ => None,
+        }
     }
 
     /// Its canonical form.
@@ -266,6 +292,15 @@ impl Default for ExportFormat {
 }
 
 impl ExportedFile {
+    /// Whether `path` is this file.
+    pub(super) fn describes(&self, path: &Path) -> Result<bool, Error> {
+        if !files::exists(path) {
+            return Ok(false);
+        }
+        let found = files::metadata(path).map_err(Error::io("read", path))?;
+        Ok(found.is_file() && found.len() == self.size_bytes && Self::from_path(path)? == *self)
+    }
+
     /// Hashes a regular file, without holding it in memory.
     pub(super) fn from_path(path: &Path) -> Result<Self, Error> {
         let hash = || -> std::io::Result<Self> {
@@ -303,20 +338,24 @@ impl FederationOrigin {
 
 impl std::fmt::Display for TokenCounts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // A single update can plant a backdoor, so no share is rounded to none or to all.
-        let share = |tokens: u64| match tokens {
-            0 => 0.0,
-            _ if tokens == self.total => 100.0,
-            _ => (100.0 * tokens as f64 / self.total as f64).clamp(0.1, 99.9),
-        };
         let [replayed, private, volunteers, anonymous] =
-            [self.replayed, self.private, self.volunteers, self.anonymous].map(share);
+            [self.replayed, self.private, self.volunteers, self.anonymous]
+                .map(|tokens| percent(tokens, self.total));
         write!(
             f,
             "{} ({replayed:.1}% replayed by other members, {private:.1}% private, \
              {volunteers:.1}% from volunteers, {anonymous:.1}% anonymous)",
             self.total
         )
+    }
+}
+
+/// A single update can plant a backdoor, so no share is rounded to none or to all.
+pub(super) fn percent(part: u64, total: u64) -> f64 {
+    match part {
+        0 => 0.0,
+        _ if part == total => 100.0,
+        _ => (100.0 * part as f64 / total as f64).clamp(0.1, 99.9),
     }
 }
 
@@ -328,5 +367,4 @@ struct Head {
 }
 
 const FORMAT: &str = "neuroshard export";
-const VERSION: u32 = 1;
-const MAX_BYTES: u64 = 64 << 20;
+const VERSION: u32 = 2;

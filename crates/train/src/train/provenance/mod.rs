@@ -24,10 +24,9 @@ use neuroshard_base::files::{self, StagedDir};
 pub use run_origin::{DatasetIdentity, RunOrigin, public_name};
 
 use crate::export::{self, Error};
-use crate::train::PrivacyStatement;
 
 /// Creates the export `out`. `write` creates the model's directory or GGUF file at the path that it
-/// is given. The card is then added, and `manifest` with the hashes of all files. `parent_card` is
+/// is given. The card is then added, and `manifest` with the hashes of all others. `parent_card` is
 /// the card that the model came with. An error leaves nothing behind.
 ///
 /// # Errors
@@ -70,13 +69,9 @@ fn add_provenance(
     mut manifest: ExportManifest,
     parent_card: Option<&[u8]>,
 ) -> Result<(), Error> {
-    // The manifest says what these attachments of a checkpoint say.
-    for name in [Lineage::FILE, PrivacyStatement::FILE, FederationOrigin::FILE] {
-        files::remove_file(&draft.companion(name))?;
-    }
     let card = card::render(&manifest, &String::from_utf8_lossy(parent_card.unwrap_or_default()));
     files::replace(&draft.card_path(), card.as_bytes())?;
-    for (name, path) in draft.list_files(&manifest)? {
+    for (name, path) in draft.list_files()? {
         manifest.files.insert(name, ExportedFile::from_path(&path)?);
     }
     Ok(files::replace(&draft.manifest_path(), manifest.to_json().as_bytes())?)
