@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files;
 use walkdir::WalkDir;
 
-use super::{ExportFormat, ExportManifest, ExportedFile};
+use super::{ExportFormat, ExportManifest};
 use crate::export::{Error, HfPart, PROVENANCE_FILE, find_redirections};
 
 /// The name of the model card.
