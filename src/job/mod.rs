@@ -50,7 +50,6 @@ pub use audit::{
     AuditClaim, AuditFact, AuditInput, AuditReport, AuditSubject, AuditVerdict, ClaimResult,
     InputBasis, NamedInputs,
 };
-pub(crate) use claimed_job::{count_segments, steps_before_receipts};
 pub use data::{HubSelection, NamedReport, prepare, prepare_stories};
 pub(crate) use data::{LocatedText, dataset_reports, hub_dataset, is_stories};
 pub(crate) use device::{open_device, select_device, verify_device};

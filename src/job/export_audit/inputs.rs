@@ -129,7 +129,7 @@ impl<'a> InputSearch<'a> {
             return Ok(false);
         }
         Recipe::check_mixture(datasets.iter().map(|it| &it.recipe))?;
-        let copy = Some(self.audit.path.as_path());
+        let copy = Some(self.audit.export.location.path());
         let claimed =
             datasets.iter().map(|it| ClaimedDataset { recipe: &it.recipe, root: it.root, copy });
         let claimed = Vec::from_iter(claimed);
