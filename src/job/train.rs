@@ -326,6 +326,7 @@ pub(super) fn open_dataset(start: &Start) -> Result<Arc<Dataset>, Error> {
     }
     check_vocab(vocab, &dataset)?;
     Corpus::expect_one_template(dataset.corpora())?;
+    neuroshard_data::Recipe::check_mixture(dataset.corpora().map(|it| &it.manifest().recipe))?;
     Ok(Arc::new(dataset))
 }
 

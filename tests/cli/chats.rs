@@ -240,10 +240,11 @@ fn chats_of_another_length_or_template_do_not_mix_silently() {
     let train = |run, sets: &[&str]| {
         run_in(dir, &train_args(&[run], &[sets, &["train.seq_len=64", "train.steps=1"]].concat()))
     };
-    prepare(dir, "chats.jsonl", &["--seq-len=128"]).ok();
+    write_records(&dir.join("more.jsonl"), 61, messages);
+    prepare(dir, "more.jsonl", &["--seq-len=128"]).ok();
     train("a", &[mixture]).warned();
     train("b", &["data.dir=chats", "data.validation=['out']"]).refused(1);
-    prepare(dir, "chats.jsonl", &["--seq-len=64", "--chat-template=chatml"]).ok();
+    prepare(dir, "more.jsonl", &["--seq-len=64", "--chat-template=chatml"]).ok();
     train("c", &[mixture]).refused(1);
     train("d", &["data.dir=chats", "data.validation=['out']"]).refused(1);
     // As in a federation whose first dataset is plain text.

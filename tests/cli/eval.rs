@@ -132,7 +132,8 @@ fn eval_repeats_the_loss_that_train_printed() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_set(dir);
-    let plain = "prepare set/train.jsonl --out=plain --tokenizer=data --block-tokens=40";
+    write(&dir.join("plain.jsonl"), &records(&texts("apple", 42)));
+    let plain = "prepare plain.jsonl --out=plain --tokenizer=data --block-tokens=40";
     run_in(dir, &plain.split(' ').chain(["--heldout-one-in=2"]).collect::<Vec<_>>()).ok();
     // Validation files, held-out blocks that the sequences do not fill, and a mixture of both.
     let mixture = "data.mixture=[{dir='data', weight=3}, {dir='plain', weight=1}]";

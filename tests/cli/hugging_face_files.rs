@@ -254,7 +254,8 @@ fn side_files_without_effect_are_reported() {
     model.run("export hf out").shown();
     // The new file takes precedence over config.json, so it must have the same stop tokens.
     assert_eq!(read(&model.at("out/generation_config.json"))["eos_token_id"], json!([7, 8]));
-    model.run("prepare text.txt --tokenizer=data/tokenizer.json --end-token=z --out=d").ok();
+    fs::write(model.at("data/tokenizer_config.json"), r#"{"eos_token": "z"}"#).unwrap();
+    model.run("prepare text.txt --tokenizer=data/tokenizer.json --out=d").ok();
     model.run("eval hf d --sequences=1").warned();
 }
 

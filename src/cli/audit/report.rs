@@ -95,7 +95,9 @@ fn print_verdict(report: &AuditReport, out: &mut Stdout) -> Result<(), Failure> 
 fn meaning(report: &AuditReport) -> Vec<String> {
     let lines = match (report.verdict(), report.subject) {
         (AuditVerdict::Open, _) => return describe_open(report),
-        (AuditVerdict::Different, _) => &["FAILED. The work is not what it claims to be."][..],
+        (AuditVerdict::Different, _) => {
+            &["FAILED. A claim of the author's does not hold for these inputs."][..]
+        }
         (AuditVerdict::Equal, AuditSubject::Export) => &[
             "passed. Every file but the card follows from the named inputs and the choices above.",
             "That does not mean that the model is harmless: inputs and choices can plant a backdoor.",

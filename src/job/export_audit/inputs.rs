@@ -62,8 +62,14 @@ impl<'a> InputSearch<'a> {
     /// `None` if an input is missing, or is not that of the log. The report then says which.
     pub fn find(&mut self, report: &mut AuditReport) -> Result<Option<ReplayInputs>, Error> {
         self.open_parent(report)?;
-        let has_datasets = self.find_datasets(report)?;
-        if !has_datasets || self.parent.is_none() && self.run.parent_state().is_some() {
+        // The datasets probably need its tokenizer.
+        if self.parent.is_none() && self.run.parent_state().is_some() {
+            if self.named.data.is_empty() {
+                report.on_authors_word("the text", "--data TEXT");
+            }
+            return Ok(None);
+        }
+        if !self.find_datasets(report)? {
             return Ok(None);
         }
         let dataset = Dataset::open(&self.config.data)?;
@@ -90,8 +96,6 @@ impl<'a> InputSearch<'a> {
             report.fact("start", "random weights");
             return Ok(());
         };
-        let start = if step == 0 { String::new() } else { format!(", after its step {step}") };
-        report.fact("start", format!("the parent{start}"));
         let Some(name) = find_parent(self.named, self.run.parent.as_deref(), report)? else {
             return Ok(());
         };
@@ -107,6 +111,11 @@ impl<'a> InputSearch<'a> {
             }
             opened => Some(opened?),
         };
+        // The author has chosen among the checkpoints of a run.
+        match self.parent.as_ref().is_some_and(Model::is_hugging_face) {
+            true => report.fact("start", "the parent"),
+            false => report.fact("start", format!("the parent, after its step {step}")),
+        }
         // A later checkpoint of the same run has the same tokenizer.
         self.parent_tokenizer = tokenizer_file(&name).ok();
         Ok(())

@@ -7,6 +7,7 @@
 mod inputs;
 mod settings;
 
+use std::fs;
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
@@ -196,14 +197,21 @@ impl ExportAudit {
         report: &mut AuditReport,
     ) -> Result<Option<BaseModelName>, Error> {
         let base = BaseModelName::from_adapter(self.export.location.path())?;
-        let name = match (&base.base_model_name_or_path, &base.revision) {
-            _ if base == *own => return Ok(None),
-            (Some(name), Some(revision)) => format!("{name}@{revision}"),
-            (Some(name), None) => name.clone(),
-            (None, _) => return Ok(None),
+        let Some(name) = base.base_model_name_or_path.as_ref().filter(|_| base != *own) else {
+            return Ok(None);
         };
-        let what = format!("the base model that loaders will take, {}", abbreviate(&name, 200));
-        report.on_authors_word(what, "--from with the base model under that very name");
+        let real_path =
+            own.base_model_name_or_path.as_ref().and_then(|it| fs::canonicalize(it).ok());
+        let what = "the base model that loaders will take";
+        let shown = abbreviate(name, 200);
+        match &base.revision {
+            None if real_path.is_some_and(|path| path.as_os_str() == name.as_str()) => {}
+            None => report.not_checked(what, format!("{shown} is not the named parent"), None),
+            Some(revision) => {
+                let what = format!("{what}, {shown}@{}", abbreviate(revision, 200));
+                report.on_authors_word(what, "--from OWNER/MODEL");
+            }
+        }
         Ok(Some(base))
     }
 

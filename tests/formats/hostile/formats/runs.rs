@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use neuroshard::job::{
-    ExportAudit, ExportAuditOptions, ExportFormat, Model, RunAudit, RunAuditOptions, Segments,
+    ExportAudit, ExportAuditOptions, ExportFormat, Job, JobConfig, JobOptions, Model, RunAudit,
+    RunAuditOptions, Segments,
 };
 use neuroshard::report::{diagnose, render_html};
 use neuroshard_train::train::{
@@ -47,7 +48,15 @@ pub fn receipts(path: &Path) -> Outcome {
 
 pub fn write_example_export(dir: &Path) {
     _ = fs::remove_dir_all(dir);
-    Model::open("tests/golden/muon-run").unwrap().export(dir, ExportFormat::default()).unwrap();
+    // The golden run has lost its dataset, so its manifest would have no recipe.
+    let temp = tempfile::tempdir().unwrap();
+    let run = temp.path().join("run");
+    let mut config = JobConfig::new(&run).set("train.steps", 2).set("device.threads", 1);
+    let sizes = "model.width=8 model.layers=1 model.heads=1 model.kv_heads=1 model.ffn=8 \
+                 model.vocab=257 train.seq_len=8 train.batch_sequences=1 train.eval_sequences=1";
+    config.overrides.extend(sizes.split(' ').map(str::to_owned));
+    Job::open(&config, JobOptions::default()).unwrap().train(|_| {}).unwrap();
+    Model::open(run).unwrap().export(dir, ExportFormat::default()).unwrap();
 }
 
 /// The log's hashes keep a changed manifest from asking for a long replay.
