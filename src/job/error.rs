@@ -164,4 +164,5 @@ macro_rules! other_errors {
 }
 pub(super) use other_errors;
 
-other_errors!(Error: hub::HubError, checkpoint::Error, collective::Error, export::Error, files::Error);
+other_errors!(Error: checkpoint::Error, collective::Error, export::Error, files::Error);
+other_errors!(Error: hub::HubError);

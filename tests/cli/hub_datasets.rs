@@ -25,7 +25,10 @@ fn upload(hub: &FakeHub, file: &str, contents: impl AsRef<[u8]>) -> PathBuf {
 /// bytes, and its default subset has a terabyte.
 fn hub_with_web_text() -> FakeHub {
     let hub = FakeHub::start();
-    let subset = |name, path| json!({ "config_name": name, "data_files": [{ "split": "train", "path": path }] });
+    let subset = |name, path| {
+        let train = json!({ "split": "train", "path": path });
+        json!({ "config_name": name, "data_files": [train] })
+    };
     let subsets = [subset("default", "data/*/*"), subset("sample", "sample/*")];
     upload(&hub, ".card.json", json!({ "configs": subsets }).to_string());
     for file in 0..4 {

@@ -194,7 +194,8 @@ fn page(dir: &Path, request: &Request<'_>) -> Answer {
     let describe = |entry: walkdir::DirEntry| {
         let found = fs::metadata(entry.path()).unwrap();
         let kind = if found.is_dir() { "directory" } else { "file" };
-        json!({ "type": kind, "size": found.len(), "path": entry.path().strip_prefix(dir).unwrap() })
+        let path = entry.path().strip_prefix(dir).unwrap();
+        json!({ "type": kind, "size": found.len(), "path": path })
     };
     let walk = walkdir::WalkDir::new(dir).min_depth(1).sort_by_file_name();
     let entries = Vec::from_iter(walk.into_iter().flatten().map(describe));

@@ -1,6 +1,6 @@
-//! Chooses what a run takes of a dataset on the Hub: a split, its first files, and their first rows.
+//! Chooses what a run takes of a dataset on the Hub: a split, its first files, their first rows.
 //!
-//! The choice depends only on the commit, the columns and the budget, so every machine makes the same.
+//! The choice depends only on the commit, the columns and the budget, and not on the machine.
 
 use std::path::PathBuf;
 

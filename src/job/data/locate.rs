@@ -22,8 +22,8 @@ pub(crate) struct LocatedText {
 }
 
 impl JobConfig {
-    /// Finds `data`, checks its format, and downloads what it needs from the Hub. Then the same call
-    /// with [`LocatedText::pinned_names`] needs neither a network nor write access to the cache.
+    /// Finds `data`, checks its format, and downloads what it needs from the Hub. After that,
+    /// its [`LocatedText::pinned_names`] need neither a network nor write access to the cache.
     pub(crate) fn locate_text(&self) -> Result<LocatedText, Error> {
         if !self.data.is_empty() {
             self.check_data_is_named_once()?;
@@ -43,7 +43,7 @@ impl JobConfig {
 }
 
 impl LocatedText {
-    /// Finds paths, or one `OWNER/DATASET[@REVISION]`, of which a budget of `tokens` takes a sample.
+    /// Finds paths, or one `OWNER/DATASET[@REVISION]`, which a budget of `tokens` samples.
     pub fn find(
         names: &[PathBuf],
         selection: &HubSelection,

@@ -183,7 +183,7 @@ impl JobConfig {
     }
 }
 
-/// Whether the run's dataset has been deleted, and came from the Hub. Its recipe then names its text.
+/// Whether the run's dataset is deleted, and came from the Hub. Its recipe then names its text.
 fn has_lost_hub_dataset(settings: &RunConfig) -> bool {
     let is_deleted = |dir| cache::contains(dir) && !data::is_prepared(dir);
     settings.data.dir.as_deref().is_some_and(is_deleted)
