@@ -37,8 +37,7 @@ pub fn print(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(), Fa
     let recipe = &manifest.recipe;
     out.line(format_args!("recipe       {}", recipe.hash()))?;
     if let Some(HubSource { repository, commit, subset, split, .. }) = &recipe.options.hub {
-        let mut text = format!("{repository}@{commit}, subset {subset}, split {split}");
-        text.extend(recipe.options.rows.map(|rows| format!(", at most {rows} rows")));
+        let text = format!("{repository}@{commit}, subset {subset}, split {split}");
         out.line(format_args!("from         {}", text.escape_debug()))?;
     }
     let mut inputs = recipe.inputs.iter().zip(&manifest.documents_by_input);
