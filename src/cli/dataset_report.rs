@@ -18,6 +18,11 @@ pub fn print_all(reports: &[NamedReport], out: &mut Stdout) -> Result<(), Failur
     Ok(())
 }
 
+/// Prints only the warnings of these reports, for a command that does not start the run.
+pub fn print_warnings(reports: &[NamedReport]) -> Result<(), Failure> {
+    print_all(reports, &mut Stdout::quiet())
+}
+
 /// Prints the first chat with its loss mask, what was left out, and the warnings.
 pub fn print(report: &DatasetReport, out: &mut Stdout) -> Result<(), Failure> {
     if !report.first_chat.is_empty() {

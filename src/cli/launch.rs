@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 
 use clap::error::ContextKind;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
-use neuroshard_base::metrics::RunDir;
 use neuroshard_kernels::backend::DeviceKind;
 use neuroshard_kernels::backend::cuda::embedded;
 use neuroshard_train::parallel;
@@ -13,9 +12,9 @@ use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::run_args::RunArgs;
 use super::settings::key_of;
-use super::{Cli, CommandStatus, Failure, guesses, settings};
-use crate::config::{Devices, GivenSettings, Hardware, RunConfig};
-use crate::job::{JobConfig, ResumeMode};
+use super::{Cli, CommandStatus, Failure, dataset_report, guesses, settings};
+use crate::config::{Devices, Hardware, RunConfig};
+use crate::job::{JobConfig, PreparationLevel, ResolvedJob, ResumeMode};
 use crate::launch::{SbatchOption, SlurmJob, SlurmJobArray};
 use crate::{job, launch};
 
@@ -73,8 +72,9 @@ struct Workload {
     /// The directory of the run, or of the member.
     dir: PathBuf,
     is_member: bool,
-    /// The settings, unless only a download could tell them.
-    config: Option<RunConfig>,
+    /// The command's words. Names on the Hub are pinned, so the job gets what was checked here.
+    command: Vec<String>,
+    config: RunConfig,
     job_array: Option<SlurmJobArray>,
 }
 
@@ -132,9 +132,9 @@ fn misplaced_option(error: &clap::Error) -> Option<String> {
 
 fn slurm_job(args: &Args, workload: &Workload) -> Result<SlurmJob, Failure> {
     // The script adds `train` itself. The user's own settings come last, and take precedence.
-    let (verbs, rest) = args.command.split_at(if workload.is_member { 2 } else { 1 });
+    let (verbs, rest) = workload.command.split_at(if workload.is_member { 2 } else { 1 });
     let verbs = if workload.is_member { verbs } else { &[] };
-    let device = gpu_setting(args, workload.config.as_ref())?;
+    let device = gpu_setting(args, &workload.config)?;
     Ok(SlurmJob {
         name: workload.name.clone(),
         nodes: args.nodes,
@@ -144,7 +144,7 @@ fn slurm_job(args: &Args, workload: &Workload) -> Result<SlurmJob, Failure> {
         options: sbatch_options(args)?,
         time: args.time.clone(),
         container: args.container.clone(),
-        inputs: workload.config.as_ref().map(inputs).unwrap_or_default(),
+        inputs: inputs(&workload.config),
         modules: args.modules.clone(),
         program: std::env::current_exe()?,
         run_dir: (!workload.is_member).then(|| workload.dir.clone()),
@@ -159,12 +159,53 @@ fn training(args: &Args, run: &RunArgs) -> Result<Workload, Failure> {
     }
     let job = run.job_config()?;
     let dir = job.run_dir()?;
-    let config = settings_of(args, &job).map_err(|error| job.name_flags(error))?;
-    if let Some(config) = &config {
-        check_run(args, config, "")?;
+    let (resolved, job_array) = match &args.array {
+        Some(file) => job_array(args, &job, file).map(|(first, array)| (first, Some(array)))?,
+        None => (resolve(args, &job)?, None),
+    };
+    dataset_report::print_warnings(resolved.dataset_reports())?;
+    Ok(Workload {
+        name: job_name(&dir),
+        dir,
+        is_member: false,
+        command: with_pinned_names(&args.command, &job, resolved.pinned_arguments()),
+        config: resolved.config,
+        job_array,
+    })
+}
+
+/// Refuses what the job would, before it waits in a queue, and downloads what it needs, because
+/// compute nodes often have no internet access.
+fn resolve(args: &Args, job: &JobConfig) -> Result<ResolvedJob, job::Error> {
+    let ranks = args.nodes * args.tasks_per_node;
+    let devices = if args.gpus_per_node > 0 { Devices::GpusOfOneKind } else { Devices::Cpus };
+    let preparation =
+        if args.dry_run { PreparationLevel::Nothing } else { PreparationLevel::Downloads };
+    // The script resumes a run that exists.
+    job.restartable().resolve(preparation, Hardware { ranks, devices, ..Hardware::default() })
+}
+
+/// The words of a `train` command, with the model and the data of `pinned` for those of `given`.
+fn with_pinned_names(command: &[String], given: &JobConfig, pinned: &JobConfig) -> Vec<String> {
+    let cli = Cli::command();
+    let options = cli.find_subcommand("train").into_iter().flat_map(|it| it.get_arguments());
+    let with_values = options.filter(|option| option.get_action().takes_values());
+    let with_values = Vec::from_iter(with_values.filter_map(|option| option.get_long()));
+    let takes_value =
+        |word: &str| word.strip_prefix("--").is_some_and(|it| with_values.contains(&it));
+    let from = pinned.from.clone().unwrap_or_default();
+    let mut words = command.to_vec();
+    for (word, previous) in words[1..].iter_mut().zip(command) {
+        let data = given.data.iter().position(|path| path.as_os_str() == word.as_str());
+        if previous == "--from" {
+            *word = from.display().to_string();
+        } else if word.starts_with("--from=") {
+            *word = format!("--from={}", from.display());
+        } else if let Some(index) = data.filter(|_| !takes_value(previous)) {
+            *word = pinned.data[index].display().to_string();
+        }
     }
-    let job_array = args.array.as_deref().map(|file| job_array(args, &job, file)).transpose()?;
-    Ok(Workload { name: job_name(&dir), dir, is_member: false, config, job_array })
+    words
 }
 
 /// The job of `federation start`, with its parsed arguments.
@@ -182,8 +223,9 @@ fn member_job(args: &Args, start: &ArgMatches) -> Result<Workload, Failure> {
     }
     let dir = PathBuf::from(values("dir").pop().unwrap_or_else(|| "member".into()));
     let config = super::member_config(&dir, None, &values("overrides"))?;
-    check_run(args, &config, "")?;
-    Ok(Workload { name, dir, is_member: true, config: Some(config), job_array: None })
+    check_member(args, &config)?;
+    let command = args.command.clone();
+    Ok(Workload { name, dir, is_member: true, command, config, job_array: None })
 }
 
 /// The last part of the run's directory, in characters that Slurm and the shell read unchanged.
@@ -196,12 +238,12 @@ fn job_name(run: &Path) -> String {
 
 /// The device setting for a job that reserves GPUs, so that it fails instead of silently training
 /// on CPUs.
-fn gpu_setting(args: &Args, config: Option<&RunConfig>) -> Result<Vec<String>, Failure> {
+fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> {
     if args.gpus_per_node == 0 {
         return Ok(Vec::new());
     }
     let refuse = |why: &str| Err(format!("--gpus-per-node {}: {why}", args.gpus_per_node).into());
-    let device = config.map(|config| config.device.clone()).unwrap_or_default();
+    let device = &config.device;
     match device.kind {
         DeviceKind::Auto | DeviceKind::Cuda => {}
         DeviceKind::Cpu => {
@@ -224,54 +266,34 @@ fn gpu_setting(args: &Args, config: Option<&RunConfig>) -> Result<Vec<String>, F
     Ok(vec!["--set".into(), "device.kind=cuda".into()])
 }
 
-/// The settings that the ranks will have. This fetches the model that a run starts from, because
-/// compute nodes often have no internet access. A dry run fetches and prepares nothing, and then
-/// may not know the settings.
-fn settings_of(args: &Args, job: &JobConfig) -> Result<Option<RunConfig>, job::Error> {
-    let ranks = args.nodes * args.tasks_per_node;
-    let devices = if args.gpus_per_node > 0 { Devices::GpusOfOneKind } else { Devices::Cpus };
-    let hardware = Hardware { ranks, devices, ..Hardware::default() };
-    if job.resume == ResumeMode::Always {
-        return job.settings_on(hardware).map(Some);
-    }
-    if job.from.is_none() && !RunDir::new(&job.run_dir()?).has_run() {
-        let mut given = GivenSettings::load(job.file.as_deref(), &job.overrides)?;
-        job.set_length(&mut given.config, 0)?;
-        return Ok(Some(given.preview(hardware)?.config));
-    }
-    let is_at_hand = job.data.is_empty() && job.from.as_ref().is_none_or(|from| from.exists());
-    if args.dry_run && !is_at_hand {
-        return Ok(None);
-    }
-    // The script resumes a run that exists.
-    job.clone().resume_or_start().settings_on(hardware).map(Some)
-}
-
-/// Checks that these ranks and GPUs can train the model, before the job waits in a queue. An error
-/// message starts with `place`.
-fn check_run(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure> {
+/// Checks that these ranks and GPUs can train a federation's model, before the job waits in a queue.
+fn check_member(args: &Args, config: &RunConfig) -> Result<(), Failure> {
     let ranks = args.nodes * args.tasks_per_node;
     let shards = config.parallel.shards(config.train.batch_sequences);
     parallel::data_parallel_size(ranks, config.parallel.stages, shards).map_err(|why| {
         let nodes = args.nodes;
         let tasks = args.tasks_per_node;
-        format!("{place}--nodes {nodes} --tasks-per-node {tasks}: {why}")
+        format!("--nodes {nodes} --tasks-per-node {tasks}: {why}")
     })?;
     if args.gpus_per_node > 0 {
-        job::check_new_run(config, Devices::GpusOfOneKind)
-            .map_err(|why| format!("{place}{why}"))?;
+        job::check_new_run(config, Devices::GpusOfOneKind)?;
     }
     Ok(())
 }
 
-/// Reads the lines of `file`. Each one must be a valid run.
-fn job_array(args: &Args, job: &JobConfig, file: &Path) -> Result<SlurmJobArray, Failure> {
+/// Reads the lines of `file`. Each one must be a valid run. Also returns the first.
+fn job_array(
+    args: &Args,
+    job: &JobConfig,
+    file: &Path,
+) -> Result<(ResolvedJob, SlurmJobArray), Failure> {
     if job.resume == ResumeMode::Always {
         return Err("--array starts several runs; name their directory with --out".into());
     }
     let text = std::fs::read_to_string(file).map_err(|error| {
         Failure::from(error).at(format!("--array: cannot read {}", file.display()))
     })?;
+    let mut first: Option<ResolvedJob> = None;
     let mut lines = 0;
     for line in text.lines() {
         lines += 1;
@@ -286,16 +308,16 @@ fn job_array(args: &Args, job: &JobConfig, file: &Path) -> Result<SlurmJobArray,
         let words = line.split_whitespace().map(str::to_owned);
         let overrides = words.chain(job.overrides.iter().cloned());
         let overrides = overrides.filter(|set| key_of(set) != "run.dir").collect();
+        // All runs get the same commits.
+        let names = first.as_ref().map_or(job, ResolvedJob::pinned_arguments);
         let task =
-            JobConfig { overrides, ..job.clone() }.out(job.run_dir()?.join(lines.to_string()));
-        if let Some(config) = settings_of(args, &task).map_err(|error| format!("{place}{error}"))? {
-            check_run(args, &config, &place)?;
-        }
+            JobConfig { overrides, ..names.clone() }.out(job.run_dir()?.join(lines.to_string()));
+        first.get_or_insert(resolve(args, &task).map_err(|error| format!("{place}{error}"))?);
     }
-    if lines == 0 {
+    let Some(first) = first else {
         return Err(format!("--array: {} is empty; each line is one run", file.display()).into());
-    }
-    Ok(SlurmJobArray { file: file.to_owned(), lines: 1..=lines })
+    };
+    Ok((first, SlurmJobArray { file: file.to_owned(), lines: 1..=lines }))
 }
 
 /// The options that only Slurm needs to understand.

@@ -46,7 +46,7 @@ impl JobProgress {
     /// A view of `job`, which is about to train.
     pub fn new(job: &Job, stop: &StopSignal) -> Self {
         let plan = job.plan();
-        let task = match job.start.is_from_scratch() {
+        let task = match job.resolved.is_from_scratch() {
             true => "initializing the weights and running the first step",
             false => "loading the checkpoint",
         };

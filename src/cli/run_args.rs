@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::shell::quote;
+use neuroshard_train::collective;
 
 use super::hub_args::HubArgs;
 use super::settings::key_of;
@@ -94,7 +95,6 @@ impl RunArgs {
                 self.check_not_set(flag, "run.dir")?;
             }
         }
-        self.data.iter().try_for_each(|path| check_data(path))?;
         let resume = match (&self.resume, self.resume_or_start) {
             (Some(_), _) => ResumeMode::Always,
             (None, true) => ResumeMode::IfPresent,
@@ -114,6 +114,10 @@ impl RunArgs {
             resume,
             from: self.from.clone(),
         };
+        // Of several processes, only rank 0 needs the text, and it checks that once they have met.
+        if collective::launched_processes() == 1 {
+            config.check_data_paths()?;
+        }
         let default = JobConfig::default().run_dir()?;
         if resume == ResumeMode::Always
             && config.dir.is_none()
@@ -195,39 +199,6 @@ fn only_run() -> Result<Option<PathBuf>, Failure> {
     let command = |run: &&Path| command_line(["train", "--resume", &run.to_string_lossy()]);
     let commands = Vec::from_iter(runs.iter().map(command)).join("\n  ");
     Err(format!("--resume: there are {} runs here; name one:\n  {commands}", runs.len()).into())
-}
-
-/// Explains a DATA argument that was probably meant as something else.
-fn check_data(path: &Path) -> Result<(), Failure> {
-    if job::hub_dataset(path).is_some() {
-        return Ok(());
-    }
-    let run = RunDir::new(path);
-    let text = path.to_string_lossy();
-    let key = text.split_once('=').map(|(key, _)| key);
-    let is_missing = path.try_exists().is_ok_and(|exists| !exists);
-    let problem = if is_missing && key.is_some_and(|it| it.contains('.') && !it.contains('/')) {
-        format!("looks like a setting: write --set {}", quote(path))
-    } else if is_missing && path.extension().is_some() {
-        "does not exist".to_owned()
-    } else if is_missing {
-        format!(
-            "does not exist, and should be the text to train on. To name a new run, write --out \
-             {}; to continue a run, use --resume RUN",
-            quote(path)
-        )
-    } else if run.config().is_file() && (run.metrics().is_file() || run.checkpoints().is_dir()) {
-        format!(
-            "is a run, not text to train on. To continue it, write --resume {0}; to start from \
-             its model, write --from {0} --out NEW",
-            quote(path)
-        )
-    } else if path.is_file() && path.extension().is_some_and(|it| it == "toml") {
-        format!("looks like a config file: write --config {}", quote(path))
-    } else {
-        return Ok(());
-    };
-    Err(format!("{} {problem}", quote(path)).into())
 }
 
 /// Accepts what `--size` can turn into settings.

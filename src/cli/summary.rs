@@ -65,7 +65,7 @@ fn model_lines(job: &Job) -> Vec<ScreenLine> {
         let text = format!("LoRA of rank {}: {trained} parameters are trained", lora.rank);
         lines.push(routine("adapter", text));
     }
-    let is_new_child = job.start.parent_checkpoint().is_some();
+    let is_new_child = job.resolved.parent_checkpoint().is_some();
     if let Some(origin) = job.config().run.parent.as_ref().filter(|_| is_new_child) {
         lines.push(ScreenLine::field("from", origin));
     }

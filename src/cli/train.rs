@@ -13,7 +13,7 @@ use super::progress::{JobProgress, SlowNotice};
 use super::run_args::RunArgs;
 use super::terminal::ScreenLine;
 use super::{CommandStatus, Failure, dataset_report, events, ranks, summary};
-use crate::job::{Job, JobEvent, JobOptions, JobOutcome, ResumeMode, StopSignal};
+use crate::job::{Job, JobEvent, JobOptions, JobOutcome, StopSignal};
 use crate::report::LivePage;
 
 #[derive(Debug, clap::Args)]
@@ -45,10 +45,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         Ok(config) => config,
         Err(error) => return super::exit_with_verdict(Err(error)),
     };
-    // The job would find this out only after it has prepared the data.
-    if args.run.lora.is_some() && config.from.is_none() && config.resume == ResumeMode::Never {
-        return Err("--lora adapts a trained model; name it with --from MODEL".into());
-    }
     // Even a rank with invalid settings must meet the others; `Job::open` reports the error once.
     let dir = config.run_dir().unwrap_or_else(|_| PathBuf::from("."));
     ranks::run(args.run.ranks(), &dir, out, |rank, out| {
@@ -96,16 +92,16 @@ pub fn lead_pool(
     let begun = Instant::now();
     let interruptible = ExitOnSignal::new(stop);
     let config = &args.run.job_config()?;
-    let settings = crate::job::federation::PoolLeader::check_run(config)?;
+    let job = crate::job::federation::PoolLeader::resolve(config)?;
     drop(interruptible);
-    let dir = settings.run.dir;
+    let dir = job.config.run.dir.clone();
     let mut own = dir.components().as_path().as_os_str().to_owned();
     own.push(".pool");
-    let leader = pool.start(own.as_ref(), settings.device, stop, out)?;
+    let leader = pool.start(own.as_ref(), job.config.device.clone(), stop, out)?;
     let mut printer = Printer::new(stop, begun);
     let mut is_first = true;
     let mut page = LivePage::default();
-    let outcome = leader.train(config, begun, |event| {
+    let outcome = leader.train(job, begun, |event| {
         page.observe(event);
         if let JobEvent::Started(job) = event
             && std::mem::take(&mut is_first)
@@ -131,7 +127,7 @@ pub fn lead_pool(
 }
 
 fn print_opening(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
-    dataset_report::print_all(&job.dataset_reports(), out)?;
+    dataset_report::print_all(job.dataset_reports(), out)?;
     out.show(&summary::opening(job)?)
 }
 

@@ -2,6 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_base::shell::quote;
 use neuroshard_train::train::MAX_STEPS;
 
 use super::{Error, JobConfig, ResumeMode};
@@ -121,9 +124,32 @@ impl JobConfig {
         Some(Path::new("runs").join(stem))
     }
 
+    /// The same job, for a caller that may start it more than once.
+    pub(crate) fn restartable(&self) -> Self {
+        match self.resume {
+            ResumeMode::Never => self.clone().resume_or_start(),
+            ResumeMode::Always | ResumeMode::IfPresent => self.clone(),
+        }
+    }
+
+    /// Checks that every path in `data` can be text.
+    pub(crate) fn check_data_paths(&self) -> Result<(), Error> {
+        self.data.iter().try_for_each(|path| check_data(path))
+    }
+
+    /// Whether `data` has to be tokenized.
+    pub(super) fn has_raw_text(&self) -> bool {
+        !self.data.iter().all(|path| neuroshard_data::is_prepared(path))
+    }
+
+    /// Whether an argument says how long the run is.
+    pub(super) fn has_length(&self) -> bool {
+        self.steps.or(self.tokens).is_some() || self.epochs.is_some()
+    }
+
     /// Writes `steps`, `tokens` or `epochs` into the settings of a new run, whose parent has done
     /// `first` steps. They replace the length that a config file or the parent has.
-    pub(crate) fn set_length(&self, config: &mut RunConfig, first: u64) -> Result<(), Error> {
+    pub(super) fn set_length(&self, config: &mut RunConfig, first: u64) -> Result<(), Error> {
         self.check_one_length()?;
         if let Some(steps) = self.steps {
             config.train.steps = last_step("--steps", first, steps)?;
@@ -180,6 +206,39 @@ impl JobConfig {
         }
         Ok(())
     }
+}
+
+/// Explains a DATA argument that was probably meant as something else.
+fn check_data(path: &Path) -> Result<(), Error> {
+    if super::hub_dataset(path).is_some() {
+        return Ok(());
+    }
+    let run = RunDir::new(path);
+    let text = path.to_string_lossy();
+    let key = text.split_once('=').map(|(key, _)| key);
+    let is_missing = path.try_exists().is_ok_and(|exists| !exists);
+    let problem = if is_missing && key.is_some_and(|it| it.contains('.') && !it.contains('/')) {
+        format!("looks like a setting: write --set {}", quote(path))
+    } else if is_missing && path.extension().is_some() {
+        "does not exist".to_owned()
+    } else if is_missing {
+        format!(
+            "does not exist, and should be the text to train on. To name a new run, write --out \
+             {}; to continue a run, use --resume RUN",
+            quote(path)
+        )
+    } else if run.config().is_file() && (run.metrics().is_file() || run.checkpoints().is_dir()) {
+        format!(
+            "is a run, not text to train on. To continue it, write --resume {0}; to start from \
+             its model, write --from {0} --out NEW",
+            quote(path)
+        )
+    } else if path.is_file() && path.extension().is_some_and(|it| it == "toml") {
+        format!("looks like a config file: write --config {}", quote(path))
+    } else {
+        return Ok(());
+    };
+    Err(Diagnostic::new(format!("{} {problem}", quote(path))).into())
 }
 
 fn last_step(flag: &str, first: u64, steps: u64) -> Result<u64, Error> {

@@ -2,17 +2,62 @@
 
 use std::path::Path;
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::Dataset;
 use neuroshard_train::checkpoint::Manifest;
-use neuroshard_train::model::{self, Dims};
+use neuroshard_train::model::{self, Dims, Growth};
+use neuroshard_train::optim::Schedule;
 use neuroshard_train::train::{Parent, PrivacyStatement};
 
-use super::Error;
+use super::conversion::ParentModel;
+use super::inputs::{FirstState, JobInputs, NewRun};
 use super::model::run_of;
+use super::{Error, lora};
 use crate::config::{GivenSettings, ParentRun, RunConfig};
 
+impl JobInputs {
+    /// Makes `model` the first state, and layers `given` over its settings.
+    pub(super) fn start_from(
+        &mut self,
+        model: ParentModel,
+        given: GivenSettings,
+    ) -> Result<NewRun, Error> {
+        let ParentModel { path, manifest, context, origin, pretrained, conversion } = model;
+        let (mut given, mut parent) = inherit(given, &path, &manifest, context)?;
+        parent.precedes_tokens = self.request.tokens.is_some();
+        given.config.run.parent = Some(origin);
+        // An invalid model is reported later, together with all other errors.
+        if let Ok(now) = given.config.model.dims() {
+            given.config.model.lora_base = lora::base_hash(&path, &manifest, &parent.dims, &now)?;
+        }
+        self.state = FirstState::Parent(path, Box::new(manifest));
+        self.pretrained = pretrained;
+        self.conversion = conversion;
+        Ok(NewRun { given, parent: Some(parent) })
+    }
+
+    /// Checks that the parent of a new run can become its model.
+    pub(super) fn check_parent(&self) -> Result<(), Error> {
+        let parent = self.new_run.as_ref().and_then(|run| run.parent.as_ref());
+        let Some((parent, from)) = parent.zip(self.request.from.as_ref()) else { return Ok(()) };
+        let now = self.config.model.dims()?;
+        if !now.has_shape_of(&parent.dims) {
+            Growth::new(parent.dims, now, 0).map_err(|why| {
+                let from = from.display();
+                Diagnostic::new(format!("{from}: its model cannot grow to this one: {why}"))
+            })?;
+            check_growth(&self.config, parent.step)?;
+        }
+        self.check_has_steps()?;
+        if now.has_rope_of(&parent.dims) {
+            warn_of_short_context(parent.context, self.config.train.seq_len);
+        }
+        Ok(())
+    }
+}
+
 /// Layers `given` over the settings of the checkpoint in `path`, and describes that checkpoint.
-pub(super) fn inherit(
+fn inherit(
     given: GivenSettings,
     path: &Path,
     manifest: &Manifest,
@@ -46,9 +91,26 @@ pub(super) fn inherit(
     ))
 }
 
+/// Checks that the learning rate is not yet decaying for a model that grows after `done` steps.
+fn check_growth(config: &RunConfig, done: u64) -> Result<(), Error> {
+    let schedule = config.optim.schedule;
+    let steps = config.train.steps;
+    if !config.optim.is_decaying(done, steps) {
+        return Ok(());
+    }
+    let reason = format!(
+        "a grown model learns little once the learning rate decays, as it does with \
+         optim.schedule={} after step {done} of {steps}; use {}enough --steps to leave some at \
+         the peak learning rate",
+        schedule.name(),
+        if schedule == Schedule::Wsd { "" } else { "--set optim.schedule=wsd, and " }
+    );
+    Err(Error::invalid("optim.schedule", reason))
+}
+
 /// Warns if a model with this `context` length gets longer sequences, although its RoPE stays.
 pub(super) fn warn_of_short_context(context: usize, seq_len: usize) {
-    if seq_len > context && neuroshard_train::collective::is_rank_zero() {
+    if seq_len > context {
         tracing::warn!(
             "the model's context grows from {context} to {seq_len} tokens without new RoPE \
              scaling, so the later positions need more training; see \

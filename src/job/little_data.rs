@@ -1,14 +1,13 @@
 //! Warns if a new run has too little data.
 
 use neuroshard_data::Loader;
+use neuroshard_train::defaults::Explanation;
 use neuroshard_train::train::Plan;
-
-use super::start::Start;
 
 /// Warns if a large part of the data is held out, or if the default length of a fine-tuning is too
 /// short to teach the model anything.
-pub(super) fn warn_of_little_data(start: &Start, plan: &Plan, loader: &Loader) {
-    if !start.is_new() || !loader.dataset().sources().is_empty() {
+pub(super) fn warn_of_little_data(explanations: &[Explanation], plan: &Plan, loader: &Loader) {
+    if !loader.dataset().sources().is_empty() {
         return;
     }
     let manifest = loader.dataset().corpus().manifest();
@@ -24,7 +23,7 @@ pub(super) fn warn_of_little_data(start: &Start, plan: &Plan, loader: &Loader) {
         );
     }
     let steps = plan.own_steps();
-    let is_default_length = start.explanations.iter().any(|it| it.key == "train.tokens");
+    let is_default_length = explanations.iter().any(|it| it.key == "train.tokens");
     if is_default_length && plan.optim.finetune_from.is_some() && steps < MIN_FINE_TUNING_STEPS {
         tracing::warn!(
             "there is too little data to fine-tune on: reading it twice takes only {steps} \

@@ -7,8 +7,8 @@ use neuroshard_train::checkpoint::{Manifest, SavedCheckpoint, TensorGroup};
 use neuroshard_train::export::ExportDtype;
 use neuroshard_train::model::{Dims, MergeLoss};
 
-use super::Error;
-use super::start::Start;
+use super::{Error, JobConfig};
+use crate::config::RunConfig;
 
 /// `model.lora_base` of a run with the model `now`, which starts from the checkpoint in `parent`
 /// with `manifest` and the model `then`.
@@ -41,13 +41,13 @@ pub(super) fn base_hash(
     }
 }
 
-/// Checks that an adapter has a trained base model.
-pub(super) fn check_run(start: &Start) -> Result<(), Error> {
-    if start.config.model.lora_rank.unwrap_or(0) > 0 && start.is_from_scratch() {
-        let reason = "LoRA adapts a trained model; name it with --from MODEL";
-        return Err(Error::invalid("model.lora_rank", reason));
+/// Checks that a run with random weights has no adapter.
+pub(super) fn check_from_scratch(config: &RunConfig, request: &JobConfig) -> Result<(), Error> {
+    if config.model.lora_rank.unwrap_or(0) == 0 {
+        return Ok(());
     }
-    Ok(())
+    let place = request.flag_of("model.lora_rank").unwrap_or("model.lora_rank");
+    Err(Error::invalid(place, "LoRA adapts a trained model; name it with --from MODEL"))
 }
 
 /// Warns if an export in `dtype` loses a part of the adapter that is merged into it.

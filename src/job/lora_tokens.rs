@@ -11,14 +11,13 @@ use neuroshard_base::files::Storage;
 use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, Tokenizer, token_id};
 use neuroshard_kernels::backend::malloc;
 use neuroshard_train::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
-use neuroshard_train::collective::run_on_rank_zero;
 use neuroshard_train::export::{CONFIG_FILE, GENERATION_CONFIG, end_tokens};
 use neuroshard_train::model::{Dims, TokenSet, untrained_rows};
 use neuroshard_train::train::{BaseModel, saved_dims};
 
+use super::inputs::JobInputs;
 use super::model::initial_state::ReadWeight;
-use super::start::Start;
-use super::{Error, Rank, TOKENIZER_FILE};
+use super::{Error, TOKENIZER_FILE};
 
 /// A base model, and the data that it will be adapted to.
 pub(super) struct TokenSearch<'a> {
@@ -98,26 +97,18 @@ impl TokenSearch<'_> {
     }
 }
 
-impl Start {
+impl JobInputs {
     /// Chooses the tokens of a new adapter, unless they are given. The parent must have been
-    /// converted. Collective.
-    pub(super) fn choose_lora_tokens(
-        &mut self,
-        rank: &Rank,
-        dataset: &Dataset,
-    ) -> Result<(), Error> {
+    /// converted.
+    pub(super) fn choose_lora_tokens(&mut self, dataset: &Dataset) -> Result<(), Error> {
         let Some((parent, lora)) = self.parent_checkpoint().zip(self.config.model.dims()?.lora)
         else {
             return Ok(());
         };
-        let json = run_on_rank_zero(rank.world.as_ref(), || {
-            let tokens = self.tokens_after(parent, lora.tokens, dataset)?;
-            malloc::release_free_pages();
-            Ok::<_, Error>(serde_json::to_vec(&tokens).unwrap_or_default())
-        })?;
-        let tokens = serde_json::from_slice(&json).unwrap_or(lora.tokens);
+        let tokens = self.tokens_after(parent, lora.tokens, dataset)?;
+        malloc::release_free_pages();
         if tokens != lora.tokens {
-            self.edit_settings(|config| config.model.lora_tokens = Some(tokens.into()));
+            self.config.model.lora_tokens = Some(tokens.into());
         }
         Ok(())
     }

@@ -11,14 +11,15 @@
 //! * The module `federation` founds a federation, and runs and steers its members.
 //! * [`run_worker`] belongs first in `main`. It lets GPU tests and parsers run in child processes.
 //!
-//! To follow how a run starts, read `resolve.rs` (settings and first state), then `Job::open` in
-//! `train.rs` (device, dataset, plan, placement).
+//! To follow how a run starts, read `resolve.rs` (what its names mean), `inputs.rs` (its settings
+//! on its hardware, and their checks), then `open.rs` (device, dataset, placement).
 
 mod arguments;
 mod arithmetic;
 mod claimed_job;
 mod conversion;
 mod data;
+mod data_checks;
 mod device;
 mod error;
 mod export_audit;
@@ -28,26 +29,29 @@ pub mod federation;
 #[path = "no_federation.rs"]
 mod federation;
 mod inherit;
+mod inputs;
 mod inspect;
 mod little_data;
 mod lora;
 mod lora_tokens;
 mod model;
+mod open;
 mod preview;
 mod ranks;
+mod request;
 mod resolve;
+mod resolved;
 mod run_audit;
 mod sample;
 mod self_test;
 mod setup;
 mod speed;
-mod start;
 mod train;
 
 pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};
 pub(crate) use claimed_job::{count_segments, steps_before_receipts};
 pub use data::{HubSelection, NamedReport, prepare, prepare_stories};
-pub(crate) use data::{LocatedText, dataset_reports, hub_dataset, is_stories};
+pub(crate) use data::{LocatedText, hub_dataset, is_stories};
 pub(crate) use device::{open_device, select_device, verify_device};
 pub use error::Error;
 pub use export_audit::{ExportAudit, ExportAuditOptions, ExportAuditReport};
@@ -56,6 +60,7 @@ pub use federation::FederationError;
 #[cfg(feature = "federation")]
 #[doc(hidden)]
 pub use federation::{Task as PoolTask, errors::ChainError, verify_chain};
+pub(crate) use inputs::free_name;
 pub use inspect::{
     Check, PathKind, RunState, RunStatus, TrustAnchor, Verification, VerifyOutcome, verify,
 };
@@ -87,10 +92,12 @@ pub use neuroshard_train::train::{
     AnswerEndings, Error as TrainError, Evaluation, Plan, Profile, RunEnding, StopReasons,
     StopSignal, TrainEvent,
 };
-pub(crate) use preview::{DataUse, PrivacyBudget, RunPreview, plan_without_data};
+pub(crate) use preview::{DataUse, PrivacyBudget, RunPreview};
 pub(crate) use ranks::PeakMemory;
 pub use ranks::{Rank, RankMesh};
+pub(crate) use resolve::PreparationLevel;
 pub use resolve::{JobConfig, ResumeMode};
+pub use resolved::ResolvedJob;
 pub use run_audit::{Finding, RunAudit, RunAuditOptions, RunAuditReport};
 pub use self_test::run_worker;
 pub(crate) use self_test::{
@@ -98,9 +105,9 @@ pub(crate) use self_test::{
 };
 pub(crate) use setup::{
     attachments, check_vocab, deadline, memory_of_ranks, place_in_memory, place_layers, plan_for,
+    plan_without_data,
 };
 pub(crate) use speed::{measure_rank_speed, ranks_on_a_device};
-pub(crate) use start::free_name;
 pub use train::{Job, JobEvent, JobOptions, JobOutcome};
 
 pub use crate::config::{Error as ConfigError, RunConfig};

@@ -1,17 +1,14 @@
 //! [`RunPreview`]: what a job would train, found without its ranks and devices.
 
-use std::sync::Arc;
-
-use neuroshard_base::crypto::{Domain, Hasher};
 use neuroshard_data::Dataset;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::privacy::{self, Accountant, DpSgd};
-use neuroshard_train::train::{Parent, Plan};
+use neuroshard_train::train::Plan;
 use serde::Serialize;
 
-use super::start::{FirstState, Start};
-use super::train::{check_privacy, open_dataset};
-use super::{Error, check_plan};
+use super::inputs::{FirstState, JobInputs};
+use super::resolved::JobStart;
+use super::{Error, JobConfig, PreparationLevel, ResolvedJob};
 use crate::config::{Hardware, RunConfig};
 
 /// The settings and the plan that [`Job::open`](super::Job::open) would arrive at.
@@ -54,39 +51,30 @@ pub struct PrivacyBudget {
 }
 
 impl RunPreview {
-    /// The run that `start` would become on `hardware`. If `sequences` is given, the dataset is not
-    /// opened, and is taken to have that many training sequences.
-    pub fn new(
-        mut start: Start,
-        hardware: Hardware,
-        sequences: Option<u64>,
-    ) -> Result<Self, Error> {
-        let dataset = if sequences.is_some() { None } else { open_if_present(&start)? };
-        if let Some(dataset) = &dataset {
-            check_privacy(&mut start, dataset)?;
-        }
-        start.derive(hardware, dataset.as_deref())?;
-        let first_step = parent_of(&start)?.map_or(0, |parent| parent.step);
-        let units = match &dataset {
-            Some(dataset) => Some(count_units(&start.config, dataset)?),
+    /// The run that `job` describes. If it was resolved without its dataset, that is taken to have
+    /// this many training `sequences`.
+    pub fn new(mut job: ResolvedJob, sequences: Option<u64>) -> Result<Self, Error> {
+        let first_step = job.parent.map_or(0, |parent| parent.step);
+        let units = match &job.local.dataset {
+            Some(dataset) => Some(count_units(&job.config, dataset)?),
             None => sequences,
         };
         if let Some(units) = units {
-            start.config.calibrate_noise(units, first_step)?;
+            job.config.calibrate_noise(units, first_step)?;
         }
-        let plan = plan_on(hardware, &start, dataset.as_deref())?;
-        let steps_done = match &start.state {
-            FirstState::Resumed(Some(manifest)) => manifest.progress.step,
+        let plan = job.plan()?;
+        let steps_done = match job.start {
+            JobStart::Resume { step: Some(step) } => step,
             _ => first_step,
         };
         let private_units = units.filter(|_| plan.privacy.is_on());
         Ok(Self {
             steps_left: plan.train.stop_after.saturating_sub(steps_done),
-            data: data_uses(&start, &plan, dataset.as_deref(), units)?,
+            data: data_uses(&job, &plan, units)?,
             privacy: private_units.map(|units| PrivacyBudget::new(&plan, units)).transpose()?,
             plan,
-            config: start.config,
-            explanations: start.explanations,
+            config: job.config,
+            explanations: job.local.explanations,
         })
     }
 
@@ -98,13 +86,14 @@ impl RunPreview {
     /// As [`Self::new`], for a run from random weights whose settings follow from `request` and
     /// are complete.
     pub fn from_settings(
-        request: &super::JobConfig,
+        request: &JobConfig,
         config: RunConfig,
         hardware: Hardware,
         sequences: Option<u64>,
     ) -> Result<Self, Error> {
-        let start = Start::new(config, FirstState::Random, request.clone());
-        Self::new(start, hardware, sequences)
+        let preparation = PreparationLevel::Forecast { sequences };
+        let inputs = JobInputs::new(config, FirstState::Random, request, preparation);
+        Self::new(inputs.resolve(hardware)?, sequences)
     }
 }
 
@@ -125,43 +114,6 @@ impl PrivacyBudget {
     }
 }
 
-/// The plan of a run with `config`, for questions that do not depend on its dataset.
-pub fn plan_without_data(config: &RunConfig) -> Result<Plan, Error> {
-    let any_data = Hasher::new(Domain::Plan).finish();
-    Ok(Plan::new(&config.parts(), any_data)?)
-}
-
-/// Opens the dataset, unless it is on another machine or has not been chosen yet.
-fn open_if_present(start: &Start) -> Result<Option<Arc<Dataset>>, Error> {
-    match start.config.data.first_dir() {
-        Some(dir) if dir.exists() => open_dataset(start).map(Some),
-        _ => Ok(None),
-    }
-}
-
-/// The checkpoint that the run starts from, or started from before it was stopped.
-fn parent_of(start: &Start) -> Result<Option<Parent>, Error> {
-    Ok(match &start.state {
-        FirstState::Random | FirstState::Resumed(None) => None,
-        FirstState::Parent(_, manifest) => {
-            Some(Parent::new(manifest, &plan_without_data(&start.config)?))
-        }
-        FirstState::Resumed(Some(manifest)) => Parent::from_settings(&manifest.plan),
-    })
-}
-
-fn plan_on(hardware: Hardware, start: &Start, dataset: Option<&Dataset>) -> Result<Plan, Error> {
-    let config = &start.config;
-    let config = if hardware.devices.has_gpus() { &config.with_gpu_micro_batch() } else { config };
-    let plan = match (dataset, parent_of(start)?) {
-        (Some(dataset), _) => start.plan(config, dataset)?,
-        (None, Some(parent)) => plan_without_data(config)?.with_parent(parent),
-        (None, None) => plan_without_data(config)?,
-    };
-    check_plan(&plan, hardware.devices, &start.how_to_train_in_grid())?;
-    Ok(plan)
-}
-
 /// The number of sequences, or of chats, that the run draws its batches from.
 fn count_units(config: &RunConfig, dataset: &Dataset) -> Result<u64, Error> {
     let seq_len = config.train.seq_len;
@@ -172,15 +124,11 @@ fn count_units(config: &RunConfig, dataset: &Dataset) -> Result<u64, Error> {
     }
 }
 
-fn data_uses(
-    start: &Start,
-    plan: &Plan,
-    dataset: Option<&Dataset>,
-    units: Option<u64>,
-) -> Result<Vec<DataUse>, Error> {
-    let config = &start.config;
+fn data_uses(job: &ResolvedJob, plan: &Plan, units: Option<u64>) -> Result<Vec<DataUse>, Error> {
+    let config = &job.config;
+    let dataset = job.local.dataset.as_deref();
     let Some(units) = units else {
-        let has_stories = start.is_from_scratch() && config.data.first_dir().is_none();
+        let has_stories = job.is_from_scratch() && config.data.first_dir().is_none();
         let name = "the built-in stories".to_owned();
         let stories = DataUse { name, unit: "sequence", count: None, epochs: None };
         return Ok(Vec::from_iter(has_stories.then_some(stories)));
@@ -195,7 +143,7 @@ fn data_uses(
     };
     let Some(dataset) = dataset else { return Ok(vec![data_use(ASSUMED.into(), units, 1.0)]) };
     if dataset.sources().is_empty() {
-        let name = match &start.request.data[..] {
+        let name = match &job.local.pinned.data[..] {
             [] => dataset.corpus().dir().display().to_string(),
             paths => super::data::names(paths),
         };

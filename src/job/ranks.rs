@@ -25,7 +25,7 @@ use neuroshard_train::{collective, train};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Error, select_device, verify_device};
+use super::{Error, place_layers, select_device, verify_device};
 use crate::config::RunConfig;
 
 /// One rank of a job. The default is a job with a single rank.
@@ -178,6 +178,21 @@ impl Rank {
         Ok(Some(placed.placement))
     }
 
+    /// Assigns the layers of a run to the ranks, and sets how `plan` saves them. Collective.
+    pub(super) fn place_layers(
+        &self,
+        plan: &mut Plan,
+        mesh: &Mesh,
+        kernels: &dyn Kernels,
+    ) -> Result<Placement, Error> {
+        let placement = match self.agree(self.place_in_pool(plan, HostState::CheckpointCopy))? {
+            Some(placement) => placement,
+            None => self.agree(place_layers(plan, mesh, kernels))?,
+        };
+        plan.save_mode = placement.save_mode;
+        Ok(placement)
+    }
+
     /// Whether this is rank 0, which writes the job's logs and receipts.
     pub fn is_rank_zero(&self) -> bool {
         self.world.rank() == 0
@@ -203,16 +218,21 @@ impl Rank {
         collective::agree(self.world.as_ref(), mine.map_err(Into::into))
     }
 
-    /// Runs `read` on rank 0, however long it takes, and returns its result on every rank.
+    /// Runs `work` on rank 0, however long it takes, and returns its result on every rank.
     /// Collective.
     pub(crate) fn on_rank_zero<T: Serialize + DeserializeOwned>(
         &self,
-        read: impl FnOnce() -> Result<T, Error>,
+        work: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
+        if self.world.size() == 1 {
+            return work();
+        }
+        // Rank 0 keeps its own value, with the parts that are not sent.
+        let mut own = None;
         let failed = |error| Error::invalid("the result of rank 0", error);
-        let encode = || serde_json::to_vec(&read()?).map_err(failed);
+        let encode = || serde_json::to_vec(own.insert(work()?)).map_err(failed);
         let json = collective::run_on_rank_zero(self.world.as_ref(), encode)?;
-        serde_json::from_slice(&json).map_err(failed)
+        own.map_or_else(|| serde_json::from_slice(&json).map_err(failed), Ok)
     }
 
     /// Selects this rank's device, and verifies it in the profile of `config`. Collective.
@@ -346,9 +366,8 @@ impl Rank {
         // The machines of a pool have their own builds, of one version.
         let program = std::env::current_exe().ok().filter(|_| !self.is_in_pool());
         let program = program.and_then(|path| hash_file(Domain::Program, &path).ok());
-        // The device and the path of the parent may differ between hosts, but no other setting may.
-        let mut shared = RunConfig { device: Default::default(), ..config.clone() };
-        shared.run.parent = None;
+        // The device may differ between hosts, but no other setting may.
+        let shared = RunConfig { device: Default::default(), ..config.clone() };
         let shared = self.agree(shared.to_toml())?;
         let same_command = "start all ranks with the same command";
         let hashes = [

@@ -1,24 +1,22 @@
-//! [`JobConfig`], and how it resolves to the settings and the first state of a run.
+//! [`JobConfig`], and the one function that works out what its names mean.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::diagnostic::{Blame, Diagnostic};
+use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::shell::quote;
 use neuroshard_train::checkpoint::Manifest;
-use neuroshard_train::model::Growth;
-use neuroshard_train::optim::Schedule;
 use neuroshard_train::{checkpoint, train};
 
 use super::conversion::ParentModel;
-use super::inherit::{inherit, warn_of_short_context};
+use super::inputs::{FirstState, JobInputs, NewRun, newest_checkpoint};
 use super::model::{run_of, similar_run};
 use super::setup::warn_of_cut_chats;
-use super::start::{FirstState, NewRun, Start, newest_checkpoint};
-use super::{Error, command_line, free_name, lora};
+use super::{Error, ResolvedJob, command_line, free_name, hub_dataset, lora};
 use crate::config::{GivenSettings, Hardware, RunConfig, read_text};
+use crate::hub::HubName;
 
 /// Which run a [`Job`](super::Job) trains, and with which settings: the arguments of
 /// `neuroshard train`. docs/reference/configuration.md lists all settings.
@@ -73,6 +71,48 @@ pub enum ResumeMode {
     IfPresent,
 }
 
+/// How much of its slow preparation a job gets while it is resolved. Every check whose inputs are
+/// then at hand is made, so all commands agree on what they refuse.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PreparationLevel {
+    /// It downloads, tokenizes and converts: the job starts now.
+    Everything,
+    /// It only downloads, since the job will start on hosts with more cores and no internet access.
+    Downloads,
+    /// It downloads only a model's settings and tokenizer.
+    Nothing,
+    /// It tokenizes, since the defaults depend on the tokens. The job may be meant for another
+    /// machine, and may lack its name and its data.
+    Forecast {
+        /// If set, the dataset is not opened, and is taken to have this many training sequences.
+        sequences: Option<u64>,
+    },
+}
+
+impl PreparationLevel {
+    fn is_forecast(self) -> bool {
+        matches!(self, Self::Forecast { .. })
+    }
+
+    fn tokenizes(self) -> bool {
+        self == Self::Everything || self.is_forecast()
+    }
+
+    /// Whether the weights of a model on the Hub are downloaded.
+    pub(super) fn downloads(self) -> bool {
+        matches!(self, Self::Everything | Self::Downloads)
+    }
+
+    /// Fails with an `error` about the files on this machine. A forecast only warns of it.
+    pub(super) fn refuse_here(self, error: Error) -> Result<(), Error> {
+        if !self.is_forecast() {
+            return Err(error);
+        }
+        tracing::warn!("this run could not start here: {}", error.diagnose().message());
+        Ok(())
+    }
+}
+
 impl JobConfig {
     /// A new run in `dir`, with default settings.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
@@ -115,12 +155,17 @@ impl JobConfig {
         }
     }
 
+    /// The flag that gave the setting `key`, if one did.
+    pub(super) fn flag_of(&self, key: &str) -> Option<&'static str> {
+        self.flags.iter().find(|(_, own)| own == key).map(|(flag, _)| *flag)
+    }
+
     /// Makes an `error` about a setting name the flag that gave it, instead of `--set`.
-    pub(crate) fn name_flags(&self, mut error: Error) -> Error {
+    pub(super) fn name_flags(&self, mut error: Error) -> Error {
         if let Error::Config(super::ConfigError::Invalid(mistakes)) = &mut error {
             for mistake in mistakes {
-                if let Some((flag, _)) = self.flags.iter().find(|(_, key)| *key == mistake.key) {
-                    mistake.place = (*flag).to_owned();
+                if let Some(flag) = self.flag_of(&mistake.key) {
+                    flag.clone_into(&mut mistake.place);
                     mistake.line = None;
                 }
             }
@@ -128,68 +173,116 @@ impl JobConfig {
         error
     }
 
-    /// Reads the settings, and checks that the run directory is as expected. Writes nothing,
-    /// except for the dataset of raw files in `data`, or of the built-in stories.
-    pub(crate) fn resolve(&self) -> Result<Start, Error> {
-        let dir = self.run_dir()?;
-        check_dir_name(&dir)?;
-        let run = RunDir::new(&dir);
-        let start = match (self.resume, run.has_run()) {
-            (ResumeMode::Always, false) => return Err(nothing_to_resume(dir)),
-            (ResumeMode::Never, true) => return Err(run_exists(dir)),
-            (_, false) => {
-                // Preparing can take minutes, so a directory in use is then reported first.
-                if !self.data.is_empty() {
-                    train::check_unused(&run)?;
-                }
-                let mut start = self.with_prepared_data(&run)?.new_run(&run)?;
-                train::check_unused(&run)?;
-                start.default_to_stories()?;
-                start
-            }
-            (_, true) => self.resumed_run(&run)?,
-        };
-        start.check_has_data()?;
-        lora::check_run(&start)?;
-        Ok(start)
+    /// Works out what these arguments mean on `hardware`. It leaves the run's directory as it is,
+    /// except for a temporary copy of a model that must be converted.
+    pub(crate) fn resolve(
+        &self,
+        preparation: PreparationLevel,
+        hardware: Hardware,
+    ) -> Result<ResolvedJob, Error> {
+        self.find_inputs(preparation)?.resolve(hardware)
     }
 
-    /// As [`Self::resolve`], for a run that is only planned. A new one may have a directory that is
-    /// taken, and may lack its name and its data.
-    pub(crate) fn resolve_for_preview(&self) -> Result<Start, Error> {
-        let dir = Self { from: None, ..self.clone() }.run_dir()?;
-        check_dir_name(&dir)?;
-        let run = RunDir::new(&dir);
-        let start = match (self.resume, run.has_run()) {
-            (ResumeMode::Always, false) => return Err(nothing_to_resume(dir)),
-            (ResumeMode::Never, _) | (_, false) => self.with_prepared_data(&run)?.new_run(&run)?,
-            (_, true) => self.resumed_run(&run)?,
-        };
-        lora::check_run(&start)?;
-        Ok(start)
-    }
-
-    /// The settings with which the run would start or resume on `hardware`.
-    pub(crate) fn settings_on(&self, hardware: Hardware) -> Result<RunConfig, Error> {
-        let mut start = self.resolve()?;
-        start.derive(hardware, None)?;
-        Ok(start.config)
-    }
-
-    fn new_run(&self, dir: &RunDir) -> Result<Start, Error> {
-        let mut given = GivenSettings::load(self.file.as_deref(), &self.overrides)?;
-        let start = match &self.from {
-            Some(from) => self.run_from(from, given, dir)?,
-            None => {
-                dir.path().clone_into(&mut given.config.run.dir);
-                self.start(NewRun { given, parent: None }, FirstState::Random)?
+    /// The first half of [`Self::resolve`], for a caller that needs the settings to learn its
+    /// hardware: finds the run, the model and the text.
+    pub(crate) fn find_inputs(&self, preparation: PreparationLevel) -> Result<JobInputs, Error> {
+        let find = || {
+            self.check_data_paths()?;
+            let from = self.from.clone().filter(|_| !preparation.is_forecast());
+            let dir = Self { from, ..self.clone() }.run_dir()?;
+            check_dir_name(&dir)?;
+            let run = RunDir::new(&dir);
+            // The last job may have run on another host, moments ago.
+            files::refresh(&run.config());
+            match (self.resume, run.has_run()) {
+                (ResumeMode::Always, false) => Err(nothing_to_resume(dir)),
+                (ResumeMode::Never, _) | (_, false) => self.new_run(&run, preparation),
+                (_, true) => self.resumed_run(&run, preparation),
             }
         };
-        warn_of_cut_chats(&start.config);
-        Ok(start)
+        find().map_err(|error| self.name_flags(error))
     }
 
-    fn resumed_run(&self, dir: &RunDir) -> Result<Start, Error> {
+    /// A new run in `run`. Cheap checks come first, since preparing the text can take hours.
+    fn new_run(&self, run: &RunDir, preparation: PreparationLevel) -> Result<JobInputs, Error> {
+        self.check_dir_is_free(run, preparation)?;
+        let given = GivenSettings::load(self.file.as_deref(), &self.overrides)?;
+        if self.from.is_none() {
+            lora::check_from_scratch(&given.config, self)?;
+        }
+        let parent = self.from.as_deref().map(ParentModel::open).transpose()?;
+        let pinned = self.with_model_of(parent.as_ref().map(|parent| parent.origin.as_str()));
+        let is_text_open = self.has_raw_text() && !preparation.tokenizes();
+        let prepared = match is_text_open {
+            true => pinned.with_located_text(preparation)?,
+            false => pinned.with_prepared_data(run)?,
+        };
+        let given = GivenSettings::load(self.file.as_deref(), &prepared.overrides)?;
+        let mut inputs =
+            JobInputs::new(given.config.clone(), FirstState::Random, self, preparation);
+        let mut new_run = match parent {
+            Some(parent) => inputs.start_from(parent, given)?,
+            None => NewRun { given, parent: None },
+        };
+        run.path().clone_into(&mut new_run.given.config.run.dir);
+        let first_step = new_run.first_step();
+        self.set_length(&mut new_run.given.config, first_step)?;
+        if is_text_open {
+            new_run.leave_text_open();
+        }
+        inputs.new_run = Some(Box::new(new_run));
+        inputs.pinned = Self { data: prepared.data, ..pinned };
+        inputs.derive(Hardware::default(), None)?;
+        inputs.check_parent()?;
+        warn_of_cut_chats(&inputs.config);
+        // Whether a trained model can read the stories shows only once they are prepared.
+        let needs_data = preparation == PreparationLevel::Everything
+            || !preparation.is_forecast() && self.from.is_some();
+        if needs_data && !is_text_open {
+            inputs.default_to_stories()?;
+            inputs.check_has_data()?;
+        }
+        Ok(inputs)
+    }
+
+    /// These arguments with the pinned names of their raw text, which a later job will tokenize.
+    fn with_located_text(&self, preparation: PreparationLevel) -> Result<Self, Error> {
+        self.text_options()?;
+        let is_on_hub = matches!(&self.data[..], [name] if hub_dataset(name).is_some());
+        if is_on_hub && !preparation.downloads() {
+            return Ok(self.clone());
+        }
+        Ok(Self { data: self.locate_text()?.pinned_names(), ..self.clone() })
+    }
+
+    /// Checks that a new run may use its directory.
+    fn check_dir_is_free(&self, run: &RunDir, preparation: PreparationLevel) -> Result<(), Error> {
+        let error = match train::check_unused(run) {
+            Ok(()) => return Ok(()),
+            Err(train::Error::RunExists { path }) => run_exists(path),
+            Err(error) => error.into(),
+        };
+        if self.dir.is_some() {
+            Err(error)
+        } else if self.data.is_empty() && preparation.is_forecast() {
+            // It asks only about a size, and has not chosen a directory.
+            Ok(())
+        } else {
+            preparation.refuse_here(error)
+        }
+    }
+
+    /// These arguments, with the model pinned if its `origin` is on the Hub.
+    fn with_model_of(&self, origin: Option<&str>) -> Self {
+        let is_commit = |name: &str| name.contains('@') && HubName::parse(name).is_some();
+        match origin.filter(|origin| self.from.is_some() && origin.split('+').any(is_commit)) {
+            Some(origin) => self.clone().from(origin),
+            None => self.clone(),
+        }
+    }
+
+    /// The run in `dir`, which must be the job that these arguments describe.
+    fn resumed_run(&self, dir: &RunDir, preparation: PreparationLevel) -> Result<JobInputs, Error> {
         dir.reject_links()?;
         let newest = newest_checkpoint(dir.path())?.map(|(_, manifest)| Box::new(manifest));
         let path = dir.config();
@@ -223,72 +316,16 @@ impl JobConfig {
         let mut config = RunConfig::load_over(&name, &own, inherits, file, &self.overrides)?;
         config.run.parent = own.run.parent;
         let parent = newest.as_ref().and_then(|it| train::Parent::from_settings(&it.plan));
+        self.check_same_request(dir, config.run.parent.as_deref(), parent)?;
         dir.path().clone_into(&mut config.run.dir);
         self.find_resumed_data(&mut config)?;
         self.repeat_length(&mut config, parent.map_or(0, |parent| parent.step))?;
-        Ok(Start::new(config, FirstState::Resumed(newest), self.clone()))
+        let pinned = self.with_model_of(config.run.parent.as_deref());
+        let state = FirstState::Resumed(newest);
+        let inputs = JobInputs { pinned, ..JobInputs::new(config, state, self, preparation) };
+        inputs.check_has_data().or_else(|error| preparation.refuse_here(error))?;
+        Ok(inputs)
     }
-
-    /// A new run in `dir` that starts from the latest checkpoint of `from`.
-    fn run_from(&self, from: &Path, given: GivenSettings, dir: &RunDir) -> Result<Start, Error> {
-        let ParentModel { path, manifest, context, origin, conversion } = ParentModel::open(from)?;
-        let (mut given, parent) = inherit(given, &path, &manifest, context)?;
-        dir.path().clone_into(&mut given.config.run.dir);
-        given.config.run.parent = Some(origin);
-        let then = parent.dims;
-        let done = parent.step;
-        // An invalid model is reported below, together with all other errors.
-        if let Ok(now) = given.config.model.dims() {
-            given.config.model.lora_base = lora::base_hash(&path, &manifest, &then, &now)?;
-        }
-        let state = FirstState::Parent(path, Box::new(manifest));
-        let start =
-            Start { conversion, ..self.start(NewRun { given, parent: Some(parent) }, state)? };
-        let now = start.config.model.dims()?;
-        if !now.has_shape_of(&then) {
-            Growth::new(then, now, 0).map_err(|why| {
-                Diagnostic::new(format!(
-                    "{}: its model cannot grow to this one: {why}",
-                    from.display()
-                ))
-            })?;
-            check_growth(&start.config, done)?;
-        }
-        start.check_has_steps()?;
-        if now.has_rope_of(&then) {
-            warn_of_short_context(context, start.config.train.seq_len);
-        }
-        Ok(start)
-    }
-
-    /// The start of a new run. Until its devices are open, it has the defaults of one CPU.
-    fn start(&self, mut run: NewRun, state: FirstState) -> Result<Start, Error> {
-        self.set_length(&mut run.given.config, run.parent.as_ref().map_or(0, |it| it.step))?;
-        if let Some(parent) = &mut run.parent {
-            parent.precedes_tokens = self.tokens.is_some();
-        }
-        let mut start = Start::new(run.given.config.clone(), state, self.clone());
-        start.new_run = Some(Box::new(run));
-        start.derive(Hardware::default(), None)?;
-        Ok(start)
-    }
-}
-
-/// Checks that the learning rate is not yet decaying for a model that grows after `done` steps.
-fn check_growth(config: &RunConfig, done: u64) -> Result<(), Error> {
-    let schedule = config.optim.schedule;
-    let steps = config.train.steps;
-    if !config.optim.is_decaying(done, steps) {
-        return Ok(());
-    }
-    let reason = format!(
-        "a grown model learns little once the learning rate decays, as it does with \
-         optim.schedule={} after step {done} of {steps}; use {}enough --steps to leave some at \
-         the peak learning rate",
-        schedule.name(),
-        if schedule == Schedule::Wsd { "" } else { "--set optim.schedule=wsd, and " }
-    );
-    Err(Error::invalid("optim.schedule", reason))
 }
 
 fn check_dir_name(dir: &Path) -> Result<(), Error> {

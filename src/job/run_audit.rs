@@ -283,7 +283,7 @@ impl RunAudit {
             peak_flops: None,
             stop: StopSignal::new(),
             deadline: None,
-            can_replace_machines: false,
+            policy: Default::default(),
         })
     }
 

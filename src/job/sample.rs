@@ -23,7 +23,6 @@ use super::model::{GenerateOptions, ModelError, SavedWeights, free_bytes, genera
 
 /// Writes the samples of a plain run into its directory. Only rank 0 has one.
 pub(super) struct SampleRecorder<'a> {
-    /// The plan with the user's `train.sample_every`.
     plan: &'a Plan,
     dataset: &'a Dataset,
     dir: &'a Path,

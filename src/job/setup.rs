@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::diagnostic::{Diagnostic, Section};
 use neuroshard_data::{Corpus, Dataset, TOKENIZER_CONFIG};
 use neuroshard_kernels::ops::Kernels;
@@ -9,16 +10,51 @@ use neuroshard_train::checkpoint::Attachment;
 use neuroshard_train::export::GENERATION_CONFIG;
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{
-    HostState, JobShape, MemoryBudget, Mesh, Placement, PlacementInput,
+    HostState, JobShape, MemoryBudget, Mesh, Placement, PlacementInput, Zero,
 };
 use neuroshard_train::train::Plan;
 
 use super::{Error, TOKENIZER_FILE};
-use crate::config::RunConfig;
+use crate::config::{Hardware, RunConfig};
 
 /// The plan of a run with `config` on `dataset`.
 pub fn plan_for(config: &RunConfig, dataset: &Dataset) -> Result<Plan, Error> {
     Ok(Plan::new(&config.parts(), dataset.hash())?)
+}
+
+/// The plan of a run with `config` on `hardware`. Without the hash of its `data`, it answers only
+/// questions that do not depend on the dataset.
+pub(super) fn plan_on(
+    hardware: Hardware,
+    config: &RunConfig,
+    data: Option<Hash>,
+) -> Result<Plan, Error> {
+    let is_gpu_cluster = hardware.devices.has_gpus() && !hardware.is_pool;
+    let config = if is_gpu_cluster { &config.with_gpu_micro_batch() } else { config };
+    let any_data = || Hasher::new(Domain::Plan).finish();
+    Ok(Plan::new(&config.parts(), data.unwrap_or_else(any_data))?)
+}
+
+/// The plan of a run with `config`, for questions that do not depend on its dataset.
+pub fn plan_without_data(config: &RunConfig) -> Result<Plan, Error> {
+    plan_on(Hardware::default(), config, None)
+}
+
+/// `config` without the layout of a cluster, because a pool chooses its own.
+pub(super) fn for_pool(config: &RunConfig) -> Result<RunConfig, Error> {
+    if config.privacy.is_on() {
+        return Err(Error::invalid("privacy.epsilon", NO_PRIVACY_IN_POOL));
+    }
+    let layout = ["parallel.stages", "parallel.memory_gib"];
+    if let Some(key) = layout.into_iter().find(|key| config.given.contains(*key)) {
+        return Err(Error::invalid(key, "a pool chooses its stages; limit memory with --memory"));
+    }
+    let mut config = config.clone();
+    let parallel = &mut config.parallel;
+    parallel.stages = 1;
+    parallel.zero = parallel.zero.min(Zero::Moments);
+    parallel.memory_gib.clear();
+    Ok(config)
 }
 
 /// Checks that the model has an embedding row for every token of the dataset.
@@ -97,3 +133,6 @@ pub fn deadline(wall_clock_s: u64, started: Instant) -> Option<Instant> {
     let slurm = left.and_then(|left| Instant::now().checked_add(left));
     own.into_iter().chain(slurm).min()
 }
+
+pub(super) const NO_PRIVACY_IN_POOL: &str =
+    "a pool would send the private text to its machines; train without a pool";

@@ -1,45 +1,37 @@
-//! [`Job`]: opens a run and trains it.
+//! [`Job`]: trains a run. `open.rs` gets it ready.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files::Storage;
 use neuroshard_base::metrics::{RunDir, SourceEvalRecord};
-use neuroshard_data::{
-    Corpus, Dataset, Loader, PASSAGE, RepeatedText, ValidationSet, open_validation_sets,
-};
-use neuroshard_train::checkpoint::SavedCheckpoint;
+use neuroshard_data::{Dataset, Loader, ValidationSet};
 use neuroshard_train::defaults::Explanation;
-use neuroshard_train::parallel::{HostState, Placement};
+use neuroshard_train::parallel::Placement;
 use neuroshard_train::train::{
-    AnswerEndings, Evaluation, Plan, RunEnding, RunOutcome, RunSetup, StopReasons, StopSignal,
-    TrainEvent,
+    self, AnswerEndings, Evaluation, FaultPolicy, Plan, RunEnding, RunOutcome, RunSetup,
+    StopReasons, StopSignal, TrainEvent,
 };
-use neuroshard_train::{collective, train};
 
-use super::little_data::warn_of_little_data;
-use super::model::check_tokenizer_of;
 use super::ranks::{PeakMemory, RankDevice};
 use super::sample::SampleRecorder;
-use super::start::Start;
 use super::{
-    Error, JobConfig, Rank, RankMesh, RunAudit, RunAuditOptions, RunAuditReport, attachments,
-    check_plan, check_vocab, deadline, place_layers,
+    Error, Rank, RankMesh, ResolvedJob, RunAudit, RunAuditOptions, RunAuditReport, attachments,
 };
-use crate::config::{Devices, Hardware, RunConfig};
+use crate::config::RunConfig;
 
 /// One rank's part of a run, ready to [`train`](Self::train).
 ///
 /// A job writes the same files, bit for bit, as `neuroshard train` with the same settings.
 #[derive(Debug)]
 pub struct Job {
-    options: JobOptions,
-    pub(crate) start: Start,
-    plan: Plan,
+    pub(super) options: JobOptions,
+    pub(crate) resolved: ResolvedJob,
+    pub(super) policy: FaultPolicy,
+    pub(super) plan: Plan,
     pub(crate) loader: Loader,
-    validation: Vec<ValidationSet>,
+    pub(super) validation: Vec<ValidationSet>,
     pub(crate) device: RankDevice,
     pub(crate) ranks: RankMesh,
     pub(crate) placement: Placement,
@@ -102,80 +94,20 @@ pub struct JobOutcome {
 }
 
 impl Job {
-    /// Resolves the settings, opens the device and the dataset, and places the model on the ranks.
-    /// Writes nothing but the dataset of raw files, and a temporary copy of a model that must be
-    /// converted. Collective: if one rank fails, all do.
-    ///
-    /// # Errors
-    /// [`Error::Config`] or [`Error::InvalidSettings`] for invalid settings; others if the run
-    /// directory is not as [`JobConfig::resume`] expects, the device or the dataset is unavailable,
-    /// or the model does not fit in memory.
-    pub fn open(config: &JobConfig, mut options: JobOptions) -> Result<Self, Error> {
-        options.started.get_or_insert_with(Instant::now);
-        Self::from_start(config.resolve_on(&options.rank)?, options)
-    }
-
-    pub(super) fn from_start(mut start: Start, options: JobOptions) -> Result<Self, Error> {
-        let rank = &options.rank;
-        let device = rank.select_device(&start.config)?;
-        let devices = Devices::gather(rank, device.kernels.as_ref())?;
-        let is_gpu_cluster = !rank.is_in_pool() && devices.has_gpus();
-        let gpu_free_bytes = device.kernels.memory().map(|memory| memory.free_bytes);
-        let ranks = rank.world.size();
-        let hardware = Hardware { ranks, is_pool: false, devices, gpu_free_bytes };
-        let dataset = rank.agree(open_dataset(&start))?;
-        rank.agree(check_privacy(&mut start, &dataset))?;
-        start.share_machine(rank)?;
-        let derived = start.derive(hardware, Some(&dataset));
-        rank.agree(derived.map_err(|error| start.request.name_flags(error)))?;
-        // Only now is the profile known.
-        let device = rank.verify_device(device, &start.config)?;
-        let kernels = device.kernels.as_ref();
-        if !rank.is_in_pool() {
-            start.convert_parent(rank)?;
-            start.choose_lora_tokens(rank, &dataset)?;
-        }
-        let config = &start.config;
-
-        let planned = if is_gpu_cluster { &config.with_gpu_micro_batch() } else { config };
-        let mut plan = rank.agree(start.plan(planned, &dataset))?;
-        rank.agree(check_plan(&plan, devices, &start.how_to_train_in_grid()))?;
-        if rank.is_rank_zero() {
-            start.warn_of_other_gpu(&plan, kernels);
-        }
-        rank.check_same_job(config, &dataset, &plan)?;
-        let validation = open_validation(rank, config, &dataset)?;
-
-        if !rank.is_in_pool() {
-            rank.agree(start.check_resumes_on(&plan, ranks))?;
-        }
-        let ranks = rank.connect_mesh(&plan, &device)?;
-        let placement = rank.agree(rank.place_in_pool(&mut plan, HostState::CheckpointCopy))?;
-        let place = || rank.agree(place_layers(&plan, &ranks.mesh, kernels));
-        let placement = placement.map_or_else(place, Ok)?;
-        plan.save_mode = placement.save_mode;
-        let loader = plan.loader(dataset)?;
-        if rank.is_rank_zero() {
-            warn_of_little_data(&start, &plan, &loader);
-        }
-        let started = options.started.unwrap_or_else(Instant::now);
-        let deadline = deadline(plan.train.wall_clock_s, started);
-        Ok(Self { options, start, plan, loader, validation, device, ranks, placement, deadline })
-    }
-
     /// The settings in force, including those that follow from the dataset and the ranks.
     pub fn config(&self) -> &RunConfig {
-        &self.start.config
+        &self.resolved.config
     }
 
-    /// Why each derived setting has its value. A resumed run derives nothing.
+    /// Why each derived setting has its value. Only rank 0 knows, and a resumed run derives
+    /// nothing.
     pub fn explanations(&self) -> &[Explanation] {
-        &self.start.explanations
+        &self.resolved.local.explanations
     }
 
-    /// What was done to the text of each dataset, if the run is new.
-    pub fn dataset_reports(&self) -> Vec<super::NamedReport> {
-        if self.start.is_new() { super::dataset_reports(self.config()) } else { Vec::new() }
+    /// What was done to the text of each dataset, if the run is new. Only rank 0 knows.
+    pub fn dataset_reports(&self) -> &[super::NamedReport] {
+        self.resolved.dataset_reports()
     }
 
     /// Everything that is derived from the settings: model dimensions, batch sizes, schedule.
@@ -194,11 +126,19 @@ impl Job {
         let dataset = self.loader.dataset();
         let mut samples = (self.options.rank.is_rank_zero())
             .then(|| SampleRecorder::new(&self.plan, dataset, dir, &self.options.stop));
-        if let (Some(samples), Some(parent)) = (&mut samples, self.start.parent_checkpoint()) {
+        if let (Some(samples), Some(parent)) = (&mut samples, self.resolved.parent_checkpoint()) {
             samples.sample_parent(self.device.kernels.as_ref(), parent);
         }
+        let local = &self.resolved.local;
+        let mut record = local.record.as_ref();
         let mut forward = |event: &TrainEvent<'_>| {
-            if let TrainEvent::SampleDue(trainer) = event {
+            // By now, this job has locked the run's directory.
+            if matches!(event, TrainEvent::Step(_) | TrainEvent::Saved { .. })
+                && let Some(record) = record.take()
+            {
+                record.write(dir);
+            }
+            if let TrainEvent::BetweenSteps(trainer) = event {
                 if let Some(text) = samples.as_mut().and_then(|it| it.sample_if_due(trainer)) {
                     observer(JobEvent::Sample { step: trainer.steps_done(), text: &text });
                 }
@@ -206,17 +146,14 @@ impl Job {
             }
             // By its first step, the run has a checkpoint of its own.
             if matches!(event, TrainEvent::Step(_)) {
-                self.start.conversion.remove();
+                local.conversion.remove();
             }
             if let (TrainEvent::Saved { .. }, Some(samples)) = (event, &mut samples) {
                 samples.record_parent();
             }
             observer(JobEvent::Train(*event));
         };
-        // The loop offers its weights after every step, and the recorder decides when to sample.
-        let mut plan = self.plan.clone();
-        plan.train.sample_every = 1;
-        let run = train::run(RunSetup { plan: &plan, ..self.setup()? }, &mut forward)?;
+        let run = train::run(self.setup()?, &mut forward)?;
         self.finish(run, samples)
     }
 
@@ -233,8 +170,8 @@ impl Job {
     }
 
     pub(super) fn setup(&self) -> Result<RunSetup<'_>, Error> {
-        let Self { plan, loader, start, .. } = self;
-        let config = &start.config;
+        let Self { plan, loader, resolved, .. } = self;
+        let config = &resolved.config;
         let kernels = &self.device.kernels;
         let mesh = &self.ranks.mesh;
         Ok(RunSetup {
@@ -249,12 +186,12 @@ impl Job {
             config: config.with_absolute_paths().to_toml()?,
             metrics: config.metrics.clone(),
             attachments: attachments(loader.dataset()),
-            start: start.mode(),
+            start: resolved.start_mode(),
             has_random_start: config.run.parent.is_none(),
             peak_flops: Some(kernels.peak_flops(plan.precision)),
             stop: self.options.stop.clone(),
             deadline: self.deadline,
-            can_replace_machines: self.options.rank.can_be_replaced(),
+            policy: self.policy,
         })
     }
 
@@ -307,82 +244,4 @@ impl JobOutcome {
     pub fn is_finished(&self) -> bool {
         self.ending == RunEnding::Finished
     }
-}
-
-/// Opens the dataset, and checks that it suits the model.
-pub(super) fn open_dataset(start: &Start) -> Result<Arc<Dataset>, Error> {
-    let config = &start.config;
-    let vocab = config.model.dims()?.vocab;
-    let dataset = Dataset::open(&config.data)?;
-    // A pool's leader, which has the checkpoint, checks it for the other machines.
-    if let (Some(checkpoint), Some(dir)) = (start.parent_checkpoint(), config.data.first_dir())
-        && !matches!(config.data.storage, Storage::Remote(_))
-    {
-        let saved = match start.conversion.inspect_pending(|it| it.describe()) {
-            Some(saved) => saved?,
-            None => SavedCheckpoint::open(checkpoint)?,
-        };
-        check_tokenizer_of(&saved, &dataset, dir)?;
-    }
-    check_vocab(vocab, &dataset)?;
-    Corpus::expect_one_template(dataset.corpora())?;
-    Ok(Arc::new(dataset))
-}
-
-/// Opens the validation sets, which must be the same on all ranks. Collective.
-fn open_validation(
-    rank: &Rank,
-    config: &RunConfig,
-    dataset: &Dataset,
-) -> Result<Vec<ValidationSet>, Error> {
-    let seq_len = config.train.seq_len;
-    let sets = rank.agree(open_validation_sets(&config.data, dataset, seq_len))?;
-    let trained = dataset.sources().iter().map(|source| &*source.dataset).chain([dataset]);
-    let mut unevaluated = trained.filter(|it| it.num_heldout(seq_len).is_ok_and(|n| n == 0));
-    if let Some(corpus) = unevaluated.next().map(Dataset::corpus)
-        && collective::is_rank_zero()
-    {
-        tracing::warn!(
-            "{} gets no held-out loss: its validation files are shorter than one sequence of \
-             {seq_len} tokens; add text to them, or prepare it with --ignore-splits",
-            corpus.dir().display()
-        );
-    }
-    for set in &sets {
-        let world = rank.world.as_ref();
-        let hash = set.dataset.hash();
-        let what = "other data in data.validation";
-        let remedy = "give all ranks the same files";
-        rank.agree(train::check_equal(world, what, remedy, hash.as_bytes()))?;
-    }
-    Ok(sets)
-}
-
-/// Checks that a private run can train on `dataset`.
-pub(super) fn check_privacy(start: &mut Start, dataset: &Dataset) -> Result<(), Error> {
-    if !start.config.privacy.is_on() {
-        return Ok(());
-    }
-    if !dataset.sources().is_empty() {
-        let reason = "private training samples all sequences alike; prepare one dataset of them";
-        return Err(Error::invalid("data.mixture", reason));
-    }
-    if let Some(problem) = dataset.corpus().manifest().split_chats() {
-        return Err(Error::invalid("data.dir", problem));
-    }
-    start.check_noise(dataset)?;
-    // Duplicated text is less private than epsilon implies.
-    if start.is_new()
-        && collective::is_rank_zero()
-        && let Some(RepeatedText { sequences, most }) =
-            dataset.repeated_text(start.config.train.seq_len)?
-    {
-        let unit = dataset.privacy_unit_name();
-        tracing::warn!(
-            "{sequences} training {unit}s share passages of {PASSAGE} tokens or more with other \
-             {unit}s; one passage is in {most} {unit}s. Text that occurs k times is only \
-             protected with k times epsilon. Deduplicate the text"
-        );
-    }
-    Ok(())
 }

@@ -75,7 +75,7 @@ fn the_script_passes_arguments_verbatim() {
         "--config",
         config.to_str().unwrap(),
         "--set",
-        "data.dir=my $books; 'x'",
+        "device.tuning=my $file; 'x'",
     ])
     .ok();
     let script = ran.stdout;
@@ -109,7 +109,7 @@ fn the_script_passes_arguments_verbatim() {
         "--config",
         config.to_str().unwrap(),
         "--set",
-        "data.dir=my $books; 'x'",
+        "device.tuning=my $file; 'x'",
     ];
     assert_eq!(ranks_arguments(temp.path()), want);
 }

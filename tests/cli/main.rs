@@ -63,6 +63,7 @@ mod provenance;
 mod proxy;
 mod raw_data;
 mod report;
+mod resolution;
 mod round_trip;
 mod serve;
 mod serve_clients;

@@ -48,8 +48,7 @@ fn a_plan_has_the_settings_of_the_run_and_creates_nothing() {
         let relative = |text: &str| text.replace(&format!("{}/", dir.display()), "");
         assert_eq!(relative(plan["config"].as_str().unwrap()), relative(&saved().unwrap()));
     }
-    // The directory is taken by now.
-    let plan = plan_json(dir, &words(new));
+    let plan = plan_json(dir, &words(&new.replace("first", "second")));
     let data = &plan["data"][0];
     assert_eq!(data["epochs"], 3.0 * 2.0 / data["count"].as_f64().unwrap());
     assert_eq!(plan_json(dir, &words("--from first --lora 2"))["model"]["dims"]["width"], 16);

@@ -95,7 +95,7 @@ fn run_rank(
         crate::stages::even_stages(plan.dims.layers, mesh.stages()).swap_remove(mesh.stage());
     let setup = RunSetup {
         weight_cache_bytes: u64::MAX,
-        can_replace_machines: false,
+        policy: Default::default(),
         has_random_start: true,
         validation: &[],
         plan: &plan,

@@ -14,8 +14,8 @@ use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::run_args::RunArgs;
 use super::settings::key_of;
-use super::{CommandStatus, Failure};
-use crate::job::{JobConfig, RunPreview};
+use super::{CommandStatus, Failure, dataset_report};
+use crate::job::{JobConfig, PreparationLevel, RunPreview};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -73,17 +73,20 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if args.federation.is_given() {
         return run_for_federation(args, &job, search, out);
     }
-    let resolve = |job: &JobConfig| job.resolve_for_preview().map_err(|it| job.name_flags(it));
-    let start = resolve(&job)?;
-    let mut machine = args.open_machine(&start.config.device)?;
-    let preview = RunPreview::new(start, machine.hardware(), args.sequences)?;
+    let preparation = PreparationLevel::Forecast { sequences: args.sequences };
+    let inputs = job.find_inputs(preparation)?;
+    let mut machine = args.open_machine(&inputs.config.device)?;
+    let resolved = inputs.resolve(machine.hardware())?;
+    dataset_report::print_warnings(resolved.dataset_reports())?;
+    let preview = RunPreview::new(resolved, args.sequences)?;
     let speeds = machine.speeds(&preview.config)?;
     let mut planned = PlannedRun::new(preview, &machine, speeds, search)?;
     let chosen = planned.layout.as_ref().map_or(Vec::new(), |layout| search.choices(layout));
     if !chosen.is_empty() {
         // The default batch and its shards depend on the number of stages.
         job.overrides.extend(chosen.iter().cloned());
-        let preview = RunPreview::new(resolve(&job)?, machine.hardware(), args.sequences)?;
+        let preview =
+            RunPreview::new(job.resolve(preparation, machine.hardware())?, args.sequences)?;
         planned = PlannedRun::new(preview, &machine, speeds, LayoutSearch::NONE)?;
     }
     if args.json {

@@ -3,11 +3,12 @@
 use neuroshard_kernels::backend::cuda::BF16_HEAD_DIMS;
 use neuroshard_train::defaults::Choice;
 use neuroshard_train::train::Profile;
+use serde::{Deserialize, Serialize};
 
 use super::Derivation;
 
 /// What the ranks of a run compute on.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Devices {
     /// No rank has a GPU.
     #[default]

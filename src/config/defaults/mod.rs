@@ -27,6 +27,7 @@ use neuroshard_train::defaults::{
 };
 use neuroshard_train::model::{self, Dims, Growth};
 use neuroshard_train::train;
+use serde::{Deserialize, Serialize};
 
 use super::RunConfig;
 
@@ -71,7 +72,7 @@ pub(crate) struct ParentRun {
 }
 
 /// The ranks and devices of a run. The default is one rank on a CPU.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Hardware {
     pub ranks: usize,
     /// Whether the ranks are the machines of a pool, which form one pipeline.

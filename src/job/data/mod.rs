@@ -24,7 +24,7 @@ pub use self::reports::NamedReport;
 pub(crate) use self::reports::dataset_reports;
 pub use self::stories::prepare_stories;
 pub(crate) use self::stories::{is_stories, prepare_stories_for_model, restore_stories};
-use super::start::newest_checkpoint;
+use super::inputs::newest_checkpoint;
 use super::{Error, JobConfig, TOKENIZER_FILE, tokenizer_file};
 use crate::config::{GivenSettings, RunConfig};
 
@@ -167,7 +167,7 @@ impl JobConfig {
     }
 
     /// The options for the raw files of a new run.
-    fn text_options(&self) -> Result<Options, Error> {
+    pub(super) fn text_options(&self) -> Result<Options, Error> {
         let settings = GivenSettings::load(self.file.as_deref(), &self.overrides)?.config;
         let model = self.from.as_deref();
         let tokenizer = model.map(|model| tokenizer_of("--from", model)).transpose()?;

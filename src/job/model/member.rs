@@ -32,6 +32,12 @@ impl MemberModel {
         let dir = std::path::absolute(&self.dir).unwrap_or_else(|_| self.dir.clone());
         format!("{} after {} rounds", dir.display(), self.rounds)
     }
+
+    /// Whether `origin` is that of the member in `dir`, after any number of rounds.
+    pub fn is_origin(origin: &str, dir: &Path) -> bool {
+        let real = |dir: &Path| dir.canonicalize().ok();
+        origin.rsplit_once(" after ").is_some_and(|(own, _)| real(own.as_ref()) == real(dir))
+    }
 }
 
 /// Writes the tokenizer and the chat template of the member in `dir`, and returns their directory.

@@ -53,7 +53,7 @@ pub(crate) use pretrained::Pretrained;
 pub use prompt::PromptFormat;
 pub use score::Score;
 pub(crate) use score::check_tokenizer_of;
-pub(crate) use source::{HfLocation, ModelSource, tokenizer_file};
+pub(crate) use source::{HfFiles, HfLocation, ModelSource, tokenizer_file};
 pub(crate) use stored::StoredModel;
 pub(crate) use weights::SavedWeights;
 

@@ -83,7 +83,7 @@ fn run_with(
     let loader = plan.loader(dataset).unwrap();
     let setup = RunSetup {
         weight_cache_bytes: u64::MAX,
-        can_replace_machines: false,
+        policy: Default::default(),
         has_random_start: true,
         validation: &[],
         plan: &plan,

@@ -68,7 +68,7 @@ fn run_rank(
         peak_flops: None,
         stop,
         deadline: None,
-        can_replace_machines: false,
+        policy: Default::default(),
         has_random_start: true,
     };
     let mut events = String::new();

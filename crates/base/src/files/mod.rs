@@ -13,6 +13,7 @@ mod kept;
 mod links;
 mod lock;
 mod retry;
+mod shared;
 mod storage;
 
 use std::ffi::OsString;
@@ -37,6 +38,7 @@ pub use retry::{
     without_retries,
 };
 use rustix::fs::OFlags;
+pub use shared::{becomes_visible, refresh};
 pub use storage::{RemoteFiles, Storage, StoredFile};
 
 use crate::diagnostic::Diagnose;

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use rustix::fs::{AtFlags, CWD, linkat};
 
-use super::{if_found, locked, open_regular, retry};
+use super::{becomes_visible, if_found, locked, open_regular, retry};
 
 /// How a rank reaches the files of its job: datasets, checkpoints and a federation's history.
 #[derive(Clone, Debug, Default)]
@@ -96,6 +96,12 @@ impl Storage {
     /// Reads at most `max_bytes` of a file.
     pub fn read(&self, path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
         self.open(path)?.read_start(max_bytes)
+    }
+
+    /// Whether this rank sees `path`, which rank 0 has. It waits out a stale name, as
+    /// [`becomes_visible`] does. Remote files are rank 0's own.
+    pub fn sees(&self, path: &Path) -> bool {
+        self.is_remote() || becomes_visible(path)
     }
 
     /// Whether the files are on another machine.

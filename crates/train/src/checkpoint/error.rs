@@ -96,10 +96,10 @@ impl Diagnose for Error {
                     .see(Section::Resume)
             }
             Self::NotShared { path } => Diagnostic::new(format!(
-                "{}: not what rank 0 sees there: run.dir is not on a file system that all ranks \
-                 share",
+                "{}: this host does not see what rank 0 has there",
                 path.display()
             ))
+            .with_remedy("put it on a file system that all hosts share, under the same path")
             .blaming(Blame::Machine),
             Self::RankFailed(failure) => failure.clone(),
             Self::Collective(error) => error.diagnose().context(

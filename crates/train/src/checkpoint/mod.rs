@@ -47,6 +47,7 @@ pub use roots::weights_root;
 pub(crate) use roots::{StateRoots, state_roots};
 pub use seal::{UNSEALED, seal};
 pub use stream::{write_from_device, write_weights};
+pub(crate) use write::check_shared;
 pub use write::{Attachment, Contents, write};
 
 /// The files of a checkpoint without attachments: the manifest, the weights, and both moments.

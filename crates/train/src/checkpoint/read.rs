@@ -108,6 +108,7 @@ impl SavedCheckpoint {
         let not_shared = || Error::NotShared { path: path.to_owned() };
         let mine = match opened {
             Some(saved) => Ok(saved),
+            None if !comm.storage().sees(&path.join(super::FILES[0])) => Err(not_shared()),
             None => match Self::open_in(&comm.storage(), path, &TensorGroup::ALL) {
                 Ok(saved) if saved.manifest.seal == seal => Ok(saved),
                 Ok(_) | Err(Error::NotACheckpoint { .. }) => Err(not_shared()),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files::{self, Storage};
+use neuroshard_base::files::{self, Storage, StoredFile};
 use neuroshard_kernels::ops::digest::host_checksum;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
@@ -19,7 +19,7 @@ use super::layout::{CheckpointLayout, FileLayout};
 use super::manifest::{FORMAT, FileEntry, Manifest, TensorEntry, VERSION};
 use super::subtree::{Duplicates, HashPiece, Tree};
 use super::{Error, Progress, TensorSlice, TensorSpec, dir, manifest, slice};
-use crate::collective::{Communicator, run_on_rank_zero};
+use crate::collective::{Communicator, agree_after_io, run_on_rank_zero};
 
 #[derive(Debug)]
 pub struct Contents<'a> {
@@ -106,9 +106,7 @@ pub(super) fn write_from(
 fn begin(checkpoints: &Path, step: u64, layout: &CheckpointLayout) -> Result<String, Error> {
     files::create_dir(checkpoints, 0o777)?;
     files::remove_unfinished(checkpoints, &format!("{step:08}"))?;
-    // A fresh name, so that no other host has a stale cache entry or another directory for it.
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let dir = files::unfinished_path(checkpoints, &format!("{step:08}-{:x}", now.as_nanos()));
+    let dir = files::unfinished_path(checkpoints, &fresh_name(&format!("{step:08}")));
     let made = fs::create_dir(&dir)
         .map_err(Error::io("create", &dir))
         .and_then(|()| layout.files.iter().try_for_each(|file| reserve(&dir, file)));
@@ -200,11 +198,7 @@ fn write_slices(
     let mut files = Vec::new();
     for file in &layout.files {
         let path = dir.join(file.name);
-        let opened = storage.open_to_write(&path).map_err(|e| match e.kind() {
-            // Rank 0 has reported that it created the file.
-            io::ErrorKind::NotFound => Error::NotShared { path: dir.to_owned() },
-            _ => Error::io("open", &path)(e),
-        })?;
+        let opened = open_shared(storage, &path)?;
         files.push((file.name, path, opened));
     }
     let local = Vec::from_iter(files.iter().filter_map(|(_, _, file)| file.local()));
@@ -227,6 +221,55 @@ fn write_slices(
     flush::write_and_flush(&open, write_all, Error::io("sync", dir))?;
     Ok(pieces)
 }
+
+/// Opens a file that rank 0 has reported to have created, to write parts of it.
+fn open_shared(storage: &Storage, path: &Path) -> Result<StoredFile, Error> {
+    let not_shared = || Error::NotShared { path: path.parent().unwrap_or(path).to_owned() };
+    if !storage.sees(path) {
+        return Err(not_shared());
+    }
+    storage.open_to_write(path).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => not_shared(),
+        _ => Error::io("open", path)(error),
+    })
+}
+
+/// Checks that every rank can write to a new file in `checkpoints`, as it must for each checkpoint.
+/// Otherwise a run would find out only after hours of training. Collective.
+pub(crate) fn check_shared(checkpoints: &Path, comm: &dyn Communicator) -> Result<(), Error> {
+    let storage = comm.storage();
+    // Files that rank 0 serves are the same for all ranks.
+    if comm.size() == 1 || !matches!(storage, Storage::Shared) {
+        return Ok(());
+    }
+    let name = run_on_rank_zero(comm, || -> Result<_, Error> {
+        let name = fresh_name("probe");
+        let dir = files::unfinished_path(checkpoints, &name);
+        files::create_dir(&dir, 0o777)?;
+        files::write_new(&dir.join(PROBE_FILE), &[])?;
+        Ok(name)
+    })?;
+    let dir = files::unfinished_path(checkpoints, &name);
+    let probe = dir.join(PROBE_FILE);
+    let mine = match files::retry(&probe, || open_shared(&storage, &probe)) {
+        Err(Error::NotShared { .. }) => Err(Error::NotShared { path: checkpoints.to_owned() }),
+        opened => opened.map(drop),
+    };
+    let checked = agree_after_io(comm, mine);
+    if comm.rank() == 0 {
+        // The next start removes what is left.
+        _ = fs::remove_dir_all(&dir);
+    }
+    checked
+}
+
+/// A name that no other host has a stale cache entry for, or another directory.
+fn fresh_name(prefix: &str) -> String {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    format!("{prefix}-{:x}", now.as_nanos())
+}
+
+const PROBE_FILE: &str = "probe";
 
 /// Writes the attachments, then the manifest.
 fn describe(

@@ -69,7 +69,7 @@ pub use run::{RunEnding, RunOutcome, run};
 pub use settings::config::{Config, Numerics, Profile, Run, default_seq_len};
 pub use settings::identity::{NOT_PART_OF_THE_JOB, hash_settings, is_part_of_job};
 pub use settings::plan::{MAX_STEPS, Plan, PlanSections, default_micro_batch, gpu_micro_batch};
-pub use settings::setup::{RunSetup, StartMode};
+pub use settings::setup::{FaultPolicy, RunSetup, StartMode};
 pub use signals::{StopReasons, StopSignal};
 pub use step::StepOutcome;
 pub use trainer::Trainer;

@@ -49,8 +49,8 @@ pub enum TrainEvent<'a> {
         step: u64,
         path: &'a Path,
     },
-    /// A sample of the model's text is due (`train.sample_every`).
-    SampleDue(&'a Trainer),
+    /// Another step follows. Until then the observer may read the weights, as for a sample.
+    BetweenSteps(&'a Trainer),
     /// A warning; the run continues.
     Warning(&'a str),
 }
@@ -94,8 +94,8 @@ impl Event for TrainEvent<'_> {
             Self::Exported { step, path } => {
                 Notice::info(format!("step {step}: exported {}", path.display()))
             }
-            Self::SampleDue(trainer) => {
-                Notice::routine(format!("step {}: a sample is due", trainer.steps_done()))
+            Self::BetweenSteps(trainer) => {
+                Notice::routine(format!("step {}: the weights are ready", trainer.steps_done()))
             }
             Self::Warning(text) => Notice::warning(text),
         }

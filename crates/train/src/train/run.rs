@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files::{self, DirLock, Storage};
+use neuroshard_base::files::{self, DirLock};
 use neuroshard_base::metrics;
 use neuroshard_base::metrics::{EvalRecord, EventFile, MetricsRecord, StepLog, StepRecord};
 use neuroshard_data::Batch;
@@ -136,7 +136,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         };
         run.catch_up_on_evaluation()?;
         if done == 0 {
-            run.sample_if_due();
+            run.offer_weights();
         }
         Ok(run)
     }
@@ -180,11 +180,12 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let is_time_to_save = self.stop.take(StopReasons::CHECKPOINT);
         self.add_receipt_if_due()?;
         self.evaluate_if_due()?;
-        self.sample_if_due();
+        self.offer_weights();
         let step = self.trainer.steps_done();
         let train = &self.setup.plan.train;
         let every = train.checkpoint_every;
-        let is_halfway = self.is_in_pool() && step.checked_rem(every) == Some(every / 2);
+        let is_halfway =
+            self.setup.policy.saves_twice && step.checked_rem(every) == Some(every / 2);
         if is_time_to_save
             || is_halfway
             || is_due(step, train.checkpoint_every)
@@ -197,12 +198,6 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             self.saver.wait(&mut self.timeouts, self.observer)?;
         }
         self.saver.poll(&self.setup, &mut self.timeouts, self.observer)
-    }
-
-    /// A pool's checkpoints are slow, so a crash often loses the one in flight. It saves twice per
-    /// interval: each checkpoint waits for the previous one, so at most one interval is unsaved.
-    fn is_in_pool(&self) -> bool {
-        !matches!(self.world.storage(), Storage::Shared)
     }
 
     /// One optimizer step, logged.
@@ -218,7 +213,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let mine = self.trainer.sequences();
         let mut stop = self.setup.stop.reasons() | self.setup.stop.replacement();
         let period = self.setup.plan.train.checkpoint_period();
-        let period = period.map(|period| if self.is_in_pool() { period / 2 } else { period });
+        let period =
+            period.map(|period| if self.setup.policy.saves_twice { period / 2 } else { period });
         if period.is_some_and(|period| self.saver.unsaved_time() >= period)
             || self.saver.is_retry_due()
         {
@@ -336,12 +332,10 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         Ok(())
     }
 
-    /// The caller of a run prints a sample at its end, so none is due then.
-    fn sample_if_due(&mut self) {
-        let step = self.trainer.steps_done();
-        let train = &self.setup.plan.train;
-        if is_due(step, train.sample_every) && step < train.stop_after && self.stop.is_empty() {
-            self.observer.observe(&TrainEvent::SampleDue(&self.trainer));
+    /// Shows the trainer to the observer, unless the run is about to end and return it.
+    fn offer_weights(&mut self) {
+        if !self.is_over() && self.stop.is_empty() {
+            self.observer.observe(&TrainEvent::BetweenSteps(&self.trainer));
         }
     }
 

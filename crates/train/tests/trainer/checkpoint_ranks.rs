@@ -286,7 +286,7 @@ fn unshared_directory_is_reported() {
     let text = refused(outcomes);
     assert_eq!(names(ours.path()), ["00000001".to_owned()].into());
     assert!(text.starts_with("rank 2 on "), "{text}");
-    assert!(text.contains("run.dir is not on a file system that all ranks share"), "{text}");
+    assert!(text.contains("this host does not see what rank 0 has there"), "{text}");
     assert!(names(theirs.path()).is_empty());
     // The same when reading, whether the directory is empty or holds another checkpoint.
     for step in [None, Some(1)] {

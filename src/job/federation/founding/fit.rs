@@ -6,14 +6,14 @@ use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::Genesis;
 
 use crate::config::{MAX_EPOCHS, shape_settings};
-use crate::job::{Error, JobConfig};
+use crate::job::{Error, JobConfig, PreparationLevel};
 
 /// The settings for the size that `neuroshard train` would choose for `dataset` on this machine.
 pub(super) fn size_settings(dataset: &Path) -> Result<Vec<String>, Error> {
     // Resolving writes nothing to the run's directory.
     let dir = Some(dataset.join("unused"));
     let run = JobConfig { dir, data: vec![dataset.to_owned()], ..JobConfig::default() };
-    Ok(shape_settings(&run.resolve()?.config.model.dims()?))
+    Ok(shape_settings(&run.find_inputs(PreparationLevel::Nothing)?.config.model.dims()?))
 }
 
 /// The settings that end a run after a few epochs of `text`, if the `usual` one would last longer.

@@ -17,13 +17,12 @@ use neuroshard_train::model::Dims;
 use super::fit::{budget_settings, size_settings};
 use super::predecessor::Predecessor;
 use crate::config::{GenesisFile, RunConfig, SIZE_KEYS, load_genesis, load_new_genesis};
-use crate::job::Error;
 use crate::job::data::{options_for_text, prepare_stories, prepare_stories_for_model};
 use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::{DatasetEvent, DatasetObserver, PreparedText, check_name};
 use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir};
-use crate::job::{HubSelection, LocatedText};
+use crate::job::{Error, HubSelection, JobConfig, LocatedText, PreparationLevel};
 
 /// The members and settings of a new federation: the arguments of `neuroshard federation create`.
 /// docs/reference/configuration.md lists all settings.
@@ -133,7 +132,7 @@ impl GenesisConfig {
             // Any error that no override caused depends on the members.
             None => GenesisFile::from_text("the command line", ""),
         };
-        let model = self.initial_model()?;
+        let model = self.initial_model(self.resolve_inputs(path)?.as_deref())?;
         if let Some(predecessor) = &self.predecessor {
             file = file.with_defaults(&self.inherited_settings(predecessor)?);
         }
@@ -149,6 +148,28 @@ impl GenesisConfig {
         Ok(genesis.hash())
     }
 
+    /// Resolves the text and the model as `train` does, with its warnings and refusals. Returns the
+    /// name of the model, which is pinned if it is on the Hub.
+    fn resolve_inputs(&self, path: &Path) -> Result<Option<PathBuf>, Error> {
+        let from = self.founder.as_ref().and_then(|founder| founder.model.clone());
+        if self.data.is_empty() || self.predecessor.is_some() {
+            return Ok(from);
+        }
+        // The other settings mean something else here. An adapter of `from` is merged, for example.
+        let applies = |set: &&String| from.is_none() && set.starts_with("model.lora_rank");
+        let job = JobConfig {
+            // Nothing is written there.
+            dir: Some(path.join("unused")),
+            data: self.data.clone(),
+            hub: self.hub.clone(),
+            overrides: self.overrides.iter().filter(applies).cloned().collect(),
+            flags: vec![("--lora", "model.lora_rank".into())],
+            from,
+            ..JobConfig::default()
+        };
+        Ok(job.find_inputs(PreparationLevel::Nothing)?.pinned.from)
+    }
+
     /// Makes the founder's directory ready to start.
     fn install(&self, genesis: &Genesis) -> Result<(), Error> {
         let Some(Founder { dir, .. }) = &self.founder else { return Ok(()) };
@@ -159,8 +180,7 @@ impl GenesisConfig {
         dir.set_genesis(genesis)
     }
 
-    fn initial_model(&self) -> Result<Option<InitialModel>, Error> {
-        let trained = self.founder.as_ref().and_then(|founder| founder.model.as_deref());
+    fn initial_model(&self, trained: Option<&Path>) -> Result<Option<InitialModel>, Error> {
         let Some(predecessor) = &self.predecessor else {
             return trained.map(InitialModel::open).transpose();
         };

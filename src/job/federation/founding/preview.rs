@@ -7,7 +7,7 @@ use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use super::fit::budget_settings;
 use super::genesis::with_members;
 use crate::config::{GenesisFile, RunConfig, load_new_genesis};
-use crate::job::{Error, JobConfig};
+use crate::job::{Error, JobConfig, PreparationLevel};
 
 /// The genesis file of one founder who trains what `job` describes. The job's file and overrides
 /// are a federation's settings. No node is created, and no weights are converted.
@@ -44,7 +44,8 @@ fn settings_of_inputs(job: &JobConfig) -> Result<String, Error> {
     let concerns_inputs = |set: &&String| set.starts_with("model.") || set.starts_with("train.seq");
     let overrides = job.overrides.iter().filter(concerns_inputs).cloned().collect();
     let run = JobConfig { file: None, overrides, ..job.clone() };
-    let RunConfig { mut model, data, train, .. } = run.resolve_for_preview()?.config;
+    let inputs = run.find_inputs(PreparationLevel::Forecast { sequences: None })?;
+    let RunConfig { mut model, data, train, .. } = inputs.config;
     if job.from.is_none() && job.file.is_some() {
         // Sizes that are fitted to the text would mix with those of the file.
         model = neuroshard_train::model::Config { vocab: model.vocab, ..Default::default() };

@@ -18,13 +18,13 @@ use neuroshard_train::train::StopSignal;
 use super::probe::probe_on;
 use super::recovery::failure;
 use super::serving::HeldStage;
+use super::workloads::open_job;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
 use crate::job::federation::error::FederationError;
 use crate::job::federation::trainer::MemberRun;
 use crate::job::ranks::PoolSeat;
-use crate::job::start::Start;
-use crate::job::{Error, Job, JobOptions, Rank};
+use crate::job::{Error, JobOptions, Rank};
 
 /// The resources that an operator contributes to a pool.
 #[derive(Clone, Debug, Default)]
@@ -139,9 +139,9 @@ fn work(
     let started = Instant::now();
     match kind {
         TaskKind::Serve(task) => held.serve(&task, rank.world.as_ref(), &stop),
-        TaskKind::Run(source) => {
-            let start = Start::from_source(config, source)?;
-            let job = Job::from_start(start, JobOptions { rank, stop, started: Some(started) })?;
+        TaskKind::Run(mut job) => {
+            job.config.data.storage = config.data.storage;
+            let job = open_job(*job, JobOptions { rank, stop, started: Some(started) })?;
             job.train(|_| ()).map(drop)
         }
         TaskKind::Member { dir, genesis, is_auditor, idle } => {

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 pub use serving::ServingPool;
 
 use crate::config::RunConfig;
-use crate::job::start::StateSource;
+use crate::job::ResolvedJob;
 
 /// What the ranks of a formation compute. Its paths are the leader's.
 #[derive(Serialize, Deserialize)]
@@ -39,7 +39,7 @@ pub struct Task {
 
 #[derive(Serialize, Deserialize)]
 enum TaskKind {
-    Run(StateSource),
+    Run(Box<ResolvedJob>),
     Serve(serving::ServingTask),
     Member { dir: PathBuf, genesis: Box<Genesis>, is_auditor: bool, idle: Option<Duration> },
 }

@@ -13,8 +13,8 @@ use neuroshard_kernels::ops::Precision;
 use neuroshard_node::node::SPOOL;
 use neuroshard_node::pool::FileAccess;
 use neuroshard_train::checkpoint::{self, Retention, SavedCheckpoint, TensorGroup};
-use neuroshard_train::parallel::{HostState, JobShape, Zero};
-use neuroshard_train::train::{RunEnding, TrainEvent};
+use neuroshard_train::parallel::{HostState, JobShape};
+use neuroshard_train::train::{FaultPolicy, RunEnding, TrainEvent};
 
 use super::leader::{Demand, PoolLeader};
 use super::sizes::ModelSizes;
@@ -22,57 +22,46 @@ use super::{Task, TaskKind};
 use crate::config::{Devices, Hardware, RunConfig};
 use crate::job::federation::agreed::{FederatedJob, with_local_data};
 use crate::job::federation::trainer::{MemberEvent, MemberRun, leader_budget_warning};
-use crate::job::setup::deadline;
-use crate::job::start::{Start, StateSource};
-use crate::job::train::open_dataset;
+use crate::job::setup::{NO_PRIVACY_IN_POOL, deadline, for_pool};
 use crate::job::{
-    Error, Job, JobConfig, JobEvent, JobOptions, JobOutcome, Rank, ResumeMode, check_gpu_heads,
+    Error, Job, JobConfig, JobEvent, JobOptions, JobOutcome, PreparationLevel, Rank, ResolvedJob,
+    check_gpu_heads,
 };
 
-/// The start of a run, with a checkpoint that the leader can serve to its machines.
-fn resolve_and_convert(config: &JobConfig) -> Result<Start, Error> {
-    let leader = Rank::default();
-    let mut start = config.resolve_on(&leader)?;
-    start.convert_parent(&leader)?;
-    if start.config.model.dims()?.lora.is_some() {
-        let dataset = open_dataset(&start)?;
-        start.choose_lora_tokens(&leader, &dataset)?;
-    }
-    Ok(start)
-}
-
 impl PoolLeader {
-    /// The settings of a run, if a pool can train it. Call this before anyone is invited.
-    pub fn check_run(config: &JobConfig) -> Result<RunConfig, Error> {
-        let mut start = config.resolve()?;
-        derive_for_pool(&mut start)?;
-        Ok(start.config)
+    /// Resolves a run for a pool, with a checkpoint that the leader can serve to its machines. Call
+    /// this before anyone is invited.
+    pub fn resolve(config: &JobConfig) -> Result<ResolvedJob, Error> {
+        // Any kind of device may join.
+        let hardware = Hardware { is_pool: true, devices: Devices::Mixed, ..Hardware::default() };
+        config.resolve(PreparationLevel::Everything, hardware)
     }
 
     /// Trains a run as [`Job`] does, and resumes it from its last checkpoint whenever the machines
     /// change. `None` after a stop request that came between two placements.
     pub fn train(
         &self,
-        config: &JobConfig,
+        first: ResolvedJob,
         started: Instant,
         mut observer: impl FnMut(JobEvent<'_>),
     ) -> Result<Option<JobOutcome>, Error> {
-        let mut config = config.clone();
-        let checkpoints = RunDir::new(&config.run_dir()?).checkpoints();
+        let run = RunDir::new(&first.config.run.dir);
         let retention = Cell::new(Retention::newest(0));
-        let run = RunDir::new(&config.run_dir()?);
-        let mut first: Option<Start> = None;
+        let resumption = first.pinned_arguments().restartable();
+        let mut first = Some(first);
         let demand = || {
-            self.discard_tainted(&checkpoints, retention.get())?;
+            self.discard_tainted(&run.checkpoints(), retention.get())?;
             // Until the run has begun, each placement uses the same converted model.
-            let start = first.take().filter(|_| !run.has_run());
-            let start = start.map_or_else(|| resolve_and_convert(&config), Ok);
-            config.resume = ResumeMode::IfPresent;
-            self.run_demand(first.insert(start?).clone(), started)
+            let job = match first.take() {
+                Some(job) if job.is_new() && !run.has_run() => job,
+                _ => Self::resolve(&resumption)?,
+            };
+            first = Some(job.clone());
+            Ok((self.run_demand(&job, started)?, job))
         };
-        let outcome = self.supervise(demand, |rank, start| {
+        let outcome = self.supervise(demand, |rank, job| {
             let options = JobOptions { rank, stop: self.stop.clone(), started: Some(started) };
-            let job = Job::from_start(start, options)?;
+            let job = open_job(job, options)?;
             retention.set(job.setup()?.retention());
             let outcome = job.train(|event| {
                 if matches!(event, JobEvent::Train(TrainEvent::Saved { .. })) {
@@ -103,35 +92,31 @@ impl PoolLeader {
         Ok(())
     }
 
-    /// Derives the settings that the other machines cannot.
-    fn run_demand(&self, mut start: Start, started: Instant) -> Result<(Demand, Start), Error> {
-        derive_for_pool(&mut start)?;
-        let dataset = open_dataset(&start)?;
-        let plan = start.plan(&start.config, &dataset)?;
+    /// What a formation needs to train `job`.
+    fn run_demand(&self, job: &ResolvedJob, started: Instant) -> Result<Demand, Error> {
+        let plan = job.plan()?;
         if self.local.kernels.is_gpu() {
             check_gpu_heads(plan.precision, plan.dims.head_dim)?;
         }
         warn_of_traffic(&plan.job_shape());
-        let config = &start.config;
-        let source = start.source();
+        let config = &job.config;
         let checkpoints = RunDir::new(&config.run.dir).checkpoints();
         let mut readable = data_files(config)?;
         readable.push(checkpoints.clone());
         readable.push(RunDir::new(&config.run.dir).lora_base());
-        if let StateSource::Parent(path) = &source {
+        if let Some(path) = job.parent_checkpoint() {
             readable.extend(checkpoint_files(path)?);
         }
         let access = FileAccess { readable, checkpoints: Some(checkpoints) };
         access.check_links()?;
-        let demand = Demand {
-            task: Task::new(config, TaskKind::Run(source)),
+        Ok(Demand {
+            task: Task::new(config, TaskKind::Run(Box::new(job.clone()))),
             sizes: ModelSizes(vec![plan.job_shape()]),
             access,
             spool: None,
             is_trainer: true,
             deadline: deadline(config.train.wall_clock_s, started),
-        };
-        Ok((demand, start))
+        })
     }
 
     /// Trains and audits for a member as [`MemberRun::run`] does, and begins a new span whenever
@@ -142,7 +127,7 @@ impl PoolLeader {
         report: &mut dyn FnMut(MemberEvent<'_>),
     ) -> Result<MemberEnding, Error> {
         if member.private_text.is_some() {
-            return Err(Error::invalid("--private-text", NO_PRIVACY));
+            return Err(Error::invalid("--private-text", NO_PRIVACY_IN_POOL));
         }
         let mut member = MemberRun { config: for_pool(&member.config)?, ..member.clone() };
         self.warn_of_disputes(&member);
@@ -200,19 +185,16 @@ impl PoolLeader {
     }
 }
 
-/// Derives the defaults of a run on a pool, and refuses the settings that a pool cannot follow.
-fn derive_for_pool(start: &mut Start) -> Result<(), Error> {
-    // Any kind of device may join.
-    start
-        .derive(Hardware { is_pool: true, devices: Devices::Mixed, ..Hardware::default() }, None)?;
-    start.new_run = None;
-    start.config = for_pool(&start.config)?;
-    if start.config.numerics.precision() != Precision::Grid {
-        let remedy = start.how_to_train_in_grid();
-        let reason = format!("a pool needs grid, which all its devices compute alike; {remedy}");
-        return Err(Error::invalid("numerics.profile", reason));
-    }
-    Ok(())
+/// Opens this machine's part of a run that the leader has resolved. Collective.
+pub(super) fn open_job(job: ResolvedJob, options: JobOptions) -> Result<Job, Error> {
+    let rank = &options.rank;
+    let device = rank.select_device(&job.config)?;
+    let head_dim = job.config.model.dims()?.head_dim;
+    let check_heads = || check_gpu_heads(Precision::Grid, head_dim);
+    rank.agree(device.kernels.is_gpu().then(check_heads).transpose())?;
+    // Its checkpoints cross the internet.
+    let policy = FaultPolicy { can_replace_machines: true, saves_twice: true };
+    Job::from_resolved(job, device, policy, options)
 }
 
 fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
@@ -250,23 +232,6 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     })
 }
 
-/// `config` without the layout of a cluster, because a pool chooses its own.
-fn for_pool(config: &RunConfig) -> Result<RunConfig, Error> {
-    if config.privacy.is_on() {
-        return Err(Error::invalid("privacy.epsilon", NO_PRIVACY));
-    }
-    let layout = ["parallel.stages", "parallel.memory_gib"];
-    if let Some(key) = layout.into_iter().find(|key| config.given.contains(*key)) {
-        return Err(Error::invalid(key, "a pool chooses its stages; limit memory with --memory"));
-    }
-    let mut config = config.clone();
-    let parallel = &mut config.parallel;
-    parallel.stages = 1;
-    parallel.zero = parallel.zero.min(Zero::Moments);
-    parallel.memory_gib.clear();
-    Ok(config)
-}
-
 /// Not their directories, which may hold anything else, such as keys.
 fn data_files(config: &RunConfig) -> Result<Vec<PathBuf>, Error> {
     let mut files = Vec::new();
@@ -293,5 +258,3 @@ fn warn_of_traffic(JobShape { dims, .. }: &JobShape) {
         tracing::warn!("with model.tied, the first and last stage exchange {bytes} in every step");
     }
 }
-
-const NO_PRIVACY: &str = "a pool would send the private text to its machines; train without a pool";

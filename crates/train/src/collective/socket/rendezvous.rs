@@ -111,10 +111,7 @@ impl Rendezvous {
     /// Reads what rank 0 has written, if the file exists.
     pub fn look(&self, path: &Path) -> Result<Option<(Token, RendezvousFile)>, Error> {
         let fail = |why: String| Error::File { path: path.to_owned(), why };
-        // Reading the directory makes a network file system notice new files immediately.
-        if let Some(parent) = path.parent() {
-            let _ = fs::read_dir(parent).map(Iterator::count);
-        }
+        files::refresh(path);
         let Some(contents) = read(path)? else { return Ok(None) };
         self.check_job(path, &contents)?;
         if contents.ranks != self.ranks {

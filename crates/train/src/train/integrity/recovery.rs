@@ -93,7 +93,7 @@ impl Recovery {
         }
         let (latest, count) = self.rollbacks;
         self.rollbacks = if step > latest { (step, 1) } else { (latest, count + 1) };
-        let is_replaceable = setup.can_replace_machines && !fault.suspects.is_empty();
+        let is_replaceable = setup.policy.can_replace_machines && !fault.suspects.is_empty();
         if is_replaceable || is_recurring || self.rollbacks.1 > MAX_ROLLBACKS {
             return Err(fault.into());
         }

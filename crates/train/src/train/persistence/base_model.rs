@@ -143,6 +143,10 @@ impl Trainer {
     /// As [`BaseModel::open`] and [`Self::load_base`].
     pub fn load_base_of_run(&mut self, dir: &RunDir) -> Result<(), Error> {
         let storage = self.mesh.world().storage();
+        if self.plan.dims.lora.is_some() && !self.mesh.is_rank_zero() {
+            // If it is missing, opening it says so.
+            storage.sees(&dir.lora_base().join(checkpoint::FILES[0]));
+        }
         let base = BaseModel::open(&storage, &dir.lora_base(), &self.plan.dims)?;
         let Some(base) = base else { return Ok(()) };
         let mut read = base.saved.part_reader(TensorGroup::Weights);

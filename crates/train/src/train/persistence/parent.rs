@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::Hash;
+use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::Manifest;
 use crate::model::{Dims, Growth};
 use crate::train::Plan;
 
 /// The starting point of a run that began with `train --from`.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Parent {
     /// Hash of the plan of the other run.
     pub plan: Hash,

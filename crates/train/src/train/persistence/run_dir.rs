@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
 use neuroshard_base::files::DirLock;
 use neuroshard_base::metrics::RunDir;
@@ -15,7 +16,7 @@ use crate::train::{Error, Observer, RunSetup, StartMode, TrainEvent, Trainer, gr
 
 /// Creates the run directory, or finds its latest complete checkpoint; the same on all ranks. Warns
 /// of incomplete checkpoints. If all are incomplete that is an error, since starting over would be
-/// a surprise. Rank 0 also locks the directory.
+/// a surprise. Rank 0 also locks the directory, and every rank must be able to write to it.
 pub(crate) fn open_run_dir(
     setup: &RunSetup<'_>,
     observer: &mut dyn Observer,
@@ -23,7 +24,8 @@ pub(crate) fn open_run_dir(
     let world = setup.mesh.world().as_ref();
     let dir = &setup.dir;
     let checkpoints = dir.checkpoints();
-    let anew = setup.start != StartMode::Resume || !dir.has_run();
+    // A host that looks for a name too early may not see it for a minute.
+    let anew = setup.mesh.is_rank_zero() && (setup.start != StartMode::Resume || !dir.has_run());
     let mut anew = [u8::from(anew)];
     world.broadcast(0, &mut anew)?;
     let prepared = match (setup.mesh.is_rank_zero(), anew[0] == 1) {
@@ -36,6 +38,8 @@ pub(crate) fn open_run_dir(
         }),
     };
     let lock = agree(world, prepared)?;
+    // No checkpoint has failed yet, so the error needs no such context.
+    checkpoint::check_shared(&checkpoints, world).map_err(|it| Error::RankFailed(it.diagnose()))?;
     if anew[0] == 1 {
         return Ok((None, lock));
     }

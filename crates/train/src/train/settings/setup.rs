@@ -50,11 +50,22 @@ pub struct RunSetup<'a> {
     pub stop: StopSignal,
     /// When the run must have ended.
     pub deadline: Option<Instant>,
+    /// How to prepare for the loss of a machine.
+    pub policy: FaultPolicy,
+}
+
+/// What a run expects of its machines, and of whoever has started it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FaultPolicy {
     /// Whether the caller resumes on other machines after [`Error::Hardware`]. If not, the run
     /// first tries again on the same ones.
     ///
     /// [`Error::Hardware`]: crate::train::Error::Hardware
     pub can_replace_machines: bool,
+    /// Whether checkpoints are so slow that a crash often loses the one in flight. The run then
+    /// saves twice per interval. Each checkpoint waits for the previous one, so at most one
+    /// interval is unsaved.
+    pub saves_twice: bool,
 }
 
 impl RunSetup<'_> {

@@ -1,43 +1,52 @@
-//! [`Start`]: the resolved settings of a run and its first state, and the checks between the two.
+//! [`JobInputs`]: what the names in a command line stand for, and how the settings follow from that
+//! and from the hardware.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Dataset;
-use neuroshard_kernels::backend::tuning::device_model;
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::Precision;
 use neuroshard_train::checkpoint::Manifest;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{MeshError, data_parallel_size};
-use neuroshard_train::train::{Parent, Plan, PrivacyStatement, StartMode};
+use neuroshard_train::train::{Parent, Plan, PrivacyStatement};
 use neuroshard_train::{checkpoint, train};
-use serde::{Deserialize, Serialize};
 
 use super::conversion::Conversion;
-use super::data::{prepare_stories, prepare_stories_for_model, restore_stories};
+use super::data::{dataset_reports, prepare_stories, prepare_stories_for_model, restore_stories};
 use super::inherit::NOT_FROM_PARENT;
-use super::model::{checkpoints_of, explain, run_of};
-use super::{Error, JobConfig, Rank, SET_GRID, command_line, plan_for, tokenizer_file};
+use super::model::{ConvertedRun, Pretrained, checkpoints_of, explain, run_of};
+use super::request::RequestRecord;
+use super::resolved::{JobStart, LocalParts};
+use super::setup::{for_pool, plan_on};
+use super::{
+    Error, JobConfig, PreparationLevel, ResolvedJob, SET_GRID, check_plan, command_line,
+    tokenizer_file,
+};
 use crate::config::{self, Context, Fit, GivenSettings, Hardware, Origin, ParentRun, RunConfig};
 
-/// What a run starts with.
-#[derive(Clone, Debug)]
-pub struct Start {
-    /// The complete settings. Those of a new run are derived again once its devices are open.
+/// The first half of a [`ResolvedJob`], which does not depend on the hardware.
+#[derive(Debug)]
+pub struct JobInputs {
+    /// The complete settings. Until [`Self::resolve`], a new run has the defaults of one CPU.
     pub config: RunConfig,
     /// Why the derived settings have their values. Empty for a resumed run.
     pub(super) explanations: Vec<Explanation>,
     /// What the settings are derived from; `None` if they are final.
     pub(super) new_run: Option<Box<NewRun>>,
     pub(super) state: FirstState,
-    /// That of a first state which is not a checkpoint of another run.
+    /// The Hugging Face model that a new run starts from, until it is converted.
+    pub(super) pretrained: Option<Box<Pretrained>>,
     pub(super) conversion: Conversion,
     /// What this was resolved from.
     pub(super) request: JobConfig,
-    /// Set if the size and the length of a new run are fitted to its text.
-    pub(super) fit: Option<Fit>,
+    /// The same, with every name on the Hub pinned to its commit.
+    pub(super) pinned: JobConfig,
+    pub(super) preparation: PreparationLevel,
 }
 
 /// The inputs from which the settings of a new run are derived.
@@ -45,6 +54,31 @@ pub struct Start {
 pub(super) struct NewRun {
     pub given: GivenSettings,
     pub parent: Option<ParentRun>,
+}
+
+impl NewRun {
+    /// The steps that its parent has done.
+    pub fn first_step(&self) -> u64 {
+        self.parent.as_ref().map_or(0, |parent| parent.step)
+    }
+
+    /// Stands in for a text that the job has yet to tokenize. If the length of the run depends
+    /// on that, it is taken to be long, so that nothing is refused for a length it may not have.
+    pub fn leave_text_open(&mut self) {
+        let steps = self.first_step().saturating_add(ASSUMED_STEPS);
+        let config = &mut self.given.config;
+        config.data.dir = None;
+        config.data.mixture.clear();
+        config.epochs = None;
+        let keys = ["train.steps", "train.tokens"];
+        if !keys.iter().any(|key| config.given.contains(*key)) {
+            config.train.steps = steps;
+            config.given.insert("train.steps".into());
+        }
+        if let Some(parent) = &mut self.parent {
+            parent.has_other_data = true;
+        }
+    }
 }
 
 /// The source of the initial state.
@@ -58,60 +92,67 @@ pub(super) enum FirstState {
     Parent(PathBuf, Box<Manifest>),
 }
 
-/// [`FirstState`] with the directories of its checkpoints, for the machines of a pool.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum StateSource {
-    Random,
-    Resumed(Option<PathBuf>),
-    Parent(PathBuf),
-}
-
-#[allow(dead_code, reason = "pools need the feature `federation`")]
-impl Start {
-    /// Where the first state is.
-    pub(super) fn source(&self) -> StateSource {
-        let checkpoints = RunDir::new(&self.config.run.dir).checkpoints();
-        let path = |it: &Manifest| checkpoint::path_for_step(&checkpoints, it.progress.step);
-        match &self.state {
-            FirstState::Random => StateSource::Random,
-            FirstState::Resumed(manifest) => StateSource::Resumed(manifest.as_deref().map(path)),
-            FirstState::Parent(path, _) => StateSource::Parent(path.clone()),
+impl JobInputs {
+    /// The inputs of a run with the final settings `config`.
+    pub(super) fn new(
+        config: RunConfig,
+        state: FirstState,
+        request: &JobConfig,
+        preparation: PreparationLevel,
+    ) -> Self {
+        Self {
+            config,
+            explanations: Vec::new(),
+            new_run: None,
+            state,
+            pretrained: None,
+            conversion: Conversion::default(),
+            request: request.clone(),
+            pinned: request.clone(),
+            preparation,
         }
     }
 
-    /// The start that another machine has resolved. Its checkpoints are where its data is.
-    pub(super) fn from_source(config: RunConfig, source: StateSource) -> Result<Self, Error> {
-        let read = |dir: &Path| Manifest::read_in(&config.data.storage, dir).map(Box::new);
-        let state = match source {
-            StateSource::Random => FirstState::Random,
-            StateSource::Resumed(dir) => FirstState::Resumed(dir.as_deref().map(read).transpose()?),
-            StateSource::Parent(dir) => FirstState::Parent(dir.clone(), read(&dir)?),
+    /// The second half of [`JobConfig::resolve`]. Everything that can be checked without the weights
+    /// is checked before they are downloaded.
+    pub fn resolve(mut self, hardware: Hardware) -> Result<ResolvedJob, Error> {
+        let dataset = self.open_dataset()?.map(Arc::new);
+        let dataset_hash = dataset.as_ref().map(|dataset| dataset.hash());
+        let derived = self.derive(hardware, dataset.as_deref());
+        derived.map_err(|error| self.request.name_flags(error))?;
+        self.check_hardware(hardware, dataset.as_deref())?;
+        if let Some(dataset) = &dataset {
+            self.check_sequences(&self.plan(hardware, Some(dataset))?, dataset)?;
+        }
+
+        let pretrained = self.pretrained.as_ref().map(|model| &model.files);
+        let starts = self.preparation == PreparationLevel::Everything;
+        let record =
+            (starts && self.is_new()).then(|| RequestRecord::new(&self.request, pretrained));
+        self.prepare_weights()?;
+        if let Some(dataset) = dataset.as_ref().filter(|_| starts) {
+            self.choose_lora_tokens(dataset)?;
+        }
+        if starts && !self.is_new() {
+            ConvertedRun::remove_abandoned(&self.config.run.dir);
+        }
+
+        // Only now does a converted model have its hashes.
+        let parent = self.plan(hardware, dataset.as_deref())?.parent;
+        let reports = if self.is_new() { dataset_reports(&self.config) } else { Vec::new() };
+        let Self { config, explanations, state, conversion, pinned, .. } = self;
+        let start = match state {
+            FirstState::Random => JobStart::Random,
+            FirstState::Parent(path, _) => JobStart::From(path),
+            FirstState::Resumed(it) => JobStart::Resume { step: it.map(|it| it.progress.step) },
         };
-        Ok(Self::new(config, state, JobConfig::default()))
-    }
-}
-
-impl Start {
-    /// A start with the final settings `config`.
-    pub(super) fn new(config: RunConfig, state: FirstState, request: JobConfig) -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let fit = (!request.data.is_empty()).then_some(Fit { cores });
-        let conversion = Conversion::default();
-        Self { config, explanations: Vec::new(), new_run: None, state, conversion, request, fit }
-    }
-
-    /// Makes all ranks fit a new run to the machine of rank 0. Collective.
-    pub(super) fn share_machine(&mut self, rank: &Rank) -> Result<(), Error> {
-        if let (Some(fit), Some(_)) = (&mut self.fit, &self.new_run) {
-            let mut cores = (fit.cores as u64).to_le_bytes();
-            rank.world.broadcast(0, &mut cores)?;
-            fit.cores = u64::from_le_bytes(cores) as usize;
-        }
-        Ok(())
+        let record = record.transpose()?;
+        let local = LocalParts { pinned, record, explanations, dataset, reports, conversion };
+        Ok(ResolvedJob { config, hardware, start, parent, dataset_hash, local })
     }
 
     /// Changes settings in a way that outlasts [`Self::derive`].
-    pub(super) fn edit_settings(&mut self, edit: impl Fn(&mut RunConfig)) {
+    fn edit_settings(&mut self, edit: impl Fn(&mut RunConfig)) {
         edit(&mut self.config);
         if let Some(run) = &mut self.new_run {
             edit(&mut run.given.config);
@@ -126,20 +167,14 @@ impl Start {
     ) -> Result<(), Error> {
         let Some(run) = &self.new_run else { return Ok(()) };
         let origin = run.parent.as_ref().map_or(Origin::Random, Origin::Parent);
-        let context = Context { origin, hardware, dataset, federation: None, fit: self.fit };
+        // The size and the length of the run are fitted to a text that the command names.
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let fit = (!self.request.data.is_empty()).then_some(Fit { cores });
+        let context = Context { origin, hardware, dataset, federation: None, fit };
         let derived = run.given.derive(&context)?;
         self.config = derived.config;
         self.explanations = derived.explanations;
         Ok(())
-    }
-
-    /// How the training loop treats the run directory.
-    pub(super) fn mode(&self) -> StartMode<'_> {
-        match &self.state {
-            FirstState::Random => StartMode::New,
-            FirstState::Resumed(_) => StartMode::Resume,
-            FirstState::Parent(path, _) => StartMode::From(path),
-        }
     }
 
     /// Whether the run starts now.
@@ -147,23 +182,18 @@ impl Start {
         !matches!(self.state, FirstState::Resumed(_))
     }
 
-    /// Whether the run starts now, with random weights.
-    pub fn is_from_scratch(&self) -> bool {
-        matches!(self.state, FirstState::Random)
-    }
-
     /// The checkpoint of another run that this one starts from.
-    pub fn parent_checkpoint(&self) -> Option<&Path> {
+    pub(super) fn parent_checkpoint(&self) -> Option<&Path> {
         match &self.state {
             FirstState::Parent(path, _) => Some(path),
             FirstState::Random | FirstState::Resumed(_) => None,
         }
     }
 
-    /// The plan of this run with `config`. A resumed run must still be the same job.
-    pub fn plan(&self, config: &RunConfig, dataset: &Dataset) -> Result<Plan, Error> {
+    /// The plan of this run. A resumed run must still be the same job.
+    fn plan(&self, hardware: Hardware, dataset: Option<&Dataset>) -> Result<Plan, Error> {
         self.check_has_steps()?;
-        let mut plan = plan_for(config, dataset)?;
+        let mut plan = plan_on(hardware, &self.config, dataset.map(Dataset::hash))?;
         match &self.state {
             FirstState::Random | FirstState::Resumed(None) => {}
             FirstState::Parent(_, manifest) => {
@@ -174,10 +204,37 @@ impl Start {
                 if let Some(parent) = Parent::from_settings(&manifest.plan) {
                     plan = plan.with_parent(parent);
                 }
-                self.check_same_plan(manifest, &plan)?;
+                if dataset.is_some() {
+                    self.check_same_plan(manifest, &plan)?;
+                }
             }
         }
         Ok(plan)
+    }
+
+    /// Checks that `hardware` can train the run, and leaves the layout of a pool to that pool.
+    fn check_hardware(
+        &mut self,
+        hardware: Hardware,
+        dataset: Option<&Dataset>,
+    ) -> Result<(), Error> {
+        let remedy = self.how_to_train_in_grid();
+        if hardware.is_pool {
+            self.config = for_pool(&self.config)?;
+            if self.config.numerics.precision() == Precision::Grid {
+                return Ok(());
+            }
+            let reason =
+                format!("a pool needs grid, which all its devices compute alike; {remedy}");
+            return Err(Error::invalid("numerics.profile", reason));
+        }
+        let plan = self.plan(hardware, dataset)?;
+        check_plan(&plan, hardware.devices, &remedy)?;
+        match self.preparation {
+            // It tries several numbers of stages, and reports if none works.
+            PreparationLevel::Forecast { .. } => Ok(()),
+            _ => self.check_ranks(&plan, hardware.ranks),
+        }
     }
 
     fn check_same_plan(&self, manifest: &Manifest, plan: &Plan) -> Result<(), Error> {
@@ -198,15 +255,17 @@ impl Start {
         Err(Error::SettingsChanged { dir: self.config.run.dir.clone(), differences, remedy })
     }
 
-    /// Checks that `ranks` ranks can divide the batch shards of a run that resumes. They are part
-    /// of the job, and a run that began on one GPU may have only one.
-    pub(super) fn check_resumes_on(&self, plan: &Plan, ranks: usize) -> Result<(), Error> {
-        let FirstState::Resumed(Some(manifest)) = &self.state else { return Ok(()) };
+    /// Checks that `ranks` ranks can divide the batch shards. They are part of the job, and a run
+    /// that began on one GPU may have only one.
+    fn check_ranks(&self, plan: &Plan, ranks: usize) -> Result<(), Error> {
         let shards = plan.parallel.shards;
-        let Err(MeshError::Shards { dp_size, fitting, .. }) =
-            data_parallel_size(ranks, plan.parallel.stages, shards)
-        else {
+        let Err(error) = data_parallel_size(ranks, plan.parallel.stages, shards) else {
             return Ok(());
+        };
+        let (FirstState::Resumed(Some(manifest)), MeshError::Shards { dp_size, fitting, .. }) =
+            (&self.state, error)
+        else {
+            return Err(error.diagnose().into());
         };
         let mut reason = format!(
             "the run began with {shards}, which {dp_size} data-parallel ranks cannot divide, and \
@@ -226,7 +285,7 @@ impl Start {
 
     /// What to do if this run's profile is refused. It is part of the job, so a run with a
     /// checkpoint changes it by continuing as a new one.
-    pub(super) fn how_to_train_in_grid(&self) -> String {
+    fn how_to_train_in_grid(&self) -> String {
         match &self.state {
             FirstState::Resumed(Some(manifest)) if PrivacyStatement::is_in(manifest) => {
                 "start again in grid, because a private run cannot change its profile".to_owned()
@@ -239,24 +298,6 @@ impl Start {
         }
     }
 
-    /// Warns if a run in `bf16` resumes on another GPU model, whose tensor cores may round
-    /// differently.
-    pub(super) fn warn_of_other_gpu(&self, plan: &Plan, kernels: &dyn Kernels) {
-        let now = kernels.describe();
-        if plan.precision == Precision::Bf16
-            && matches!(self.state, FirstState::Resumed(Some(_)))
-            && let Some(then) = RunDir::new(&self.config.run.dir).read_device()
-            && device_model(&then.device) != device_model(&now)
-        {
-            tracing::warn!(
-                "this run last trained on {}, and now continues on {}. It learns just as well, but \
-                 in bf16 its last bits may differ from those of a run on one kind of GPU",
-                device_model(&then.device),
-                device_model(&now)
-            );
-        }
-    }
-
     /// The command that starts a new run from this one, with the requested settings.
     fn command_to_branch(&self, manifest: &Manifest) -> String {
         let run = &self.config.run.dir;
@@ -264,7 +305,7 @@ impl Start {
         let mut words = vec!["train".to_owned()];
         words.extend(self.request.data.iter().map(|path| path.display().to_string()));
         words.extend(["--out".into(), free_name(run), "--from".into(), name]);
-        if self.request.steps.or(self.request.tokens).is_some() || self.request.epochs.is_some() {
+        if self.request.has_length() {
             let left = self.config.train.steps.saturating_sub(manifest.progress.step);
             words.extend(["--steps".into(), left.max(1).to_string()]);
         }
@@ -339,29 +380,6 @@ impl Start {
         );
         Err(Error::invalid("train.steps", reason))
     }
-
-    /// Checks what the noise of a private run cannot make up for. Its parent must not have read the
-    /// same dataset without noise, and a run that starts over must still have enough noise.
-    pub(super) fn check_noise(&mut self, dataset: &Dataset) -> Result<(), Error> {
-        match &self.state {
-            FirstState::Parent(path, manifest)
-                if manifest.plan.get("data") == Some(&dataset.hash().to_string()) =>
-            {
-                let reason = format!(
-                    "{} has read the same text without noise; start from a new model, or from one \
-                     trained on other text",
-                    path.display()
-                );
-                Err(Error::invalid("privacy.epsilon", reason))
-            }
-            // No checkpoint keeps its settings from changing.
-            FirstState::Resumed(None) => {
-                let sequences = dataset.num_privacy_units(self.config.train.seq_len)?;
-                Ok(self.config.calibrate_noise(sequences, 0)?)
-            }
-            _ => Ok(()),
-        }
-    }
 }
 
 /// The latest checkpoint of the run `dir`, or `dir` itself if it is one. Reads no tensors.
@@ -384,3 +402,6 @@ pub fn free_name(run: &Path) -> String {
     let names = (2..).map(|n| format!("{}-{n}", name.trim_end_matches('/')));
     names.into_iter().find(|name| !Path::new(name).exists()).unwrap_or(name)
 }
+
+/// The length of a run whose text is not tokenized yet.
+const ASSUMED_STEPS: u64 = 10_000_000;
