@@ -99,7 +99,7 @@ impl RepositoryCache {
 /// Whether the cache has this file, even if another host has only just written it.
 pub(super) fn is_file(path: &Path) -> bool {
     path.is_file() || {
-        files::revalidate(path);
+        files::refresh(path);
         path.is_file()
     }
 }

@@ -4,11 +4,11 @@
 //! Nothing is written if the entry is there, so a complete cache may be read-only.
 
 use std::path::Path;
+use std::thread;
 use std::time::Duration;
-use std::{fs, thread};
 
 use super::lock::this_process;
-use super::{DirLock, Error, create_dir, read_regular, replace};
+use super::{DirLock, Error, create_dir, read_regular, refresh, replace};
 
 /// Waits until the cache's `entry` is complete, and returns `None`, or until this process holds the
 /// lock in `lock_dir` and must fill it. The holder writes a draft, and publishes it by renaming.
@@ -21,7 +21,7 @@ pub fn lock_unless_done(
 ) -> Result<Option<DirLock>, Error> {
     let is_done = || {
         is_complete() || {
-            revalidate(entry);
+            refresh(entry);
             is_complete()
         }
     };
@@ -49,15 +49,6 @@ pub fn store_in_cache(path: &Path, lock_dir: &Path, bytes: &[u8]) -> Result<(), 
         replace(path, bytes)?;
     }
     Ok(())
-}
-
-/// Makes this host see `path` if another has just created it. An NFS client remembers for half a
-/// minute that a name is missing, unless its directory is opened.
-pub fn revalidate(path: &Path) {
-    let path = Path::new(".").join(path);
-    for dir in Vec::from_iter(path.ancestors()).into_iter().rev() {
-        _ = fs::read_dir(dir);
-    }
 }
 
 const POLL_PERIOD: Duration = Duration::from_millis(200);

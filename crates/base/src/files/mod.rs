@@ -23,7 +23,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use cache::{lock_unless_done, revalidate, store_in_cache};
+pub use cache::{lock_unless_done, store_in_cache};
 pub use dir::{
     ScratchDir, StagedDir, create_dir, follow_link, grant, is_group_shared, is_occupied,
     is_unfinished, list_names, publish_dir, remove_dir, remove_unfinished, replace_dir, retire_dir,
