@@ -150,7 +150,7 @@ impl JobConfig {
     /// Writes `steps`, `tokens` or `epochs` into the settings of a new run, whose parent has done
     /// `first` steps. They replace the length that a config file or the parent has.
     pub(super) fn set_length(&self, config: &mut RunConfig, first: u64) -> Result<(), Error> {
-        self.check_one_length()?;
+        self.check_length(config)?;
         if let Some(steps) = self.steps {
             config.train.steps = last_step("--steps", first, steps)?;
             config.train.tokens = None;
@@ -173,14 +173,14 @@ impl JobConfig {
     /// As [`Self::set_length`], for a run that exists, so that its batch and its dataset are
     /// known.
     pub(super) fn repeat_length(&self, config: &mut RunConfig, first: u64) -> Result<(), Error> {
-        self.check_one_length()?;
+        self.check_length(config)?;
         if let Some(steps) = self.steps {
             config.train.steps = last_step("--steps", first, steps)?;
         } else if let Some(tokens) = self.tokens {
             let steps = tokens.div_ceil(config.train.batch_tokens().max(1));
             config.train.steps = last_step("--tokens", first, steps)?;
         } else if let Some(epochs) = self.epochs
-            && let Some(tokens) = config.tokens_for_epochs(epochs)?
+            && let Some(tokens) = config.tokens_for_epochs(epochs)
         {
             let steps = tokens.div_ceil(config.train.batch_tokens().max(1));
             config.train.steps = last_step("--epochs", first, steps)?;
@@ -188,7 +188,7 @@ impl JobConfig {
         Ok(())
     }
 
-    fn check_one_length(&self) -> Result<(), Error> {
+    fn check_length(&self, config: &RunConfig) -> Result<(), Error> {
         let flag = match (self.steps, self.tokens, self.epochs) {
             (None, None, None) => return Ok(()),
             (Some(_), None, None) => "--steps",
@@ -198,6 +198,10 @@ impl JobConfig {
             (Some(_), Some(_), _) => return Err(Error::invalid("--steps", "not with --tokens")),
             _ => return Err(Error::invalid("--epochs", "not with --steps or --tokens")),
         };
+        if self.epochs.is_some() && config.data.dirs().count() > 1 {
+            let reason = "each dataset of a mixture has its own epochs; use --tokens or --steps";
+            return Err(Error::invalid(flag, reason));
+        }
         for key in ["steps", "tokens"] {
             if RunConfig::given_text(None, &self.overrides, "train", key)?.is_some() {
                 let reason = format!("train.{key} decides the same thing; remove one");

@@ -17,7 +17,9 @@ use neuroshard_train::train::{Parent, Plan, PrivacyStatement};
 use neuroshard_train::{checkpoint, train};
 
 use super::conversion::Conversion;
-use super::data::{dataset_reports, prepare_stories, prepare_stories_for_model, restore_stories};
+use super::data::{
+    dataset_reports, prepare_stories, prepare_stories_for_model, restore_stories, text_flags,
+};
 use super::inherit::NOT_FROM_PARENT;
 use super::model::{ConvertedRun, Pretrained, checkpoints_of, explain, run_of};
 use super::request::RequestRecord;
@@ -304,6 +306,7 @@ impl JobInputs {
         let name = run.display().to_string();
         let mut words = vec!["train".to_owned()];
         words.extend(self.request.data.iter().map(|path| path.display().to_string()));
+        words.extend(text_flags(&self.request.text));
         words.extend(["--out".into(), free_name(run), "--from".into(), name]);
         if self.request.has_length() {
             let left = self.config.train.steps.saturating_sub(manifest.progress.step);

@@ -163,7 +163,7 @@ fn epochs_count_the_training_sequences_and_may_be_repeated_on_resume() {
         assert_eq!(job.plan().own_steps(), (epochs * sequences as f64 / 2.0).ceil() as u64);
     }
     let train = |words: &str| run(dir, &format!("train {words} --set device.threads=1"));
-    let same = "chats.jsonl --from r --out e --seq-len 64 --resume-or-start";
+    let same = "chats.jsonl --keep-duplicates --from r --out e --seq-len 64 --resume-or-start";
     train(&format!("{same} --epochs 0.7 --set train.stop_after=3")).ok();
     fs::remove_dir_all(dir.join(".datasets")).unwrap();
     train(&format!("{same} --epochs 2")).refused(1);
@@ -172,4 +172,25 @@ fn epochs_count_the_training_sequences_and_may_be_repeated_on_resume() {
     train("text --epochs 1 --set train.steps=3").refused(1);
     train("--epochs 1 --set data.mixture=[{dir='text',weight=1},{dir='chats',weight=1}]")
         .refused(1);
+}
+
+#[cfg(feature = "federation")]
+#[test]
+fn a_federation_takes_the_same_options_and_keeps_the_report_to_itself() {
+    use neuroshard::config::{GenesisFile, load_genesis};
+
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    write_records(&dir.join("in.jsonl"), 60, |q, a| json!({ "title": q, "body": a }));
+    let text = "in.jsonl --chat-columns title,body --epochs 8 --set train.seq_len=64";
+    let small = "--set train.batch_sequences=2 --set outer.inner_steps=1";
+    let created = run(dir, &format!("federation create {text} {small} --from r --no-start")).ok();
+    assert!(created.stdout.contains("[[it is 0<|im_end|>]]"));
+    let file = GenesisFile::read(&dir.join("member/genesis.toml")).unwrap();
+    let genesis = load_genesis(&file, &[]).unwrap();
+    let bundles = fs::read_dir(dir.join("member/spool/history/bundles")).unwrap();
+    let bundles = Vec::from_iter(bundles.map(|entry| entry.unwrap().path()));
+    assert!(bundles.iter().all(|bundle| !bundle.join(DatasetReport::FILE).exists()));
+    let manifest = bundles.iter().find_map(|bundle| DatasetManifest::load(bundle).ok()).unwrap();
+    assert_eq!(genesis.total_batches(), 8 * manifest.epoch_sequences(64).unwrap() / 2);
 }

@@ -18,6 +18,7 @@ use crate::cli::hub_args::HubArgs;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::run_args::{count, size};
+use crate::cli::text_args::TextArgs;
 use crate::cli::values::positive;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::parse_size;
@@ -57,6 +58,11 @@ pub struct Args {
     /// for a new model, at most four epochs of the text.
     #[arg(long, value_name = "N", value_parser = count)]
     tokens: Option<u64>,
+    /// How many times all members together read the text, instead of --tokens.
+    #[arg(long, value_name = "N", value_parser = positive, conflicts_with = "tokens")]
+    epochs: Option<f64>,
+    #[command(flatten)]
+    text: TextArgs,
     /// Continue a trained model, which determines the size and the tokenizer.
     #[arg(long, value_name = "MODEL")]
     from: Option<PathBuf>,
@@ -312,6 +318,8 @@ impl Args {
             overrides: self.settings()?,
             data: self.data.clone(),
             hub: self.hub.selection(),
+            text: self.text.options(),
+            epochs: self.epochs,
             speeds,
             slowest: slowest
                 .map(|(mbit, tokens_per_s)| SlowestMember { bits_per_s: mbit * 1e6, tokens_per_s }),

@@ -120,7 +120,7 @@ pub(super) fn derive(
     run.derive_first_step();
     run.derive_seq_len();
     run.derive_rope_scaling();
-    errors.merge(run.derive_tokens_for_epochs());
+    run.derive_tokens_for_epochs();
     run.derive_budget();
     errors.merge(run.derive_batch());
     run.derive_shards();

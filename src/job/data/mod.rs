@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{
-    self as data, DataError, Manifest, Options, Preparation, PrepareProgress, Recipe, TextOptions,
+    self as data, Columns, DataError, Manifest, Options, Preparation, PrepareProgress, Recipe,
+    TextOptions,
 };
 use neuroshard_train::checkpoint;
 
@@ -235,6 +236,18 @@ fn check_same_text_options(text: &TextOptions, recipe: &Recipe) -> Result<(), Er
     let reason = "the dataset is already prepared in another way; leave them out, or start a new \
                   run on the raw files";
     Err(Error::invalid(TEXT_FLAGS, reason))
+}
+
+/// The flags that stand for these options, for a suggested command.
+pub(super) fn text_flags(TextOptions { columns, keep_duplicates }: &TextOptions) -> Vec<String> {
+    let columns = columns.as_ref().map(|columns| match columns {
+        Columns::Text(field) => format!("--field={field}"),
+        Columns::Chats => "--field=messages".to_owned(),
+        Columns::QuestionAndAnswer(question, answer) => {
+            format!("--chat-columns={question},{answer}")
+        }
+    });
+    columns.into_iter().chain(keep_duplicates.then(|| "--keep-duplicates".to_owned())).collect()
 }
 
 /// The `tokenizer.json` of the `model` that `flag` names.

@@ -30,6 +30,26 @@ pub(super) fn budget_settings(usual: &Genesis, text: &Manifest) -> Vec<String> {
     vec![format!("train.tokens={tokens}"), format!("train.batch_sequences={sequences}")]
 }
 
+/// The setting with which all members together read `text` so many times.
+pub(super) fn epochs_setting(text: &Manifest, epochs: f64) -> String {
+    // The sequence length may not be settled yet, so this counts whole blocks.
+    let block = text.split.block_tokens - 1;
+    let epoch = text.epoch_sequences(block as usize).unwrap_or(1) * block;
+    format!("train.tokens={:.0}", (epochs * epoch as f64).max(1.0))
+}
+
+/// A budget may ignore the size of its text, and one round may be too long for a few chats.
+pub(super) fn warn_of_epochs(genesis: &Genesis, dataset_tokens: u64) {
+    let tokens = genesis.total_batches() as f64 * genesis.tokens_per_batch() as f64;
+    let epochs = tokens / dataset_tokens as f64;
+    if epochs > 10.0 {
+        tracing::warn!(
+            "this is {epochs:.0} epochs of the dataset, so the model will memorize it; unless \
+             members bring more, lower train.steps, train.batch_sequences or outer.inner_steps"
+        );
+    }
+}
+
 /// The outer momentum needs about this many rounds to pay off.
 const MIN_ROUNDS: u64 = 100;
 const MIN_BATCH_SEQUENCES: u64 = 2;

@@ -7,14 +7,14 @@ use std::{fs, io};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files::{self, ScratchDir};
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_data::Manifest;
+use neuroshard_data::{Manifest, Options};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, fit_rounds};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_node::node::{self, KEY_FILE, SPOOL};
 use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
 use neuroshard_train::model::Dims;
 
-use super::fit::{budget_settings, size_settings};
+use super::fit::{budget_settings, epochs_setting, size_settings, warn_of_epochs};
 use super::predecessor::Predecessor;
 use crate::config::{GenesisFile, RunConfig, SIZE_KEYS, load_genesis, load_new_genesis};
 use crate::job::data::{options_for_text, prepare_stories, prepare_stories_for_model};
@@ -22,7 +22,7 @@ use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::{DatasetEvent, DatasetObserver, PreparedText, check_name};
 use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir};
-use crate::job::{Error, HubSelection, JobConfig, LocatedText, PreparationLevel};
+use crate::job::{Error, HubSelection, LocatedText, TextOptions};
 
 /// The members and settings of a new federation: the arguments of `neuroshard federation create`.
 /// docs/reference/configuration.md lists all settings.
@@ -49,6 +49,10 @@ pub struct GenesisConfig {
     pub data: Vec<PathBuf>,
     /// The subset and the split, if `data` is a dataset on the Hub.
     pub hub: HubSelection,
+    /// How the raw files in `data` are read.
+    pub text: TextOptions,
+    /// How often all members together read `data`, in place of the setting `train.tokens`.
+    pub epochs: Option<f64>,
     /// The training speed of every member by name, in any unit. Unless this is empty, the grants of
     /// shares are proportional to it, and the slowest member gets one.
     pub speeds: Vec<(String, f64)>,
@@ -146,28 +150,6 @@ impl GenesisConfig {
             self.install(&genesis).inspect_err(|_| _ = fs::remove_file(path))?;
         }
         Ok(genesis.hash())
-    }
-
-    /// Resolves the text and the model as `train` does, with its warnings and refusals. Returns the
-    /// name of the model, which is pinned if it is on the Hub.
-    fn resolve_inputs(&self, path: &Path) -> Result<Option<PathBuf>, Error> {
-        let from = self.founder.as_ref().and_then(|founder| founder.model.clone());
-        if self.data.is_empty() || self.predecessor.is_some() {
-            return Ok(from);
-        }
-        // The other settings mean something else here. An adapter of `from` is merged, for example.
-        let applies = |set: &&String| from.is_none() && set.starts_with("model.lora_rank");
-        let job = JobConfig {
-            // Nothing is written there.
-            dir: Some(path.join("unused")),
-            data: self.data.clone(),
-            hub: self.hub.clone(),
-            overrides: self.overrides.iter().filter(applies).cloned().collect(),
-            flags: vec![("--lora", "model.lora_rank".into())],
-            from,
-            ..JobConfig::default()
-        };
-        Ok(job.find_inputs(PreparationLevel::Nothing)?.pinned.from)
     }
 
     /// Makes the founder's directory ready to start.
@@ -279,6 +261,7 @@ impl GenesisConfig {
         }
         let tokenizer = model.and_then(|model| model.tokenizer.clone());
         let options = options_for_text(tokenizer, genesis.model.vocab, Some(genesis.train.seq_len));
+        let options = Options { text: self.text.clone(), ..options };
         let budget = self.given("train", "tokens")?.or(self.given("federation", "tokens")?);
         let tokens = budget.and_then(|text| text.parse::<f64>().ok()).map(|tokens| tokens as u64);
         let text = LocatedText::find(&self.data, &self.hub, &options.text, tokens)?;
@@ -288,10 +271,12 @@ impl GenesisConfig {
         if let Some(dir) = &dataset {
             let manifest = Manifest::load(dir)?;
             let chats = manifest.is_masked().then_some(dir.as_path());
+            let mut sized = self.clone();
+            sized.overrides.extend(self.epochs.map(|epochs| epochs_setting(&manifest, epochs)));
             if model.is_none() && prepared.is_some() && !genesis.privacy.is_on() {
-                genesis = self.fitted_to(dir, &manifest, file, chats)?;
-            } else if chats.is_some() {
-                genesis = self.settings(file, model, chats)?;
+                genesis = sized.fitted_to(dir, &manifest, file, chats)?;
+            } else if chats.is_some() || self.epochs.is_some() {
+                genesis = sized.settings(file, model, chats)?;
             }
             if let Some(problem) = chats.and_then(|_| manifest.cut_chats(genesis.train.seq_len)) {
                 return Err(ValidationErrors::single(dir.display(), problem).into());
@@ -480,18 +465,6 @@ fn set_shares(members: &mut [GenesisMember], speeds: &[(String, f64)]) -> Result
         member.shares = (speed / slowest).round().min(f64::from(MAX_BATCHES)) as u16;
     }
     Ok(())
-}
-
-/// A budget may ignore the size of its text, and one round may be too long for a few chats.
-fn warn_of_epochs(genesis: &Genesis, dataset_tokens: u64) {
-    let tokens = genesis.total_batches() as f64 * genesis.tokens_per_batch() as f64;
-    let epochs = tokens / dataset_tokens as f64;
-    if epochs > 10.0 {
-        tracing::warn!(
-            "this is {epochs:.0} epochs of the dataset, so the model will memorize it; unless \
-             members bring more, lower train.steps, train.batch_sequences or outer.inner_steps"
-        );
-    }
 }
 
 /// The privacy accountant of a successor starts from zero, but its weights do not.

@@ -6,6 +6,7 @@
 mod fit;
 mod genesis;
 mod inheritance;
+mod inputs;
 mod predecessor;
 mod preview;
 

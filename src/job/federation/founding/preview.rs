@@ -4,7 +4,7 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 
-use super::fit::budget_settings;
+use super::fit::{budget_settings, epochs_setting};
 use super::genesis::with_members;
 use crate::config::{GenesisFile, RunConfig, load_new_genesis};
 use crate::job::{Error, JobConfig, PreparationLevel};
@@ -23,6 +23,10 @@ pub(crate) fn preview_genesis(job: &JobConfig) -> Result<Genesis, Error> {
     let member = GenesisMember { key: PeerId::from_index(1), ..GenesisMember::default() };
     let file = with_members(file, vec![member])?.with_defaults(&settings_of_inputs(job)?);
     let genesis = load_new_genesis(&file, &overrides)?;
+    if let Some((epochs, dir)) = job.epochs.zip(genesis.data.dir.as_ref()) {
+        overrides.push(epochs_setting(&Manifest::load(dir)?, epochs));
+        return Ok(load_new_genesis(&file, &overrides)?);
+    }
     let is_given = |(section, key)| {
         let text = RunConfig::given_text(job.file.as_deref(), &overrides, section, key);
         text.is_ok_and(|text| text.is_some())
