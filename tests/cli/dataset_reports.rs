@@ -127,11 +127,10 @@ fn the_nulls_of_a_table_are_not_taught_as_arguments() {
         let tool = json!({ "name": "f", "parameters": { "properties": properties } });
         let call = json!({ "function": { "name": "f", "arguments": arguments } });
         let answer = json!({ "role": "assistant", "tool_calls": [call] });
-        write_records(
-            &dir.join("in.jsonl"),
-            8,
-            |question, _| json!({ "tools": [tool], "messages": [{ "role": "user", "content": question }, answer] }),
-        );
+        write_records(&dir.join("in.jsonl"), 8, |question, _| {
+            let question = json!({ "role": "user", "content": question });
+            json!({ "tools": [tool], "messages": [question, answer] })
+        });
         let (manifest, report) = prepare(dir, "in.jsonl");
         (manifest.dataset_hash(), report.warnings)
     };

@@ -73,13 +73,7 @@ pub(crate) fn scan_inputs(
     left_out: &mut LeftOut,
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<Scan, DataError> {
-    let done = AtomicU64::new(0);
-    let add = |bytes| progress(done.fetch_add(bytes, Ordering::Relaxed) + bytes);
-    let task = |(input, entry): (_, &InputEntry)| {
-        trace_span!("task").in_scope(|| read(input, &entry.file, read_options, &add))
-    };
-    let read: Vec<_> = trace_span!("parallel_region")
-        .in_scope(|| inputs.par_iter().zip(&recipe.inputs).map(task).collect());
+    let read = read_all(inputs, recipe, read_options, progress);
     let mut scan = Scan::default();
     let mut seen = HashSet::<[u8; 16]>::new();
     let mut first_error = None;
@@ -126,6 +120,21 @@ pub(crate) fn scan_inputs(
         Some(error) if scan.inputs.iter().all(Option::is_none) => Err(error),
         _ => Ok(scan),
     }
+}
+
+fn read_all(
+    inputs: &[Input],
+    recipe: &Recipe,
+    read_options: ReadOptions<'_>,
+    progress: &(dyn Fn(u64) + Sync),
+) -> Vec<Result<ReadInput, DataError>> {
+    let done = AtomicU64::new(0);
+    let add = |bytes| progress(done.fetch_add(bytes, Ordering::Relaxed) + bytes);
+    let task = |(input, entry): (_, &InputEntry)| {
+        trace_span!("task").in_scope(|| read(input, &entry.file, read_options, &add))
+    };
+    let _region = trace_span!("parallel_region").entered();
+    inputs.par_iter().zip(&recipe.inputs).map(task).collect()
 }
 
 /// Hashes the contents of an input while they are read.
