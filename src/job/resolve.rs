@@ -316,9 +316,9 @@ impl JobConfig {
         let mut config = RunConfig::load_over(&name, &own, inherits, file, &self.overrides)?;
         config.run.parent = own.run.parent;
         let parent = newest.as_ref().and_then(|it| train::Parent::from_settings(&it.plan));
-        self.check_same_request(dir, config.run.parent.as_deref(), parent)?;
         dir.path().clone_into(&mut config.run.dir);
         self.find_resumed_data(&mut config)?;
+        self.check_same_request(dir, config.run.parent.as_deref(), parent)?;
         self.repeat_length(&mut config, parent.map_or(0, |parent| parent.step))?;
         let pinned = self.with_model_of(config.run.parent.as_deref());
         let state = FirstState::Resumed(newest);
