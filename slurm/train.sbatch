@@ -227,9 +227,11 @@ dead_rank() {
     s/^srun: error: ([^ :]+): tasks? ([0-9,-]+): (.*)/rank \2 on host \1 died: \3/p
     s/.* noticed that process rank ([0-9]+) .* on node ([^ ]+) (exited.*)/rank \1 on host \2 died: \3/p' | head -n 1
 }
-# The first failure, if it is a rank that died or hung. Any other error would only recur.
+# The first failure, if it is a rank that died or hung, or that lost a lock to another job while it was
+# suspended. Any other error would only recur.
 lost_rank() {
-  { this_start | grep '^error'; dead_rank; } | head -n 1 | grep -E ' (is gone|silent for|died:)'
+  { this_start | grep -E '^error|error: another process has taken over'; dead_rank; } | head -n 1 |
+    grep -E ' (is gone|silent for|died:|has taken over)'
 }
 hardware_fault() { this_start | sed -nE 's/^error.*(hardware fault after .*)/\1/p' | head -n 1; }
 # The nodes of this job that it names.

@@ -38,7 +38,7 @@ pub fn becomes_visible(path: &Path) -> bool {
 }
 
 /// Whether the missing `path` would be on a file system that no other host can change.
-fn is_on_local_disk(path: &Path) -> bool {
+pub fn is_on_local_disk(path: &Path) -> bool {
     let Ok(path) = std::path::absolute(path) else { return false };
     let nearest = path.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok());
     nearest.is_some_and(|disk| LOCAL_FILE_SYSTEMS.contains(&i128::from(disk.f_type)))

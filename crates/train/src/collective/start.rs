@@ -17,6 +17,8 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 use std::{env, fmt, thread};
 
+use neuroshard_base::files;
+
 use super::hosts::Hosts;
 use super::launcher::{self, Environment};
 use super::mpi::MpiBinding;
@@ -81,7 +83,8 @@ fn connect_ranks(start: &StartOptions) -> Result<ConnectedRanks, Error> {
         }
         Choice::Mpi => start.mpi.start()?,
         Choice::Socket(rendezvous) => {
-            let link: Arc<dyn Link> = Socket::start(&rendezvous, start.timeout)?;
+            let timeout = connect_timeout(&variable, &rendezvous, start.timeout);
+            let link: Arc<dyn Link> = Socket::start(&rendezvous, timeout)?;
             panics::abort_on_panic(&link);
             link
         }
@@ -90,6 +93,19 @@ fn connect_ranks(start: &StartOptions) -> Result<ConnectedRanks, Error> {
     let transport = link.describe();
     let world = new_group(link, hosts.host_ids().to_vec())?;
     Ok(ConnectedRanks { world, transport, hosts })
+}
+
+/// The `usual` timeout, unless the tasks of a Slurm step meet by a file on a local disk. No outage
+/// can delay that file, so a rank that does not see it soon is on another host, and never will.
+fn connect_timeout(
+    environment: Environment<'_>,
+    rendezvous: &Rendezvous,
+    usual: Duration,
+) -> Duration {
+    let is_local =
+        matches!(&rendezvous.endpoint, Endpoint::File(path) if files::is_on_local_disk(path));
+    let is_step = launcher::slurm_process(environment).is_some();
+    if is_local && is_step { usual.min(LOCAL_START_TIME) } else { usual }
 }
 
 /// Whether this process is rank 0 of its job, or the only process. Rank 0 prints what all ranks
@@ -195,6 +211,8 @@ impl fmt::Debug for ConnectedRanks {
 
 /// The tasks of a step usually start within this time.
 const WARNING_DELAY: Duration = Duration::from_secs(4);
+/// The tasks of a step on one host start within this time, even if it is overloaded.
+const LOCAL_START_TIME: Duration = Duration::from_secs(30);
 /// Longer than a launcher needs to end a job after one process failed.
 const DELAY_AFTER_RANK_ZERO: Duration = Duration::from_millis(1500);
 
@@ -241,6 +259,21 @@ mod tests {
         assert_eq!(chosen(&script).unwrap(), Choice::Single);
         let alone = [&STEP[..3], &[("SLURM_STEP_NUM_TASKS", "1")]].concat();
         assert_eq!(chosen(&alone).unwrap(), Choice::Single);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_step_waits_only_briefly_for_a_file_on_a_local_disk() {
+        let step = |name: &str| STEP.iter().find(|it| it.0 == name).map(|it| it.1.to_owned());
+        let timeout = |environment: Environment<'_>, path: &str| {
+            let endpoint = Endpoint::File(path.into());
+            let rendezvous = Rendezvous { endpoint, job: None, rank: 2, ranks: 4 };
+            connect_timeout(environment, &rendezvous, Duration::MAX)
+        };
+        assert_eq!(timeout(&step, "/dev/shm/run/rendezvous"), LOCAL_START_TIME);
+        // procfs stands for a network file system.
+        assert_eq!(timeout(&step, "/proc/run/rendezvous"), Duration::MAX);
+        assert_eq!(timeout(&|_| None, "/dev/shm/run/rendezvous"), Duration::MAX);
     }
 
     #[test]

@@ -39,6 +39,7 @@ pub fn connect_ranks(
         }
         Endpoint::File(place) => {
             let path = rendezvous.file(place);
+            let dir = place.parent().unwrap_or(place);
             let joining = joining(random_token()?);
             let listener = listen()?;
             let port = port_of(&listener)?;
@@ -46,7 +47,13 @@ pub fn connect_ranks(
             let connections = connect_as_rank_zero(&joining, &listener, timeout);
             // All ranks have read the file, or the start has failed.
             let _ = std::fs::remove_file(&path);
-            Ok((connections?, joining.token))
+            let explain = |error| match error {
+                Error::Start { what } => {
+                    Error::Start { what: format!("{what}; all hosts must share {}", dir.display()) }
+                }
+                other => other,
+            };
+            Ok((connections.map_err(explain)?, joining.token))
         }
     }
 }
