@@ -237,6 +237,7 @@ const MAX_MESSAGE_BYTES: u64 = 1 << 30;
 #[cfg(test)]
 mod tests {
     use std::io;
+    use std::sync::Barrier;
 
     use neuroshard_base::diagnostic::{Blame, Diagnose, Section};
 
@@ -271,17 +272,19 @@ mod tests {
 
     #[test]
     fn heartbeats_reach_every_rank_and_precede_the_result() {
+        let heard = Barrier::new(2);
         on_ranks(6, |comm| {
             let slow = || {
-                thread::sleep(HEARTBEAT_PERIOD * 3 / 2);
+                heard.wait();
                 Ok::<_, Diagnostic>(7u8)
             };
             if comm.rank() != 3 {
                 return assert_eq!(run_on_rank_zero(comm, slow), Ok(7));
             }
             // This leaf hears from rank 0 only through rank 2.
-            let first = comm.receive(2, TAG, 8).wait(disk_timeout()).unwrap();
-            assert_eq!(first, HEARTBEAT.to_le_bytes());
+            let first = comm.receive(2, TAG, 8).wait(Duration::from_secs(60));
+            heard.wait();
+            assert_eq!(first.unwrap(), HEARTBEAT.to_le_bytes());
             assert_eq!(run_on_rank_zero(comm, slow), Ok(7));
         });
     }
