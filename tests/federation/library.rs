@@ -354,7 +354,7 @@ fn invalid_foundings_write_no_genesis_file() {
     assert_invalid(create(|it| it.members.clear()), "at least one");
     assert_invalid(create(|it| it.overrides.push("train.stebs=1".into())), "train.stebs");
     assert_invalid(create(|it| it.speeds.push(("m0".into(), 1.0))), "once for each member");
-    assert_invalid(create(|it| it.data = vec!["text".into()]), "not a prepared dataset");
+    assert_invalid(create(|it| it.data = vec!["LICENSE".into()]), "not a prepared dataset");
     assert_invalid(
         create(|it| it.slowest = Some(SlowestMember { bits_per_s: 0.0, tokens_per_s: 1.0 })),
         "bits_per_s",
