@@ -4,10 +4,10 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 
-use super::fit::budget_settings;
+use super::fit::{budget_settings, epochs_setting};
 use super::genesis::with_members;
 use crate::config::{GenesisFile, RunConfig, load_new_genesis};
-use crate::job::{Error, JobConfig};
+use crate::job::{Error, JobConfig, PreparationLevel};
 
 /// The genesis file of one founder who trains what `job` describes. The job's file and overrides
 /// are a federation's settings. No node is created, and no weights are converted.
@@ -23,6 +23,10 @@ pub(crate) fn preview_genesis(job: &JobConfig) -> Result<Genesis, Error> {
     let member = GenesisMember { key: PeerId::from_index(1), ..GenesisMember::default() };
     let file = with_members(file, vec![member])?.with_defaults(&settings_of_inputs(job)?);
     let genesis = load_new_genesis(&file, &overrides)?;
+    if let Some((epochs, dir)) = job.epochs.zip(genesis.data.dir.as_ref()) {
+        overrides.push(epochs_setting(&Manifest::load(dir)?, epochs));
+        return Ok(load_new_genesis(&file, &overrides)?);
+    }
     let is_given = |(section, key)| {
         let text = RunConfig::given_text(job.file.as_deref(), &overrides, section, key);
         text.is_ok_and(|text| text.is_some())
@@ -44,7 +48,8 @@ fn settings_of_inputs(job: &JobConfig) -> Result<String, Error> {
     let concerns_inputs = |set: &&String| set.starts_with("model.") || set.starts_with("train.seq");
     let overrides = job.overrides.iter().filter(concerns_inputs).cloned().collect();
     let run = JobConfig { file: None, overrides, ..job.clone() };
-    let RunConfig { mut model, data, train, .. } = run.resolve_for_preview()?.config;
+    let inputs = run.find_inputs(PreparationLevel::Forecast { sequences: None })?;
+    let RunConfig { mut model, data, train, .. } = inputs.config;
     if job.from.is_none() && job.file.is_some() {
         // Sizes that are fitted to the text would mix with those of the file.
         model = neuroshard_train::model::Config { vocab: model.vocab, ..Default::default() };
