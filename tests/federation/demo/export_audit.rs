@@ -142,6 +142,7 @@ fn only_the_auditor_names_inputs(federation: &Federation) {
     let with_other_parent = format!("export {}", INPUTS.replace("hf", "other"));
     let parent = federation.copy("hf", "other");
     fs::remove_file(parent.join("provenance.json")).unwrap();
+    fs::write(parent.join("NOTES.md"), "Only this copy has notes.").unwrap();
     federation.audit(0, &with_other_parent);
     let settings = fs::read(parent.join("generation_config.json")).unwrap();
     fs::write(parent.join("generation_config.json"), r#"{"temperature": 0.1}"#).unwrap();

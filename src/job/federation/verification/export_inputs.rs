@@ -9,8 +9,8 @@ use neuroshard_data::{Manifest, Recipe};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, BundleFile, History};
 use neuroshard_protocol::BlobRef;
-use neuroshard_train::export::BaseModelName;
-use neuroshard_train::train::provenance::CARD_FILE;
+use neuroshard_train::export::{BaseModelName, KeptFile};
+use neuroshard_train::train::provenance::{CARD_FILE, Lineage};
 
 use super::archive::check_file;
 use super::export::ArchivedExport;
@@ -215,6 +215,7 @@ impl ArchivedExport<'_> {
                     let what = format!("the base model that loaders will take, {base}");
                     report.on_authors_word(what, "--from with the base model under that very name");
                 }
+                _ if !claimed.contains_key(name) && is_note(name) => {}
                 _ => report.different(INITIAL_MODEL, format!("its {name} is not the parent's")),
             }
         }
@@ -223,6 +224,13 @@ impl ArchivedExport<'_> {
         }
         Ok(())
     }
+}
+
+/// Whether a file is one that only some copies of a model have, and no export, such as a log.
+fn is_note(name: &str) -> bool {
+    let file = KeptFile::from_checkpoint(name, Vec::new());
+    ![CARD_FILE, Lineage::FILE].contains(&name)
+        && file.is_some_and(|file| !KeptFile::is_essential(&file.name))
 }
 
 /// Checks every byte of a bundle, and that its directory has nothing else. Returns that directory.
