@@ -354,7 +354,7 @@ impl RunAudit {
             of_newest = job.unchecked_parts();
         }
         for part in of_newest {
-            report.limit(format!("It does not cover {part}."));
+            report.limit(format!("The audit leaves out {part}."));
         }
         Ok(())
     }
@@ -364,7 +364,7 @@ impl RunAudit {
         if self.options.segments == Segments::All {
             report.not_checked(checkpoint.display().to_string(), why, None);
         } else {
-            report.limit(format!("It does not cover {}: {why}.", checkpoint.display()));
+            report.limit(format!("The audit leaves out {}: {why}.", checkpoint.display()));
         }
     }
 

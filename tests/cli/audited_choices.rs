@@ -150,9 +150,9 @@ const SIZES: &str = "model.width=16 model.layers=1 model.heads=2 model.kv_heads=
 const NEW: [(&str, &str); 35] = [
     ("run.seed=5", ""),
     ("model.width=24", "width 24"),
-    ("model.layers=2", "2 layers"),
-    ("model.heads=4", "4 heads"),
-    ("model.kv_heads=2", "2 kv_heads"),
+    ("model.layers=2", "layers 2"),
+    ("model.heads=4", " heads 4"),
+    ("model.kv_heads=2", "kv_heads 2"),
     ("model.ffn=24", "ffn 24"),
     ("model.vocab=300", "vocab 300"),
     ("model.head_dim=4", ""),

@@ -148,7 +148,7 @@ fn a_commit_counts_only_in_a_branch_or_tag_of_the_auditors_repository() {
     }
     let audit = |name: &str, inputs: &str| hub.run(&format!("audit {name}-hf {inputs}"));
     for (name, text, parent) in
-        [("old", &old, &old), ("parent", &old, &pull), ("text", &pull, &old)]
+        [("old", &old, &old), ("parent", &old, &pull), ("data", &pull, &old)]
     {
         let inputs = format!("lab/chats@{text} --from lab/tiny@{parent}");
         hub.run(&format!("train {inputs} --out {name} --steps 2 --batch 1")).ok();
@@ -158,7 +158,7 @@ fn a_commit_counts_only_in_a_branch_or_tag_of_the_auditors_repository() {
     audit("old", named).shown();
     audit("parent", named).refused(2);
     audit("parent", &format!("--data lab/chats --from lab/tiny@{pull}")).exited(2);
-    audit("text", named).refused(2);
+    audit("data", named).refused(2);
     audit("old", "--data lab/chats").refused(2);
     audit("old", "--data chats.jsonl --from hub/lab/tiny").ok();
 

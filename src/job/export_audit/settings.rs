@@ -28,7 +28,7 @@ pub(super) fn report_settings(
     let dims = config.model.dims()?;
     let Dims { layers, width, heads, kv_heads, ffn, vocab, lora, .. } = dims;
     let adapter = lora.map(|it| format!(", LoRA of rank {}", it.rank)).unwrap_or_default();
-    let sizes = format!("{layers} layers, width {width}, {heads} heads, {kv_heads} kv_heads");
+    let sizes = format!("layers {layers}, width {width}, heads {heads}, kv_heads {kv_heads}");
     report.fact("model", format!("{sizes}, ffn {ffn}, vocab {vocab}{adapter}"));
     let train = &config.train;
     let batch = format!("{} sequences of {} tokens", train.batch_sequences, train.seq_len);
