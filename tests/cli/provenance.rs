@@ -90,6 +90,7 @@ fn verify_notices_missing_changed_and_added_files() {
     let hash = Hash(Sha256::digest(fs::read(dir.join("hf/provenance.json")).unwrap()).into());
     fs::write(dir.join("hf/.gitattributes"), "").unwrap();
     run(dir, &format!("verify hf --trust {hash}")).shown();
+    fs::remove_file(dir.join("hf/.gitattributes")).unwrap();
     forge(dir, |forged, _| flip_bit(&forged.join("model.safetensors")));
     run(dir, "verify forged").shown();
     run(dir, &format!("verify forged --trust {hash}")).refused(1);
