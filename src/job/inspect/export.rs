@@ -132,7 +132,11 @@ impl FoundExport {
             found.add(NotCovered, describe_base(location.path()));
         }
         let remedy = match manifest.audit_arguments() {
-            Some(rest) => command_line([&["audit", &*name.to_string_lossy()], &rest[..]].concat()),
+            Some(mut rest) => {
+                // Such a name has the parent in it.
+                rest.retain(|it| self.base.is_none() || !["--from", "PARENT"].contains(it));
+                command_line([&["audit", &*name.to_string_lossy()], &rest[..]].concat())
+            }
             None => "its steps were private, so nobody can replay them".to_owned(),
         };
         found.add(NotCovered, format!("that the model was made as the manifest claims: {remedy}"));
