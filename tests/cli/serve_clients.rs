@@ -117,7 +117,8 @@ fn logprobs_match_the_forward_pass_and_are_audited() {
         }
     }
     // A server could answer another prompt in a later choice, so each one is shown.
-    assert_eq!(fixture.audit(&reply).ok().stdout.matches("\nprompt ").count(), 3);
+    let audited = fixture.audit(&reply).ok().stdout;
+    assert_eq!(audited.lines().filter(|line| line.starts_with("prompt ")).count(), 3);
     for (place, value, field) in [
         ("/choices/0/logprobs/token_logprobs/66", json!(-0.5), "token_logprobs[66]"),
         ("/choices/3/logprobs", Value::Null, "choices[3].logprobs"),

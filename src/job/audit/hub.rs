@@ -38,8 +38,8 @@ pub(super) fn pin_commit(
         }
     };
     let settled_by = match kind {
-        RepositoryKind::Model => "--from with a directory that you have downloaded yourself",
-        RepositoryKind::Dataset => "--data with files that you have downloaded yourself",
+        RepositoryKind::Model => "--from with your own copy of a branch or a tag",
+        RepositoryKind::Dataset => "--data with your own copy of a branch or a tag",
     };
     report.on_authors_word(format!("{what} {repository}: the commit {commit} {doubt}"), settled_by);
     pinned
