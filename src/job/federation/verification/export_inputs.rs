@@ -10,7 +10,7 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, BundleFile, History};
 use neuroshard_protocol::BlobRef;
 use neuroshard_train::export::{BaseModelName, KeptFile};
-use neuroshard_train::train::provenance::{CARD_FILE, Lineage};
+use neuroshard_train::train::provenance::CARD_FILE;
 
 use super::archive::check_file;
 use super::export::ArchivedExport;
@@ -229,7 +229,9 @@ impl ArchivedExport<'_> {
 /// Whether a file is one that only some copies of a model have, and no export, such as a log.
 fn is_note(name: &str) -> bool {
     let file = KeptFile::from_checkpoint(name, Vec::new());
-    ![CARD_FILE, Lineage::FILE].contains(&name)
+    // The program's own records, such as the lineage, are no notes.
+    name != CARD_FILE
+        && !name.starts_with("neuroshard")
         && file.is_some_and(|file| !KeptFile::is_essential(&file.name))
 }
 
