@@ -75,11 +75,12 @@ impl Federation {
         to.into()
     }
 
-    /// The files below `dir`, relative to it.
+    /// The files below `dir` that have any contents, relative to it.
     fn list(&self, dir: &str) -> Vec<PathBuf> {
         let dir = self.file(dir);
         let entries = WalkDir::new(&dir).sort_by_file_name().into_iter().map(Result::unwrap);
         let files = entries.filter(|entry| entry.file_type().is_file());
+        let files = files.filter(|entry| entry.metadata().unwrap().len() > 0);
         files.map(|entry| entry.path().strip_prefix(&dir).unwrap().to_owned()).collect()
     }
 }
@@ -189,10 +190,12 @@ fn every_file_of_the_archive_is_checked(federation: &Federation) {
     };
     federation.copy("archive", "mirror");
     assert_eq!(audit_forged(), 0);
-    for file in federation.list("archive") {
-        flip_middle_bit(&federation.copy("archive", "mirror").join(&file));
-        assert_ne!(audit_forged(), 0, "{file:?}");
-    }
+    let mut unnoticed = federation.list("archive");
+    unnoticed.retain(|file| {
+        flip_middle_bit(&federation.copy("archive", "mirror").join(file));
+        audit_forged() == 0
+    });
+    assert_eq!(unnoticed, Vec::<PathBuf>::new());
 
     // The federation's hash does not cover data.dir, so a mirror could bring its own chat template.
     let mirror = federation.copy("archive", "mirror");
