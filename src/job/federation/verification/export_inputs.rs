@@ -9,7 +9,7 @@ use neuroshard_data::{Manifest, Recipe};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, BundleFile, History};
 use neuroshard_protocol::BlobRef;
-use neuroshard_train::export::BaseModelName;
+use neuroshard_train::export::{BaseModelName, KeptFile};
 use neuroshard_train::train::provenance::CARD_FILE;
 
 use super::archive::check_file;
@@ -215,6 +215,7 @@ impl ArchivedExport<'_> {
                     let what = format!("the base model that loaders will take, {base}");
                     report.on_authors_word(what, "--from with the base model under that very name");
                 }
+                _ if !claimed.contains_key(name) && is_note(name) => {}
                 _ => report.different(INITIAL_MODEL, format!("its {name} is not the parent's")),
             }
         }
@@ -223,6 +224,15 @@ impl ArchivedExport<'_> {
         }
         Ok(())
     }
+}
+
+/// Whether a file is one that only some copies of a model have, and no export, such as a log.
+fn is_note(name: &str) -> bool {
+    let file = KeptFile::from_checkpoint(name, Vec::new());
+    // The program's own records, such as the lineage, are no notes.
+    name != CARD_FILE
+        && !name.starts_with("neuroshard")
+        && file.is_some_and(|file| !KeptFile::is_essential(&file.name))
 }
 
 /// Checks every byte of a bundle, and that its directory has nothing else. Returns that directory.
