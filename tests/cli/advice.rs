@@ -66,8 +66,9 @@ fn usages(suggestion: &str) -> Vec<String> {
 fn is_known(usage: &str) -> bool {
     let help = (!usage.starts_with("help ")).then_some("--help");
     let ran = neuroshard(&Vec::from_iter(usage.split_whitespace().chain(help)));
-    ran.code == Some(0)
-        || ["value is required", "invalid value"].iter().any(|it| ran.stderr.contains(it))
+    // `launch --sbatch` takes even `--help` as its value, and then misses its command.
+    let is_incomplete = ["value is required", "invalid value", "required arguments"];
+    ran.code == Some(0) || is_incomplete.iter().any(|it| ran.stderr.contains(it))
 }
 
 /// Whether a line formats a value into a command, or a path into a flag that it recommends.

@@ -67,7 +67,10 @@ fn corrupt_data_is_detected_before_training() {
     train(&temp.path().join("good"), &sets).ok();
     train(&temp.path().join("small"), &[&set]).refused(1);
     let shards: Vec<_> = fs::read_dir(&data).unwrap().map(|e| e.unwrap().path()).collect();
-    for (i, path) in shards.iter().filter(|p| p.is_file()).enumerate() {
+    // The report is only shown, so its damage is a warning.
+    for (i, path) in
+        shards.iter().filter(|p| p.is_file() && !p.ends_with("report.json")).enumerate()
+    {
         let name = path.file_name().unwrap().to_str().unwrap();
         let good = fs::read(path).unwrap();
         let run = |what: &str| temp.path().join(format!("{what}{i}"));
