@@ -266,7 +266,12 @@ impl Audit<'_> {
         self.unsampled = all - chosen.len();
         let rest = format!("{} of {}", self.unsampled, count(all as u64, "span"));
         match self.export {
-            _ if self.unsampled == 0 => {}
+            None if self.unsampled == 0 => {}
+            // A script must not come to rely on a sample that happens to be large enough.
+            Some(_) if self.unsampled == 0 => {
+                let why = "--sample asks only for a spot check, however large it is";
+                self.report.not_checked("the export as a whole", why, Some("--all"));
+            }
             Some(_) => self.report.not_checked(rest, "they are not in the sample", Some("--all")),
             None => self.report.fact("sample", format!("leaves out {rest}; --all replays them")),
         }

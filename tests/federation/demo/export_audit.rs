@@ -263,7 +263,8 @@ fn no_sample_skips_private_spans(federation: &mut Federation) {
     federation.publish();
     let inputs = INPUTS.replace("first.txt", "second.txt first.txt");
     let report = federation.audit(2, &format!("export {inputs} --sample 1000000"));
-    assert_eq!((&report["unsampled_spans"], &report["settled_by"]), (&json!(0), &json!([])));
     let mut spans = report["spans"].as_array().unwrap().iter();
-    assert!(spans.any(|span| span["is_private"] == true), "{report:#}");
+    let private = spans.find(|span| span["is_private"] == true).expect("no sample leaves it out");
+    assert!(private["replay"]["not_checked"].is_string(), "{private}");
+    federation.audit(2, &format!("export {inputs}"));
 }
