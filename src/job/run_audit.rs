@@ -244,8 +244,8 @@ impl RunAudit {
     }
 
     /// Replays `run` from its very beginning, the checkpoint `parent` or random weights, up to its
-    /// exported step. If the steps are equal, it writes a checkpoint of that step, and returns true.
-    /// Collective.
+    /// exported step. If the steps are equal, it writes a checkpoint of that step, and returns
+    /// true. Collective.
     pub(super) fn retrain(
         &self,
         parent: Option<&Path>,

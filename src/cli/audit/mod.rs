@@ -83,8 +83,8 @@ Examples:
 Training is bitwise deterministic, so a replay must give exactly the claimed result. An archive is
 first checked against its chain: that of the member, or the file `chain` in the archive.
 
-Exit codes: 0 the replay matches, and you have named every input; 1 the work is not what it claims to
-be; 2 something is on the author's word, or was not checked. 0 does not mean that a model is harmless.";
+Exit codes: 0 the replay matches, and you have named every input; 1 a claim is false; 2 something
+is on the author's word, or was not checked. 0 does not mean that a model is harmless.";
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     audit(args, out).map_err(|failure| {

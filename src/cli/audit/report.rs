@@ -100,7 +100,8 @@ fn meaning(report: &AuditReport) -> Vec<String> {
         }
         (AuditVerdict::Equal, AuditSubject::Export) => &[
             "passed. Every file but the card follows from the named inputs and the choices above.",
-            "That does not mean that the model is harmless: inputs and choices can plant a backdoor.",
+            "That does not mean that the model is harmless: inputs and choices can plant a \
+             backdoor.",
         ],
         (AuditVerdict::Equal, AuditSubject::Steps) => &[
             "passed. The replayed work is bitwise identical.",

@@ -1,7 +1,7 @@
 //! What all kinds of audit share (docs/internals/provenance.md).
 //!
-//! Each audit fills an [`AuditReport`], from which alone its verdict follows. `datasets` ties tokens
-//! to the auditor's text, `parent` finds the auditor's parent model, and `choices` lists the
+//! Each audit fills an [`AuditReport`], from which alone its verdict follows. `datasets` ties
+//! tokens to the auditor's text, `parent` finds the auditor's parent model, and `choices` lists the
 //! settings and options that are not the default.
 
 mod choices;
@@ -25,7 +25,7 @@ pub use report::{
 #[derive(Clone, Debug, Default)]
 pub struct NamedInputs {
     /// The text of all datasets, in any order: raw files, directories of them, and datasets on the
-    /// Hub. A prepared dataset lets the steps be replayed, but leaves its text on the author's word.
+    /// Hub. A prepared dataset lets the steps be replayed, but its text is on the author's word.
     pub data: Vec<PathBuf>,
     /// The parent model. `OWNER/MODEL` admits any commit of its branches and tags.
     pub from: Option<PathBuf>,

@@ -61,5 +61,5 @@ fn hides_hub(name: &Path) -> Error {
 }
 
 const PARENT: &str = "the parent";
-const NEEDS_OWN_AUDIT: &str = "The parent is taken as it is. If it is the author's own run or model, \
-                               it needs an audit of its own.";
+const NEEDS_OWN_AUDIT: &str = "The parent is taken as it is. If it is the author's own run or \
+                               model, it needs an audit of its own.";

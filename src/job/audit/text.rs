@@ -35,8 +35,8 @@ struct NamedFile {
 }
 
 impl NamedText {
-    /// Lists what `arguments` name, and downloads what `recipes` need of datasets on the Hub. Without
-    /// arguments, the text is the program's own stories, which are written into `scratch`.
+    /// Lists what `arguments` name, and downloads what `recipes` need of datasets on the Hub. The
+    /// program's own stories need no name, and are written into `scratch`.
     pub fn find(
         arguments: &[PathBuf],
         recipes: &[&Recipe],

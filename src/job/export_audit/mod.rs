@@ -50,8 +50,8 @@ pub struct ExportAuditOptions {
 }
 
 impl ExportAudit {
-    /// Reads the manifest of the model `name`: a directory, a GGUF file, or `OWNER/MODEL[@REVISION]`
-    /// on the Hub, whose files it downloads.
+    /// Reads the manifest of the model `name`: a directory, a GGUF file, or
+    /// `OWNER/MODEL[@REVISION]` on the Hub, whose files it downloads.
     ///
     /// # Errors
     /// If it has none, or that is malformed or from another version of the arithmetic.
@@ -189,7 +189,7 @@ impl ExportAudit {
         Ok(Model::open_with(name, &ModelOptions { profile, ..ModelOptions::default() })?)
     }
 
-    /// The name that the adapter gives its base model, if the auditor's copy has another `own` name.
+    /// The name that the adapter gives its base model, unless that is the auditor's `own`.
     /// Loaders follow the adapter's, so whatever is there is one more input.
     fn check_base_name(
         &self,
