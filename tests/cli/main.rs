@@ -67,6 +67,7 @@ mod published_exports;
 mod raw_data;
 mod real_parents;
 mod report;
+mod resolution;
 mod round_trip;
 mod serve;
 mod serve_clients;

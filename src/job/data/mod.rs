@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{
-    self as data, DataError, Manifest, Options, Preparation, PrepareProgress, Recipe, TextOptions,
+    self as data, Columns, DataError, Manifest, Options, Preparation, PrepareProgress, Recipe,
+    TextOptions,
 };
 use neuroshard_train::checkpoint;
 
@@ -25,7 +26,7 @@ pub use self::reports::NamedReport;
 pub(crate) use self::reports::dataset_reports;
 pub use self::stories::prepare_stories;
 pub(crate) use self::stories::{is_stories, prepare_stories_for_model, restore_stories};
-use super::start::newest_checkpoint;
+use super::inputs::newest_checkpoint;
 use super::{Error, JobConfig, TOKENIZER_FILE, tokenizer_file};
 use crate::config::{GivenSettings, RunConfig};
 
@@ -174,7 +175,7 @@ impl JobConfig {
     }
 
     /// The options for the raw files of a new run.
-    fn text_options(&self) -> Result<Options, Error> {
+    pub(super) fn text_options(&self) -> Result<Options, Error> {
         let settings = GivenSettings::load(self.file.as_deref(), &self.overrides)?.config;
         let model = self.from.as_deref();
         let tokenizer = model.map(|model| tokenizer_of("--from", model)).transpose()?;
@@ -190,7 +191,7 @@ impl JobConfig {
     }
 }
 
-/// Whether the run's dataset has been deleted, and came from the Hub. Its recipe then names its text.
+/// Whether the run's dataset is deleted, and came from the Hub. Its recipe then names its text.
 fn has_lost_hub_dataset(settings: &RunConfig) -> bool {
     let is_deleted = |dir| cache::contains(dir) && !data::is_prepared(dir);
     settings.data.dir.as_deref().is_some_and(is_deleted)
@@ -242,6 +243,18 @@ fn check_same_text_options(text: &TextOptions, recipe: &Recipe) -> Result<(), Er
     let reason = "the dataset is already prepared in another way; leave them out, or start a new \
                   run on the raw files";
     Err(Error::invalid(TEXT_FLAGS, reason))
+}
+
+/// The flags that stand for these options, for a suggested command.
+pub(super) fn text_flags(TextOptions { columns, keep_duplicates }: &TextOptions) -> Vec<String> {
+    let columns = columns.as_ref().map(|columns| match columns {
+        Columns::Text(field) => format!("--field={field}"),
+        Columns::Chats => "--field=messages".to_owned(),
+        Columns::QuestionAndAnswer(question, answer) => {
+            format!("--chat-columns={question},{answer}")
+        }
+    });
+    columns.into_iter().chain(keep_duplicates.then(|| "--keep-duplicates".to_owned())).collect()
 }
 
 /// The `tokenizer.json` of the `model` that `flag` names.

@@ -6,14 +6,14 @@ use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::Genesis;
 
 use crate::config::{MAX_EPOCHS, shape_settings};
-use crate::job::{Error, JobConfig};
+use crate::job::{Error, JobConfig, PreparationLevel};
 
 /// The settings for the size that `neuroshard train` would choose for `dataset` on this machine.
 pub(super) fn size_settings(dataset: &Path) -> Result<Vec<String>, Error> {
     // Resolving writes nothing to the run's directory.
     let dir = Some(dataset.join("unused"));
     let run = JobConfig { dir, data: vec![dataset.to_owned()], ..JobConfig::default() };
-    Ok(shape_settings(&run.resolve()?.config.model.dims()?))
+    Ok(shape_settings(&run.find_inputs(PreparationLevel::Nothing)?.config.model.dims()?))
 }
 
 /// The settings that end a run after a few epochs of `text`, if the `usual` one would last longer.
@@ -28,6 +28,26 @@ pub(super) fn budget_settings(usual: &Genesis, text: &Manifest) -> Vec<String> {
     let sequences = 1 << affordable.max(MIN_BATCH_SEQUENCES).ilog2();
     let sequences = usual.train.batch_sequences.min(sequences);
     vec![format!("train.tokens={tokens}"), format!("train.batch_sequences={sequences}")]
+}
+
+/// The setting with which all members together read `text` so many times.
+pub(super) fn epochs_setting(text: &Manifest, epochs: f64) -> String {
+    // The sequence length may not be settled yet, so this counts whole blocks.
+    let block = text.split.block_tokens - 1;
+    let epoch = text.epoch_sequences(block as usize).unwrap_or(1) * block;
+    format!("train.tokens={:.0}", (epochs * epoch as f64).max(1.0))
+}
+
+/// A budget may ignore the size of its text, and one round may be too long for a few chats.
+pub(super) fn warn_of_epochs(genesis: &Genesis, dataset_tokens: u64) {
+    let tokens = genesis.total_batches() as f64 * genesis.tokens_per_batch() as f64;
+    let epochs = tokens / dataset_tokens as f64;
+    if epochs > 10.0 {
+        tracing::warn!(
+            "this is {epochs:.0} epochs of the dataset, so the model will memorize it; unless \
+             members bring more, lower train.steps, train.batch_sequences or outer.inner_steps"
+        );
+    }
 }
 
 /// The outer momentum needs about this many rounds to pay off.
