@@ -244,8 +244,8 @@ impl RunAudit {
     }
 
     /// Replays `run` from its very beginning, the checkpoint `parent` or random weights, up to its
-    /// exported step. If the steps are equal, it writes a checkpoint of that step, and returns true.
-    /// Collective.
+    /// exported step. If the steps are equal, it writes a checkpoint of that step, and returns
+    /// true. Collective.
     pub(super) fn retrain(
         &self,
         parent: Option<&Path>,
@@ -303,7 +303,7 @@ impl RunAudit {
             peak_flops: None,
             stop: StopSignal::new(),
             deadline: None,
-            can_replace_machines: false,
+            policy: Default::default(),
         })
     }
 
@@ -354,7 +354,7 @@ impl RunAudit {
             of_newest = job.unchecked_parts();
         }
         for part in of_newest {
-            report.limit(format!("It does not cover {part}."));
+            report.limit(format!("The audit leaves out {part}."));
         }
         Ok(())
     }
@@ -364,7 +364,7 @@ impl RunAudit {
         if self.options.segments == Segments::All {
             report.not_checked(checkpoint.display().to_string(), why, None);
         } else {
-            report.limit(format!("It does not cover {}: {why}.", checkpoint.display()));
+            report.limit(format!("The audit leaves out {}: {why}.", checkpoint.display()));
         }
     }
 
