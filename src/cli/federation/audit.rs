@@ -341,7 +341,8 @@ impl Audit<'_> {
     fn details(&self) -> Value {
         let spans = Vec::from_iter(self.rows.iter().map(|(span, it)| self.json(span, it.as_ref())));
         json!({
-            "federation": self.genesis.hash(), "manifest": self.export.map(ExportAudit::manifest_hash),
+            "federation": self.genesis.hash(),
+            "manifest": self.export.map(ExportAudit::manifest_hash),
             "missing": self.archive.gaps, "chain": self.archive.chain, "spans": spans,
             "unsampled_spans": self.unsampled,
         })

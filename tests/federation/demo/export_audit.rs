@@ -1,5 +1,5 @@
-//! The audit of a federation's export: it passes only with the auditor's own text, parent and genesis
-//! file, notices any changed file, and prints every amendment.
+//! The audit of a federation's export: it passes only with the auditor's own text, parent and
+//! genesis file, notices any changed file, and prints every amendment.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -52,10 +52,16 @@ impl Federation {
         });
     }
 
-    /// Passes an amendment that also extends the run to `tokens`, and waits for its end.
-    fn amend_and_train(&self, changes: &str, tokens: u64) {
+    /// Passes an amendment that also extends the finished run to `tokens`, and trains to its end.
+    fn amend_and_train(&mut self, changes: &str, tokens: u64, trainer_flags: &[&str]) {
+        self.trainers[0] = None;
         let budget = format!("--set federation.tokens={tokens}");
         self.expect(0, &format!("federation propose m0 --yes {changes} {budget}"));
+        // A trainer ends at once if it finds the run finished.
+        self.wait("the run goes on", |this| {
+            this.shows(0, |it| it.total_tokens == tokens && it.phase == NodePhase::Training)
+        });
+        self.start_cheater(0, trainer_flags);
         self.wait_until_finished(tokens);
     }
 
@@ -216,10 +222,10 @@ fn every_amendment_is_printed(federation: &mut Federation) {
     let settings = "optim.lr=0.002 outer.inner_steps=1 federation.audit_percent=1 \
         volunteers.percent=20 federation.byzantine_fraction=0.1 economy.dataset_percent=5";
     let settings = String::from_iter(settings.split_whitespace().map(|it| format!(" --set {it}")));
-    federation.amend_and_train(&format!("--key m1={key}"), 192);
-    federation.amend_and_train("--rollback 2 --remove seat:1", 256);
-    federation.amend_and_train("--data second.txt=3", 320);
-    federation.amend_and_train(&format!("--grow --grant m0.shares=2 {settings}"), 448);
+    federation.expect(0, &format!("federation propose m0 --yes --key m1={key}"));
+    federation.amend_and_train("--rollback 2 --remove seat:1", 192, &[]);
+    federation.amend_and_train("--data second.txt=3", 320, &[]);
+    federation.amend_and_train(&format!("--grow --grant m0.shares=2 {settings}"), 448, &[]);
     federation.publish();
 
     // The genesis file that the auditor trusts does not name the second text.
@@ -255,11 +261,8 @@ fn every_amendment_is_printed(federation: &mut Federation) {
 
 fn no_sample_skips_private_spans(federation: &mut Federation) {
     federation.expect(0, "prepare other.txt --out secret --tokenizer hf/tokenizer.json");
-    federation.trainers[0] = None;
-    let propose = "federation propose m0 --yes --grant m0.private=true";
-    federation.expect(0, &format!("{propose} --set federation.tokens=512"));
-    federation.start_cheater(0, &["--private-text", &federation.file("secret")]);
-    federation.wait_until_finished(512);
+    let secret = federation.file("secret");
+    federation.amend_and_train("--grant m0.private=true", 512, &["--private-text", &secret]);
     federation.publish();
     let inputs = INPUTS.replace("first.txt", "second.txt first.txt");
     let report = federation.audit(2, &format!("export {inputs} --sample 1000000"));

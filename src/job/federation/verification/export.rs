@@ -33,8 +33,8 @@ pub struct ArchivedExport<'a> {
 }
 
 impl ArchivedExport<'_> {
-    /// Checks the inputs and the manifest's claims, repeats the outer steps, and compares the files.
-    /// That takes all updates as they are.
+    /// Checks the inputs and the manifest's claims, repeats the outer steps, and compares the
+    /// files. That takes all updates as they are.
     ///
     /// Returns the spans that are in the model, each up to its last round in it, or `None` if a
     /// replay of those could not change the verdict.

@@ -70,14 +70,14 @@ pub(super) fn example() -> NodeStatus {
         work: WorkTotals::default(),
         contribution: CONTRIBUTION,
         funds: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },
-        heldout: Some(HeldoutLoss {
-            rounds: 2,
-            loss: Some(1.5),
-            sources: [("books".into(), 1.25)].into(),
-        }),
+        heldout: Some(example_heldout()),
         rounds: (0..3).map(example_round).collect(),
         events: Vec::new(),
     }
+}
+
+fn example_heldout() -> HeldoutLoss {
+    HeldoutLoss { rounds: 2, loss: Some(1.5), sources: [("books".into(), 1.25)].into() }
 }
 
 const CONTRIBUTION: OwnContribution = OwnContribution {

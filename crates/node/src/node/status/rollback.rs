@@ -57,8 +57,8 @@ impl NodeStatus {
         Some(fact.with_severity(Severity::Warning).fix_with(&command))
     }
 
-    /// The oldest round in the model on which a conviction casts doubt. Audits are a sample, so that
-    /// is all of the member's work, unless the others have reinstated it.
+    /// The oldest round in the model on which a conviction casts doubt. Audits are a sample, so
+    /// that is all of the member's work, unless the others have reinstated it.
     fn first_doubtful_round(
         &self,
         conviction: &ConvictionStatus,

@@ -3,8 +3,8 @@
 //! A blob's file is named by its hash in hex; `HASH.tree` has the inner nodes of its hash tree.
 //! Both are written atomically (temporary name, sync, rename). `HASH.SIZE.part` and
 //! `HASH.SIZE.part-tree` hold a fetch in progress, and survive a crash. Fetches are keyed by size
-//! too, so one with a false size can neither block nor truncate the true one. A fetch from a guest also
-//! has that guest in its key and its names. It is the only one that asks that guest, so it must not
+//! too, so one with a false size can neither block nor truncate the true one. A fetch from a guest
+//! also has that guest in its key and its names. No other fetch asks that guest, so it must not
 //! wait for a fetch of the same hash from somebody who stalls.
 //!
 //! Garbage collection has two phases. [`BlobStore::retire`] hides a blob at once, unless it is
