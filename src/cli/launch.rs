@@ -266,7 +266,7 @@ fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> 
     Ok(vec!["--set".into(), "device.kind=cuda".into()])
 }
 
-/// Checks that these ranks and GPUs can train a federation's model, before the job waits in a queue.
+/// Checks that these ranks and GPUs can train a member's model, before the job waits in a queue.
 fn check_member(args: &Args, config: &RunConfig) -> Result<(), Failure> {
     let ranks = args.nodes * args.tasks_per_node;
     let shards = config.parallel.shards(config.train.batch_sequences);

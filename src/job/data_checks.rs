@@ -80,8 +80,8 @@ impl JobInputs {
         {
             let unit = dataset.privacy_unit_name();
             tracing::warn!(
-                "{sequences} training {unit}s share passages of {PASSAGE} tokens or more with other \
-                 {unit}s; one passage is in {most} {unit}s. Text that occurs k times is only \
+                "{sequences} training {unit}s share passages of {PASSAGE} tokens or more with \
+                 other {unit}s; one passage is in {most} {unit}s. Text that occurs k times is only \
                  protected with k times epsilon. Deduplicate the text"
             );
         }

@@ -1,5 +1,5 @@
-//! A job is resolved once: all commands agree on it, only rank 0 needs its inputs, and only the same
-//! job resumes a run.
+//! A job is resolved once: all commands agree on it, only rank 0 needs its inputs, and only the
+//! same job resumes a run.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

@@ -145,7 +145,7 @@ fn only_the_auditor_names_inputs(federation: &Federation) {
 
     federation.write_text("other.txt", ["a ", "b ", "d "]);
     federation.audit(1, &format!("export {}", INPUTS.replace("first.txt", "other.txt")));
-    // The founder's parent is not the auditor's: by one weight, or by a setting that loaders follow.
+    // The founder's parent differs from the auditor's by a weight, or by a loader's setting.
     let with_other_parent = format!("export {}", INPUTS.replace("hf", "other"));
     let parent = federation.copy("hf", "other");
     fs::remove_file(parent.join("provenance.json")).unwrap();

@@ -32,7 +32,7 @@ pub struct ExportManifest {
     /// The name under which a GGUF file was written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gguf_name: Option<String>,
-    /// Every file but the manifest and the card, which its author may edit. These names are only compared, and never opened.
+    /// Every file but the manifest and the card. These names are only compared, and never opened.
     pub files: BTreeMap<String, ExportedFile>,
     pub origin: ModelOrigin,
     pub lineage: Lineage,
