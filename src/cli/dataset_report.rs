@@ -6,6 +6,7 @@ use super::Failure;
 use super::events::print_message;
 use super::output::{Stdout, printable};
 use crate::job::{DatasetReport, NamedReport};
+use crate::progress;
 
 /// Prints the reports of a run's datasets. Those of a mixture have a heading each.
 pub fn print_all(reports: &[NamedReport], out: &mut Stdout) -> Result<(), Failure> {
@@ -18,8 +19,12 @@ pub fn print_all(reports: &[NamedReport], out: &mut Stdout) -> Result<(), Failur
     Ok(())
 }
 
-/// Prints only the warnings of these reports, for a command that does not start the run.
+/// Prints the remarks and warnings of these reports to standard error, for a command that does not
+/// start the run.
 pub fn print_warnings(reports: &[NamedReport]) -> Result<(), Failure> {
+    for remark in reports.iter().flat_map(|named| &named.report.remarks) {
+        progress::note(format_args!("{}: {}", indented(&remark.label), indented(&remark.text)));
+    }
     print_all(reports, &mut Stdout::quiet())
 }
 

@@ -347,10 +347,10 @@ fn count() -> clap::builder::RangedU64ValueParser<usize> {
 
 const EXAMPLES: &str = "\
 Examples:
-  neuroshard launch --nodes 2 --dry-run train books/
+  neuroshard launch --nodes 2 --dry-run train books/ --out runs/large
   neuroshard launch --nodes 4 --gpus-per-node 8 --tasks-per-node 8 --time 12:00:00 \\
       --dry-run train --config run.toml
-  neuroshard launch --sbatch qos=long --sbatch mem=64G --dry-run train books/
+  neuroshard launch --sbatch qos=long --sbatch mem=64G --dry-run train --config run.toml
   neuroshard launch --cpus-per-task 8 --time 24:00:00 \\
       --dry-run federation start member --only trainer
 

@@ -32,7 +32,6 @@ const AFTER_HELP: &str = "\
 Examples:
   neuroshard verify runs/book
   neuroshard verify data/books
-  neuroshard verify OWNER/MODEL --trust HASH
 
 This checks whatever has a hash, and says what it has not checked. It trains nothing. To replay the
 work itself, use `neuroshard audit`.

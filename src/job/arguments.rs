@@ -221,7 +221,9 @@ fn check_data(path: &Path) -> Result<(), Error> {
     let text = path.to_string_lossy();
     let key = text.split_once('=').map(|(key, _)| key);
     let is_missing = path.try_exists().is_ok_and(|exists| !exists);
-    let problem = if is_missing && key.is_some_and(|it| it.contains('.') && !it.contains('/')) {
+    let problem = if is_missing && text.contains("://") {
+        "is a URL: download it, or name a dataset on the Hub as OWNER/DATASET".to_owned()
+    } else if is_missing && key.is_some_and(|it| it.contains('.') && !it.contains('/')) {
         format!("looks like a setting: write --set {}", quote(path))
     } else if is_missing && path.extension().is_some() {
         "does not exist".to_owned()

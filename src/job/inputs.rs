@@ -115,8 +115,8 @@ impl JobInputs {
         }
     }
 
-    /// The second half of [`JobConfig::resolve`]. Everything that can be checked without the weights
-    /// is checked before they are downloaded.
+    /// The second half of [`JobConfig::resolve`]. Whatever can be checked without the weights is
+    /// checked before they are downloaded.
     pub fn resolve(mut self, hardware: Hardware) -> Result<ResolvedJob, Error> {
         let dataset = self.open_dataset()?.map(Arc::new);
         let dataset_hash = dataset.as_ref().map(|dataset| dataset.hash());
@@ -305,8 +305,11 @@ impl JobInputs {
         let run = &self.config.run.dir;
         let name = run.display().to_string();
         let mut words = vec!["train".to_owned()];
-        words.extend(self.request.data.iter().map(|path| path.display().to_string()));
-        words.extend(text_flags(&self.request.text));
+        // The new run inherits the dataset. A name on the Hub would choose its sample again.
+        if !self.request.data.iter().any(|path| super::hub_dataset(path).is_some()) {
+            words.extend(self.request.data.iter().map(|path| path.display().to_string()));
+            words.extend(text_flags(&self.request.text));
+        }
         words.extend(["--out".into(), free_name(run), "--from".into(), name]);
         if self.request.has_length() {
             let left = self.config.train.steps.saturating_sub(manifest.progress.step);

@@ -22,7 +22,7 @@ pub(super) fn warn_of_little_data(explanations: &[Explanation], plan: &Plan, loa
             plan.train.seq_len
         );
     }
-    let steps = plan.own_steps();
+    let steps = plan.train.steps.saturating_sub(plan.parent.map_or(0, |parent| parent.step));
     let is_default_length = explanations.iter().any(|it| it.key == "train.tokens");
     if is_default_length && plan.optim.finetune_from.is_some() && steps < MIN_FINE_TUNING_STEPS {
         tracing::warn!(

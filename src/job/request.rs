@@ -131,7 +131,10 @@ fn is_same_model(
 ) -> Result<bool, Error> {
     let known_names = [Some(origin), record.from.as_deref()].into_iter().flatten();
     let has_same_name = known_names.map(PathBuf::from).any(|name| name == from);
-    if has_same_name && !from.exists() {
+    // `launch` has pinned the name that its user repeats, and the branch may have moved since then.
+    let repositories = origin.split('+').map(|name| name.split('@').next().unwrap_or(name));
+    let is_unpinned = from.to_string_lossy().split('+').eq(repositories);
+    if (has_same_name || is_unpinned) && !from.exists() {
         return Ok(true);
     }
     let compare = || -> Result<bool, Error> {

@@ -14,7 +14,7 @@ use super::conversion::ParentModel;
 use super::inputs::{FirstState, JobInputs, NewRun, newest_checkpoint};
 use super::model::{run_of, similar_run};
 use super::setup::warn_of_cut_chats;
-use super::{Error, ResolvedJob, command_line, free_name, hub_dataset, lora};
+use super::{Error, ResolvedJob, command_line, free_name, lora};
 use crate::config::{GivenSettings, Hardware, RunConfig, read_text};
 use crate::hub::HubName;
 
@@ -248,9 +248,10 @@ impl JobConfig {
     /// These arguments with the pinned names of their raw text, which a later job will tokenize.
     fn with_located_text(&self, preparation: PreparationLevel) -> Result<Self, Error> {
         self.text_options()?;
-        let is_on_hub = matches!(&self.data[..], [name] if hub_dataset(name).is_some());
-        if is_on_hub && !preparation.downloads() {
-            return Ok(self.clone());
+        if !preparation.downloads()
+            && let Some(name) = self.pin_hub_dataset()?
+        {
+            return Ok(Self { data: vec![name], ..self.clone() });
         }
         Ok(Self { data: self.locate_text()?.pinned_names(), ..self.clone() })
     }

@@ -206,3 +206,37 @@ fn an_adapter_cannot_bring_its_own_base() {
     name_base(Value::Null);
     run(dir, audit).exited(1);
 }
+
+#[test]
+fn an_adapter_that_loaders_would_compute_differently_does_not_pass() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run(dir, "export r base").ok();
+    for (name, setting) in [("rope", "model.rope_base=2"), ("norm", "model.norm_eps=1.0")] {
+        let train = format!("train text.txt --from base --lora 2 --out runs/{name} {SHORT}");
+        run(dir, &format!("{train} --set {setting}")).ok();
+        for (format, code) in [("adapter", 2), ("hf", 0)] {
+            run(dir, &format!("export runs/{name} {name}-{format} --format {format}")).ok();
+            run(dir, &format!("audit {name}-{format} --data text.txt --from base")).exited(code);
+        }
+    }
+}
+
+#[test]
+fn files_that_came_with_a_model_stand_for_nothing_else() {
+    let _transcript = Transcript::start();
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    fs::create_dir_all(dir.join("famous/texts")).unwrap();
+    fs::copy(dir.join("text.txt"), dir.join("famous/texts/text.txt")).unwrap();
+    run(dir, "export r famous/model").ok();
+    run(dir, &format!("train famous/texts --from famous/model --out tuned {SHORT}")).ok();
+    run(dir, "export tuned hf").ok();
+    run(dir, "audit hf --data famous/texts --from ./famous/model").refused(2);
+    run(dir, "audit hf --data ./famous/texts --from famous/model").refused(2);
+    run(dir, "audit hf --data ./famous/texts --from ./famous/model").ok();
+
+    run(dir, "export r tuned/other.gguf").ok();
+    run(dir, "audit tuned").refused(2);
+    run(dir, "verify tuned").refused(2);
+}

@@ -195,6 +195,8 @@ fn founding_needs_a_directory_for_a_model_and_warns_of_many_epochs() {
     fs::write(dir.join("text.txt"), words.concat()).unwrap();
     let flags = ["--dir=a", "text.txt", "--set=train.seq_len=16", "--tokens=10M"];
     run_in(dir, &[&new[..], &flags].concat()).warned();
+    run_in(dir, &["federation", "create", "text.txt", "--dir=b", "--epochs=0.1", "--no-start"])
+        .warned();
 }
 
 #[test]

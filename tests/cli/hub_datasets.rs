@@ -80,6 +80,10 @@ fn resuming_never_chooses_again() {
         hub.run(&format!("train {other} --resume")).exited(1);
     }
 
+    // A run that continues this one inherits its sample.
+    let refusal = hub.run(&format!("{train} --resume-or-start --lr 0.1")).exited(1).stderr;
+    assert!(refusal.contains("neuroshard train --out runs/web-2 --from runs/web "), "{refusal}");
+
     fs::remove_dir_all(dir.join("runs/.datasets")).unwrap();
     hub.run("train --resume runs/web --set train.stop_after=0").ok();
     assert_eq!(hub.count("new.jsonl"), 0);
@@ -112,8 +116,9 @@ fn mistakes_are_refused_before_a_long_download() {
         "text.txt --split train",
     ] {
         hub.run(&format!("train {arguments}")).refused(1);
+        hub.run(&format!("launch --dry-run train {arguments}")).exited(1);
     }
-    for mistyped in ["texts/book.txt", "hub/book"] {
+    for mistyped in ["texts/book.txt", "hub/book", "https://huggingface.co/datasets/lab/web"] {
         hub.run(&format!("train {mistyped}")).refused(2);
     }
     hub.run("prepare text.txt --tokens 1M --out never").refused(1);

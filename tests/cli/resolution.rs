@@ -215,4 +215,8 @@ fn a_submitted_job_needs_no_hub_and_keeps_its_commits() {
     run_with_hub("http://127.0.0.1:9", &format!("{job} --set train.stop_after=1")).ok();
     fs::remove_dir_all(dir.join("cache/hub/models--lab--tiny")).unwrap();
     run_with_hub("http://127.0.0.1:9", &format!("{job} --set train.stop_after=2")).ok();
+
+    // The user submits it again, whatever the model's branch is by now.
+    let again = command.replace(" lab/text lab/text ", &format!(" lab/text lab/text@{COMMIT} "));
+    run_with_hub("http://127.0.0.1:9", &again).ok();
 }

@@ -74,7 +74,6 @@ pub struct Args {
 const AFTER_HELP: &str = "\
 Examples:
   neuroshard audit proved-hf --data book.txt
-  neuroshard audit tuned-hf --data OWNER/DATASET --from OWNER/MODEL
   neuroshard audit runs/book
   neuroshard audit runs/proved --at 57 --set device.kind=cuda
   neuroshard audit runs/archived/anna --member anna --sample 2

@@ -8,6 +8,7 @@ use neuroshard_base::files;
 use neuroshard_base::units::format_number;
 use neuroshard_data::{ChatTemplate, Corpus, DataError, InputEntry, Manifest, Preparation, Recipe};
 
+use super::hub::check_is_unambiguous;
 use super::text::NamedText;
 use super::{AuditReport, NamedInputs, changed_values};
 use crate::job::data::{find_tokenizer, names, show_progress};
@@ -47,6 +48,7 @@ pub(crate) fn check_datasets(
         tokenizers.push(TokenizerFile { path: path.to_owned(), source: TokenizerSource::Parent });
     }
     if let Some(name) = &named.tokenizer {
+        check_is_unambiguous("--tokenizer", name)?;
         let source = TokenizerSource::Named(name.clone());
         tokenizers.push(TokenizerFile { path: find_tokenizer(name)?, source });
     }

@@ -1,7 +1,29 @@
-//! Chooses the commit of a repository that the auditor names.
+//! Makes sure of the repository that the auditor names, and chooses its commit.
+
+use std::path::Path;
+
+use neuroshard_base::files;
+use neuroshard_base::shell::quote;
 
 use super::AuditReport;
 use crate::hub::{self, HubName, RepositoryKind};
+use crate::job::Error;
+
+/// Refuses a value of `flag` that may mean a repository, but is also a path here. Other commands
+/// take the path, but an author can ship a directory under the name that an auditor will type.
+pub(super) fn check_is_unambiguous(flag: &str, name: &Path) -> Result<(), Error> {
+    let text = name.to_string_lossy();
+    let is_repository = HubName::parse(&text).is_some() && !name.starts_with("runs");
+    if !is_repository || !files::is_dir(name) {
+        return Ok(());
+    }
+    let reason = format!(
+        "{text} is a directory here, and may also be a name on the Hub. If the directory is your \
+         own, write {}; for the Hub, audit in another directory",
+        quote(Path::new(".").join(name))
+    );
+    Err(Error::invalid(flag, reason))
+}
 
 /// The auditor's repository `name`, at the commit that the author has `claimed` in it, if any. Adds
 /// it to the inputs as `what`.

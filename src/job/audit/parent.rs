@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
 
-use super::hub::pin_commit;
+use super::hub::{check_is_unambiguous, pin_commit};
 use super::{AuditReport, NamedInputs};
 use crate::hub::{HubName, RepositoryKind};
 use crate::job::Error;
@@ -34,6 +34,7 @@ pub(crate) fn find_parent(
             check_is_no_path(pinned.to_string().into())
         }
         None => {
+            check_is_unambiguous("--from", name)?;
             report.named(format!("{PARENT} {}, on this machine", name.display()));
             Ok(name.to_owned())
         }

@@ -12,7 +12,7 @@ use neuroshard_data::{self as data, InputEntry, Manifest, Recipe};
 use walkdir::WalkDir;
 
 use super::AuditReport;
-use super::hub::pin_commit;
+use super::hub::{check_is_unambiguous, pin_commit};
 use crate::hub::{HubDataset, HubName, RepositoryKind};
 use crate::job::{Error, hub_dataset};
 
@@ -50,6 +50,7 @@ impl NamedText {
             } else if data::is_prepared(path) {
                 text.prepared.push((argument, Manifest::load(path)?));
             } else {
+                check_is_unambiguous("--data", path)?;
                 text.list(argument, path)?;
                 report.named(format!("the text {}", path.display()));
             }

@@ -48,6 +48,20 @@ pub(super) struct HubSample {
     pub rows: Option<u64>,
 }
 
+/// Finds the split that `selection` means, and downloads none of its files.
+pub(super) fn find_split(
+    name: &HubName,
+    selection: &HubSelection,
+    tokens: Option<u64>,
+) -> Result<(HubDataset, DatasetSplit), Error> {
+    let dataset = HubDataset::open(name)?;
+    let split = dataset.split(selection.subset.as_deref(), selection.split.as_deref())?;
+    if tokens.is_none() {
+        check_is_small(name, &split)?;
+    }
+    Ok((dataset, split))
+}
+
 /// Downloads a split, or with a budget of `tokens` as much of it as that needs.
 pub(super) fn download_sample(
     name: &HubName,
@@ -55,12 +69,11 @@ pub(super) fn download_sample(
     text: &TextOptions,
     tokens: Option<u64>,
 ) -> Result<(HubSample, Vec<PathBuf>), Error> {
-    let dataset = HubDataset::open(name)?;
-    let mut split = dataset.split(selection.subset.as_deref(), selection.split.as_deref())?;
+    let (dataset, mut split) = find_split(name, selection, tokens)?;
+    let all_files = split.files.len();
     let tokens = tokens.map(|tokens| tokens.max(MIN_TOKENS));
-    match tokens {
-        Some(tokens) => split.files.truncate(files_for(&split.files, tokens)),
-        None => check_is_small(name, &split)?,
+    if let Some(tokens) = tokens {
+        split.files.truncate(files_for(&split.files, tokens));
     }
     let source = HubSource {
         repository: name.repository().to_owned(),
@@ -75,6 +88,13 @@ pub(super) fn download_sample(
         Some(it) => data::rows_for_text(&paths, text, it.saturating_mul(TEXT_BYTES_PER_TOKEN))?,
         None => None,
     };
+    if rows.is_none() && paths.len() < all_files {
+        tracing::warn!(
+            "the first {} of the {all_files} files of {name} have less text than their sizes \
+             suggest, so the run may read some twice; `prepare` with more --tokens takes more files",
+            paths.len()
+        );
+    }
     Ok((HubSample { source, rows }, paths))
 }
 

@@ -7,7 +7,7 @@ use neuroshard_base::files;
 use neuroshard_data::{self as data, Options, TextOptions};
 
 use super::check_text_options;
-use super::hub::{HubSample, HubSelection, download_sample, pinned_name};
+use super::hub::{HubSample, HubSelection, download_sample, find_split, pinned_name};
 use crate::config::GivenSettings;
 use crate::hub::{self, HubName};
 use crate::job::{Error, JobConfig};
@@ -31,14 +31,25 @@ impl JobConfig {
         if self.data.is_empty() || self.prepared_dataset().is_some() {
             check_text_options(&self.text, self.prepared_dataset())?;
         }
-        let settings = GivenSettings::load(self.file.as_deref(), &self.overrides)?.config;
-        let set = settings.train.tokens.filter(|_| self.steps.is_none());
-        let tokens = self.tokens.or(set.map(|tokens| tokens as u64));
-        let found = LocatedText::find(&self.data, &self.hub, &self.text, tokens)?;
+        let found = LocatedText::find(&self.data, &self.hub, &self.text, self.token_budget()?)?;
         if found.sample.is_none() && !self.data.is_empty() && self.prepared_dataset().is_none() {
             data::check_inputs(&found.paths, &self.text)?;
         }
         Ok(found)
+    }
+
+    /// The pinned name of `data`, if that is a dataset on the Hub. It checks the subset and the
+    /// split, and downloads only the list of files.
+    pub(crate) fn pin_hub_dataset(&self) -> Result<Option<PathBuf>, Error> {
+        let Some(name) = only_hub_dataset(&self.data)? else { return Ok(None) };
+        let (dataset, _) = find_split(&name, &self.hub, self.token_budget()?)?;
+        Ok(Some(name.at_commit(dataset.commit()).to_string().into()))
+    }
+
+    fn token_budget(&self) -> Result<Option<u64>, Error> {
+        let settings = GivenSettings::load(self.file.as_deref(), &self.overrides)?.config;
+        let set = settings.train.tokens.filter(|_| self.steps.is_none());
+        Ok(self.tokens.or(set.map(|tokens| tokens as u64)))
     }
 }
 

@@ -9,13 +9,13 @@ use neuroshard_train::{checkpoint, parallel};
 use serde::{Deserialize, Serialize};
 
 use super::settings::{ParentShape, report_settings};
-use super::{ExportAudit, create_scratch};
+use super::{ExportAudit, LOADED_MODEL, create_scratch};
 use crate::config::RunConfig;
 use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
 use crate::job::model::ConvertedRun;
 use crate::job::{
-    AuditReport, Error, Model, ModelError, ModelOptions, NamedInputs, check_vocab, plan_for,
-    tokenizer_file,
+    AuditReport, Error, ExportFormat, Model, ModelError, ModelOptions, NamedInputs, check_vocab,
+    plan_for, tokenizer_file,
 };
 
 /// What all ranks need to train a model again.
@@ -158,6 +158,19 @@ impl<'a> InputSearch<'a> {
         for (index, (corpus, &weight)) in dataset.corpora().zip(&run.dataset_weights).enumerate() {
             let tokens = u128::from(total) * u128::from(weight) / total_weight;
             report_reading(index, corpus.manifest(), tokens as u64, total, report);
+        }
+        // The order of the data depends on these very numbers, and not only on their ratios.
+        if run.dataset_weights != [1] {
+            report.fact("mixture", format!("weights {:?}", run.dataset_weights));
+        }
+        if let Some(parent) = &self.parent
+            && self.audit.manifest.export == ExportFormat::Adapter
+        {
+            let (then, now) = (parent.dims(), config.model.dims()?);
+            if !now.has_rope_of(then) || now.norm_eps != then.norm_eps {
+                let why = "they ignore that the run has changed RoPE or norm_eps";
+                report.not_checked(LOADED_MODEL, why, None);
+            }
         }
         let shape = |model: &Model| -> Result<_, Error> {
             Ok(ParentShape { dims: *model.dims(), context: context_length(&model.checkpoint)? })

@@ -227,6 +227,10 @@ impl ExportAudit {
         if claimed.lineage != lineage {
             report.different("the lineage", "the manifest's is not the model's");
         }
+        if lineage.has_merged_adapter && claimed.export == ExportFormat::Adapter {
+            let why = "they lack the earlier adapter that was merged into its base model";
+            report.not_checked(LOADED_MODEL, why, None);
+        }
         let scratch = create_scratch()?;
         let out = scratch.path().join(claimed.gguf_name.as_deref().unwrap_or("export"));
         let origin = claimed.origin.clone();
@@ -282,9 +286,10 @@ pub(super) fn create_scratch() -> Result<ConvertedRun, files::Error> {
 }
 
 const FILES: &str = "the files";
+const LOADED_MODEL: &str = "the model that loaders make of this adapter";
 const PRIVATE: &str = "its steps were private, and nobody can replay them without their data and \
                        their noise";
 const ONE_FILE: &str = "This covers one file. llama.cpp also reads those beside it, if it is given \
                         their directory or repository.";
-const BASE_MAY_CHANGE: &str = "transformers loads the newest revision of an adapter's base model, \
-                               which may not be the audited one.";
+const BASE_MAY_CHANGE: &str = "Loaders fetch an adapter's base model on their own. From the Hub, \
+                               transformers loads its newest revision, audited or not.";

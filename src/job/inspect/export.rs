@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain::abbreviate;
+use neuroshard_base::files;
 use neuroshard_train::export::{BaseModelName, HfPart};
 use neuroshard_train::train::provenance::{
     ExportFormat, ExportLocation, ExportManifest, ModelOrigin,
@@ -47,6 +48,16 @@ impl FoundExport {
             PathKind::Gguf => Some(ExportLocation::new(path)).filter(|it| it.has_manifest()),
             PathKind::HuggingFaceModel | PathKind::Adapter | PathKind::Directory => {
                 ExportLocation::find_in(path, None)?
+            }
+            PathKind::Run | PathKind::Checkpoint | PathKind::Member | PathKind::Archive => {
+                // A verdict on the rest of the directory would be taken for one on that file.
+                let names = files::list_names(path)?;
+                if let Some(name) = names.iter().find(|it| it.to_lowercase().ends_with(".gguf")) {
+                    let problem = format!("{} is {kind}, and also has {name:?}", path.display());
+                    let remedy = "name that file, or move it elsewhere";
+                    return Err(Diagnostic::new(problem).with_remedy(remedy).into());
+                }
+                None
             }
             _ => None,
         };

@@ -60,7 +60,7 @@ const CATCH_A_CHEATER: Tutorial = Tutorial {
     )],
     quotes: &[
         "this key has signed a result that is provably wrong",
-        "equal       ben, round",
+        "verdict     passed. Every file but the card",
         "DIFFERENT   david, round",
     ],
     check: |sandbox, _| {

@@ -38,11 +38,17 @@ pub(super) fn epochs_setting(text: &Manifest, epochs: f64) -> String {
     format!("train.tokens={:.0}", (epochs * epoch as f64).max(1.0))
 }
 
-/// A budget may ignore the size of its text, and one round may be too long for a few chats.
-pub(super) fn warn_of_epochs(genesis: &Genesis, dataset_tokens: u64) {
+/// A budget may ignore the size of its text, and one round may be too long for a few chats, or for
+/// the epochs that the founder has `asked` for.
+pub(super) fn warn_of_epochs(genesis: &Genesis, dataset_tokens: u64, asked: Option<f64>) {
     let tokens = genesis.total_batches() as f64 * genesis.tokens_per_batch() as f64;
     let epochs = tokens / dataset_tokens as f64;
-    if epochs > 10.0 {
+    if let Some(asked) = asked.filter(|asked| epochs > 1.2 * asked) {
+        tracing::warn!(
+            "--epochs {asked}: a federation trains whole rounds, which makes {epochs:.1} epochs; \
+             lower train.batch_sequences or outer.inner_steps"
+        );
+    } else if epochs > 10.0 {
         tracing::warn!(
             "this is {epochs:.0} epochs of the dataset, so the model will memorize it; unless \
              members bring more, lower train.steps, train.batch_sequences or outer.inner_steps"

@@ -279,7 +279,7 @@ impl GenesisConfig {
             if let Some(problem) = chats.and_then(|_| manifest.cut_chats(genesis.train.seq_len)) {
                 return Err(ValidationErrors::single(dir.display(), problem).into());
             }
-            warn_of_epochs(&genesis, manifest.tokens);
+            warn_of_epochs(&genesis, manifest.tokens, self.epochs);
         }
         genesis.data.dir = dataset;
         // The founder's node gets a copy, so no other is kept.

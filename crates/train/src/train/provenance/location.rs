@@ -114,8 +114,9 @@ impl ExportLocation {
             let name = if self.is_dir { name.clone() } else { file_name(&self.path) };
             let problem = match present.remove(&name) {
                 None => "is missing",
-                // Its target may differ between processes, as that of /proc/self/cwd does.
-                Some(path) if files::is_untrusted_link(&path) => "is a symlink; make it a copy",
+                Some(path) if files::is_untrusted_link(&path) || !has_fixed_target(&path) => {
+                    "is a symlink; make it a copy"
+                }
                 Some(path) if !claimed.describes(&path)? => "has changed",
                 Some(_) => continue,
             };
@@ -173,6 +174,27 @@ fn walk(dir: &Path) -> Result<BTreeMap<String, PathBuf>, Error> {
     Ok(all)
 }
 
+/// Whether `path` is the same file for every process. A symlink that leads through another one,
+/// such as `/proc/self/cwd`, could show the auditor one file and a loader another.
+fn has_fixed_target(path: &Path) -> bool {
+    let mut path = path.to_owned();
+    for _ in 0..=MAX_SYMLINKS {
+        let Ok(target) = path.read_link() else { return true };
+        let Ok(mut dir) = path.with_file_name(".").canonicalize() else { return false };
+        let mut rest = target.as_path();
+        while let Ok(below) = rest.strip_prefix("..") {
+            dir.pop();
+            rest = below;
+        }
+        path = dir.join(rest);
+        // A canonical path has neither symlinks nor `..`.
+        if !path.parent().is_some_and(|dir| dir.canonicalize().is_ok_and(|real| real == dir)) {
+            return false;
+        }
+    }
+    false
+}
+
 fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
@@ -203,10 +225,31 @@ fn is_ignored_by_loaders(path: &str) -> bool {
 
 const MAX_ENTRIES: usize = 100_000;
 const MAX_DIFFERENCES: usize = 20;
+/// A snapshot in the Hub's cache links to a blob, which may link to one that all models share.
+const MAX_SYMLINKS: usize = 2;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_symlink_may_not_lead_through_a_linked_directory() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().canonicalize().unwrap();
+        for name in ["blobs", "snapshot"] {
+            std::fs::create_dir(dir.join(name)).unwrap();
+        }
+        std::fs::write(dir.join("blobs/a"), "").unwrap();
+        let is_fixed = |name: &str, target: &str| {
+            let link = dir.join("snapshot").join(name);
+            std::os::unix::fs::symlink(target, &link).unwrap();
+            has_fixed_target(&link)
+        };
+        assert!(is_fixed("direct", "../blobs/a") && is_fixed("twice", "direct"));
+        assert!(is_fixed("linked", "../blobs"));
+        assert!(!is_fixed("through", "linked/a") && !is_fixed("back", "linked/../blobs/a"));
+        assert!(!is_fixed("later", "through") && !is_fixed("circle", "circle"));
+    }
 
     #[test]
     fn only_the_records_of_git_and_of_the_hubs_client_are_ignored() {
