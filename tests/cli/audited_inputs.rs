@@ -220,6 +220,16 @@ fn an_adapter_that_loaders_would_compute_differently_does_not_pass() {
             run(dir, &format!("audit {name}-{format} --data text.txt --from base")).exited(code);
         }
     }
+    // Whatever the parent adapter has changed would go unnoticed.
+    run(dir, &format!("train text.txt --from runs/rope --out runs/more {SHORT}")).ok();
+    run(dir, "export runs/more more --format adapter").ok();
+    run(dir, "audit more --data text.txt --from runs/rope").exited(2);
+    run(dir, "export base+norm-adapter copy --format adapter").ok();
+    run(dir, "audit copy --from base+norm-adapter").exited(2);
+    // Only the adapter's author has named its base.
+    run(dir, "export norm-adapter merged").ok();
+    run(dir, "audit merged --from norm-adapter").exited(2);
+    run(dir, "audit merged --from base+norm-adapter").ok();
 }
 
 #[test]
@@ -235,6 +245,12 @@ fn files_that_came_with_a_model_stand_for_nothing_else() {
     run(dir, "audit hf --data famous/texts --from ./famous/model").refused(2);
     run(dir, "audit hf --data ./famous/texts --from famous/model").refused(2);
     run(dir, "audit hf --data ./famous/texts --from ./famous/model").ok();
+
+    fs::rename(dir.join("text.txt"), dir.join("famous/text")).unwrap();
+    run(dir, "audit hf --data famous/text --from ./famous/model").exited(2);
+    fs::create_dir(dir.join("famous/base+famous")).unwrap();
+    fs::rename(dir.join("famous/model"), dir.join("famous/base+famous/lora")).unwrap();
+    run(dir, "audit hf --data ./famous/text --from famous/base+famous/lora").exited(2);
 
     run(dir, "export r tuned/other.gguf").ok();
     run(dir, "audit tuned").refused(2);

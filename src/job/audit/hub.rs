@@ -10,16 +10,18 @@ use crate::hub::{self, HubName, RepositoryKind};
 use crate::job::Error;
 
 /// Refuses a value of `flag` that may mean a repository, but is also a path here. Other commands
-/// take the path, but an author can ship a directory under the name that an auditor will type.
+/// take the path, but an author can ship files under the name that an auditor will type.
 pub(super) fn check_is_unambiguous(flag: &str, name: &Path) -> Result<(), Error> {
     let text = name.to_string_lossy();
-    let is_repository = HubName::parse(&text).is_some() && !name.starts_with("runs");
-    if !is_repository || !files::is_dir(name) {
+    let is_repository = |part: &str| {
+        HubName::parse(part).is_some() && !part.starts_with("runs/") && !hub::is_data_file(part)
+    };
+    if text.starts_with(['.', '/']) || !text.split('+').any(is_repository) || !files::exists(name) {
         return Ok(());
     }
     let reason = format!(
-        "{text} is a directory here, and may also be a name on the Hub. If the directory is your \
-         own, write {}; for the Hub, audit in another directory",
+        "{text} is a path here, and may also be a name on the Hub. If the path is your own, \
+         write {}; for the Hub, audit in another directory",
         quote(Path::new(".").join(name))
     );
     Err(Error::invalid(flag, reason))

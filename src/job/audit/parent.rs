@@ -8,7 +8,7 @@ use super::hub::{check_is_unambiguous, pin_commit};
 use super::{AuditReport, NamedInputs};
 use crate::hub::{HubName, RepositoryKind};
 use crate::job::Error;
-use crate::job::model::split_at_plus;
+use crate::job::model::{ModelSource, split_at_plus};
 
 /// The name under which to open the parent, which it adds to the inputs. `claimed` is the author's
 /// `OWNER/MODEL@COMMIT`, or two of those as `BASE+ADAPTER`. It is opened only if the auditor names
@@ -45,7 +45,16 @@ pub(crate) fn find_parent(
                 PathBuf::from(format!("{}+{}", pin(base)?.display(), pin(adapter)?.display()));
             if files::exists(&both) { Err(hides_hub(&both)) } else { Ok(Some(both)) }
         }
-        None => pin(from).map(Some),
+        None => {
+            let name = pin(from)?;
+            if let ModelSource::HuggingFace(files) = ModelSource::resolve(&name)?
+                && files.adapter.is_some()
+            {
+                let what = "the base model, which only the parent's adapter_config.json names";
+                report.on_authors_word(what, "--from BASE+ADAPTER");
+            }
+            Ok(Some(name))
+        }
     }
 }
 

@@ -9,13 +9,13 @@ use neuroshard_train::{checkpoint, parallel};
 use serde::{Deserialize, Serialize};
 
 use super::settings::{ParentShape, report_settings};
-use super::{ExportAudit, LOADED_MODEL, create_scratch};
+use super::{ExportAudit, create_scratch};
 use crate::config::RunConfig;
 use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
 use crate::job::model::ConvertedRun;
 use crate::job::{
-    AuditReport, Error, ExportFormat, Model, ModelError, ModelOptions, NamedInputs, check_vocab,
-    plan_for, tokenizer_file,
+    AuditReport, Error, Model, ModelError, ModelOptions, NamedInputs, check_vocab, plan_for,
+    tokenizer_file,
 };
 
 /// What all ranks need to train a model again.
@@ -163,15 +163,8 @@ impl<'a> InputSearch<'a> {
         if run.dataset_weights != [1] {
             report.fact("mixture", format!("weights {:?}", run.dataset_weights));
         }
-        if let Some(parent) = &self.parent
-            && self.audit.manifest.export == ExportFormat::Adapter
-        {
-            let (then, now) = (parent.dims(), config.model.dims()?);
-            if !now.has_rope_of(then) || now.norm_eps != then.norm_eps {
-                let why = "they ignore that the run has changed RoPE or norm_eps";
-                report.not_checked(LOADED_MODEL, why, None);
-            }
-        }
+        let parent = self.parent.as_ref().map(Model::dims);
+        self.audit.check_adapter_fits(&config.model.dims()?, parent, report);
         let shape = |model: &Model| -> Result<_, Error> {
             Ok(ParentShape { dims: *model.dims(), context: context_length(&model.checkpoint)? })
         };

@@ -16,6 +16,7 @@ use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
 use neuroshard_train::checkpoint::ARITHMETIC;
 use neuroshard_train::export::{BaseModelName, DEFAULT_FILE_BYTES};
+use neuroshard_train::model::Dims;
 use neuroshard_train::train::provenance::{
     ExportLocation, ExportManifest, Lineage, ModelOrigin, RunOrigin,
 };
@@ -103,6 +104,9 @@ impl ExportAudit {
             ModelOrigin::Converted { parent } => {
                 return options.rank.on_rank_zero(|| {
                     report.fact("start", "the parent, which was exported without training");
+                    if self.manifest.export == ExportFormat::Adapter {
+                        report.not_checked(LOADED_MODEL, "it is a copy of another adapter", None);
+                    }
                     if let Some(parent) = find_parent(named, parent.as_deref(), &mut report)? {
                         self.compare_model(&parent, &mut report)?;
                     }
@@ -182,6 +186,18 @@ impl ExportAudit {
             model.export_with_manifest(out, manifest, base)?;
             Ok(())
         })
+    }
+
+    /// Loaders apply an adapter to the base model that it names, with that model's settings. That
+    /// gives the trained `model` only if this is its `parent` with a new adapter, and nothing else.
+    fn check_adapter_fits(&self, model: &Dims, parent: Option<&Dims>, report: &mut AuditReport) {
+        // Where gradients are cut matters only in training.
+        let fits =
+            |parent: &Dims| Dims { cut_every: parent.cut_every, ..model.without_lora() } == *parent;
+        if self.manifest.export == ExportFormat::Adapter && !parent.is_some_and(fits) {
+            let why = "its run has continued another adapter, or changed a setting of its parent";
+            report.not_checked(LOADED_MODEL, why, None);
+        }
     }
 
     pub(super) fn open_model(&self, name: &Path) -> Result<Model, Error> {

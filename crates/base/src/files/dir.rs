@@ -215,12 +215,14 @@ pub fn remove_unfinished(dir: &Path, prefix: &str) -> Result<(), Error> {
     names.iter().filter(|n| n.starts_with(&prefix)).try_for_each(|n| remove_dir(&dir.join(n)))
 }
 
-/// The entry names of a directory; empty if it does not exist.
+/// The entry names of a directory, sorted; empty if it does not exist.
 pub fn list_names(dir: &Path) -> Result<Vec<String>, Error> {
     let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
     let list = || fs::read_dir(dir)?.map(|entry| entry.map(name)).collect();
     let names = retry(dir, || if_found(list())).map_err(Error::new("read", dir))?;
-    Ok(names.unwrap_or_default())
+    let mut names: Vec<String> = names.unwrap_or_default();
+    names.sort_unstable();
+    Ok(names)
 }
 
 pub(super) fn parent(path: &Path) -> &Path {
