@@ -283,7 +283,7 @@ mod tests {
         let kept = KeptFiles::read(&dir).unwrap();
         let names: Vec<_> = kept.files.iter().map(|file| &file.name[..]).collect();
         assert_eq!(names, ["config.json", "generation_config.json"]);
-        assert_eq!(kept.left_out[0], "LICENSE (an untrusted symlink)");
+        assert_eq!(kept.left_out[2], "LICENSE (an untrusted symlink)");
         assert_eq!(kept.left_out.len(), 4);
     }
 
