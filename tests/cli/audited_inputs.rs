@@ -224,6 +224,9 @@ fn an_adapter_that_loaders_would_compute_differently_does_not_pass() {
     run(dir, &format!("train text.txt --from runs/rope --out runs/more {SHORT}")).ok();
     run(dir, "export runs/more more --format adapter").ok();
     run(dir, "audit more --data text.txt --from runs/rope").exited(2);
+    run(dir, &format!("train text.txt --from r --lora 2 --out runs/of-run {SHORT}")).ok();
+    run(dir, "export runs/of-run of-run --format adapter").ok();
+    run(dir, "audit of-run --data text.txt --from r").exited(2);
     run(dir, "export base+norm-adapter copy --format adapter").ok();
     run(dir, "audit copy --from base+norm-adapter").exited(2);
     // Only the adapter's author has named its base.
@@ -250,7 +253,9 @@ fn files_that_came_with_a_model_stand_for_nothing_else() {
     run(dir, "audit hf --data famous/text --from ./famous/model").exited(2);
     fs::create_dir(dir.join("famous/base+famous")).unwrap();
     fs::rename(dir.join("famous/model"), dir.join("famous/base+famous/lora")).unwrap();
-    run(dir, "audit hf --data ./famous/text --from famous/base+famous/lora").exited(2);
+    for both in ["famous/base+famous/lora", "./famous/base+famous/lora"] {
+        run(dir, &format!("audit hf --data ./famous/text --from {both}")).exited(2);
+    }
 
     run(dir, "export r tuned/other.gguf").ok();
     run(dir, "audit tuned").refused(2);

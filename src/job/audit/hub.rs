@@ -16,7 +16,7 @@ pub(super) fn check_is_unambiguous(flag: &str, name: &Path) -> Result<(), Error>
     let is_repository = |part: &str| {
         HubName::parse(part).is_some() && !part.starts_with("runs/") && !hub::is_data_file(part)
     };
-    if text.starts_with(['.', '/']) || !text.split('+').any(is_repository) || !files::exists(name) {
+    if !text.split('+').any(is_repository) || !files::exists(name) {
         return Ok(());
     }
     let reason = format!(

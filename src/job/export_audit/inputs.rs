@@ -163,8 +163,7 @@ impl<'a> InputSearch<'a> {
         if run.dataset_weights != [1] {
             report.fact("mixture", format!("weights {:?}", run.dataset_weights));
         }
-        let parent = self.parent.as_ref().map(Model::dims);
-        self.audit.check_adapter_fits(&config.model.dims()?, parent, report);
+        self.audit.check_adapter_fits(&config.model.dims()?, self.parent.as_ref(), report);
         let shape = |model: &Model| -> Result<_, Error> {
             Ok(ParentShape { dims: *model.dims(), context: context_length(&model.checkpoint)? })
         };

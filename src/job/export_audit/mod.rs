@@ -190,12 +190,15 @@ impl ExportAudit {
 
     /// Loaders apply an adapter to the base model that it names, with that model's settings. That
     /// gives the trained `model` only if this is its `parent` with a new adapter, and nothing else.
-    fn check_adapter_fits(&self, model: &Dims, parent: Option<&Dims>, report: &mut AuditReport) {
-        // Where gradients are cut matters only in training.
-        let fits =
-            |parent: &Dims| Dims { cut_every: parent.cut_every, ..model.without_lora() } == *parent;
+    /// A run cannot be that parent: loaders cannot read it, and its files can rename the base.
+    fn check_adapter_fits(&self, model: &Dims, parent: Option<&Model>, report: &mut AuditReport) {
+        let fits = |parent: &Model| {
+            // Where gradients are cut matters only in training.
+            let base = Dims { cut_every: parent.dims().cut_every, ..model.without_lora() };
+            parent.is_hugging_face() && base == *parent.dims()
+        };
         if self.manifest.export == ExportFormat::Adapter && !parent.is_some_and(fits) {
-            let why = "its run has continued another adapter, or changed a setting of its parent";
+            let why = "it is not the only change to a whole Hugging Face model";
             report.not_checked(LOADED_MODEL, why, None);
         }
     }
@@ -302,7 +305,7 @@ pub(super) fn create_scratch() -> Result<ConvertedRun, files::Error> {
 }
 
 const FILES: &str = "the files";
-const LOADED_MODEL: &str = "the model that loaders make of this adapter";
+pub(super) const LOADED_MODEL: &str = "the model that loaders make of this adapter";
 const PRIVATE: &str = "its steps were private, and nobody can replay them without their data and \
                        their noise";
 const ONE_FILE: &str = "This covers one file. llama.cpp also reads those beside it, if it is given \
