@@ -233,6 +233,14 @@ fn an_adapter_that_loaders_would_compute_differently_does_not_pass() {
     run(dir, "export norm-adapter merged").ok();
     run(dir, "audit merged --from norm-adapter").exited(2);
     run(dir, "audit merged --from base+norm-adapter").ok();
+
+    run(dir, &format!("train text.txt --from base --lora 2 --out runs/plain {SHORT}")).ok();
+    run(dir, "export runs/plain honest --format adapter").ok();
+    run(dir, "audit honest --data text.txt --from base").ok();
+    for file in ["adapter_config.json", "adapter_model.safetensors"] {
+        fs::copy(dir.join("honest").join(file), dir.join("base").join(file)).unwrap();
+    }
+    run(dir, "audit honest --data text.txt --from base").exited(2);
 }
 
 #[test]

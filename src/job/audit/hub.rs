@@ -19,10 +19,13 @@ pub(super) fn check_is_unambiguous(flag: &str, name: &Path) -> Result<(), Error>
     if !text.split('+').any(is_repository) || !files::exists(name) {
         return Ok(());
     }
+    let remedy = match text.contains('+') {
+        true => "rename it".to_owned(),
+        false => format!("write {}", quote(Path::new(".").join(name))),
+    };
     let reason = format!(
         "{text} is a path here, and may also be a name on the Hub. If the path is your own, \
-         write {}; for the Hub, audit in another directory",
-        quote(Path::new(".").join(name))
+         {remedy}; for the Hub, audit in another directory"
     );
     Err(Error::invalid(flag, reason))
 }

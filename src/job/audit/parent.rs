@@ -58,6 +58,17 @@ pub(crate) fn find_parent(
     }
 }
 
+/// Reports if loaders would not take the parent `name` as it was audited, when an adapter names it
+/// as its base. PEFT applies an adapter that lies beside the weights, and this program does not.
+pub(crate) fn check_loads_as_base(name: &Path, report: &mut AuditReport) -> Result<(), Error> {
+    if let ModelSource::HuggingFace(files) = ModelSource::resolve(name)?
+        && files.base.listing()?.has_unused_adapter()
+    {
+        report.not_checked(LOADED_MODEL, "its base has another adapter beside its weights", None);
+    }
+    Ok(())
+}
+
 /// An existing path wins over a name on the Hub, and may have come with the export.
 fn check_is_no_path(name: PathBuf) -> Result<PathBuf, Error> {
     let has_path = name.to_string_lossy().split('+').any(|part| files::exists(part.as_ref()));
@@ -70,6 +81,8 @@ fn hides_hub(name: &Path) -> Error {
     Error::invalid("--from", reason)
 }
 
+/// The claim that PEFT and transformers compute the replayed model from an adapter and its base.
+pub(crate) const LOADED_MODEL: &str = "the model that loaders make of this adapter";
 const PARENT: &str = "the parent";
 const NEEDS_OWN_AUDIT: &str = "The parent is taken as it is. If it is the author's own run or \
                                model, it needs an audit of its own.";

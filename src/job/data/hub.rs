@@ -91,7 +91,7 @@ pub(super) fn download_sample(
     if rows.is_none() && paths.len() < all_files {
         tracing::warn!(
             "the first {} of the {all_files} files of {name} have less text than their sizes \
-             suggest, so the run may read some twice; `prepare` with more --tokens takes more files",
+             suggest, so the run may repeat it; `prepare` with more --tokens takes more files",
             paths.len()
         );
     }

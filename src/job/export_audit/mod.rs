@@ -22,7 +22,7 @@ use neuroshard_train::train::provenance::{
 };
 
 use self::inputs::InputSearch;
-use super::audit::find_parent;
+use super::audit::{LOADED_MODEL, find_parent};
 use super::inspect::FoundExport;
 use super::model::ConvertedRun;
 use super::run_audit::describe_steps;
@@ -305,7 +305,6 @@ pub(super) fn create_scratch() -> Result<ConvertedRun, files::Error> {
 }
 
 const FILES: &str = "the files";
-pub(super) const LOADED_MODEL: &str = "the model that loaders make of this adapter";
 const PRIVATE: &str = "its steps were private, and nobody can replay them without their data and \
                        their noise";
 const ONE_FILE: &str = "This covers one file. llama.cpp also reads those beside it, if it is given \

@@ -15,8 +15,10 @@ use neuroshard_train::train::provenance::CARD_FILE;
 use super::archive::check_file;
 use super::export::ArchivedExport;
 use crate::hub::HubName;
-use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
-use crate::job::export_audit::{LOADED_MODEL, create_scratch};
+use crate::job::audit::{
+    ClaimedDataset, LOADED_MODEL, check_datasets, check_loads_as_base, find_parent, report_reading,
+};
+use crate::job::export_audit::create_scratch;
 use crate::job::federation::agreed::{InitialModel, ModelWork, model_files, with_local_data};
 use crate::job::federation::error::FederationError;
 use crate::job::federation::founding::Predecessor;
@@ -154,10 +156,12 @@ impl ArchivedExport<'_> {
             check_bundle(history, id)?;
         }
         let Some(name) = find_parent(named, None, report)? else { return Ok(None) };
-        // Otherwise the adapter has only the last part of a path, and loaders take what is there.
-        let is_on_hub = HubName::from_path(&name).is_some() && !files::exists(&name);
-        if self.export.manifest.export == ExportFormat::Adapter && !is_on_hub {
-            report.not_checked(LOADED_MODEL, "its base model is not one on the Hub", None);
+        if self.export.manifest.export == ExportFormat::Adapter {
+            // Of a local base, the adapter has only the last part of the path.
+            if HubName::from_path(&name).is_none() || files::exists(&name) {
+                report.not_checked(LOADED_MODEL, "its base model is not one on the Hub", None);
+            }
+            check_loads_as_base(&name, report)?;
         }
         let parent = InitialModel::open(&name)?;
         let mut attempt = report.clone();
