@@ -255,6 +255,7 @@ fn files_that_came_with_a_model_stand_for_nothing_else() {
     run(dir, "export tuned hf").ok();
     run(dir, "audit hf --data famous/texts --from ./famous/model").refused(2);
     run(dir, "audit hf --data ./famous/texts --from famous/model").refused(2);
+    run(dir, "audit hf --data ./famous/texts --from famous/model@main").refused(2);
     run(dir, "audit hf --data ./famous/texts --from ./famous/model").ok();
 
     fs::rename(dir.join("text.txt"), dir.join("famous/text")).unwrap();

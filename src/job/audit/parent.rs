@@ -71,7 +71,11 @@ pub(crate) fn check_loads_as_base(name: &Path, report: &mut AuditReport) -> Resu
 
 /// An existing path wins over a name on the Hub, and may have come with the export.
 fn check_is_no_path(name: PathBuf) -> Result<PathBuf, Error> {
-    let has_path = name.to_string_lossy().split('+').any(|part| files::exists(part.as_ref()));
+    // Loaders look for the repository as a path, whatever its revision.
+    let is_path = |part: &str| {
+        [part, part.split('@').next().unwrap_or(part)].iter().any(|it| files::exists(it.as_ref()))
+    };
+    let has_path = name.to_string_lossy().split('+').any(is_path);
     if has_path || files::exists(&name) { Err(hides_hub(&name)) } else { Ok(name) }
 }
 

@@ -219,8 +219,8 @@ impl ExportAudit {
         let Some(name) = base.base_model_name_or_path.as_ref().filter(|_| base != *own) else {
             return Ok(None);
         };
-        let real_path =
-            own.base_model_name_or_path.as_ref().and_then(|it| fs::canonicalize(it).ok());
+        let own_path = own.base_model_name_or_path.as_ref().filter(|_| own.revision.is_none());
+        let real_path = own_path.and_then(|it| fs::canonicalize(it).ok());
         let what = "the base model that loaders will take";
         let shown = abbreviate(name, 200);
         match &base.revision {
