@@ -15,7 +15,9 @@ use crate::lora::run;
 fn audit(dir: &Path, name: &str, arguments: &str, inputs: &str) -> Vec<String> {
     run(dir, &format!("train --out {name} {SHORT} {arguments}")).ok();
     run(dir, &format!("export {name} {name}-hf")).ok();
-    let audited = run(dir, &format!("audit {name}-hf {inputs} --set device.threads=1")).ok();
+    let audited = run(dir, &format!("audit {name}-hf {inputs} --set device.threads=1"));
+    // transformers gives such a model another tokenizer.
+    let audited = audited.exited(if arguments.contains("qkv_bias") { 2 } else { 0 });
     audited.stdout.lines().map(str::to_owned).collect()
 }
 

@@ -158,6 +158,8 @@ fn a_commit_counts_only_in_a_branch_or_tag_of_the_auditors_repository() {
     audit("old", named).shown();
     audit("parent", named).refused(2);
     audit("parent", &format!("--data lab/chats --from lab/tiny@{pull}")).exited(2);
+    audit("parent", &format!("--data lab/chats --from lab/tiny@{pull:.7}")).exited(2);
+    audit("old", &format!("{named} --tokenizer lab/tiny@{pull}")).exited(2);
     audit("data", named).refused(2);
     audit("old", "--data lab/chats").refused(2);
     audit("old", "--data chats.jsonl --from hub/lab/tiny").ok();
@@ -269,4 +271,16 @@ fn files_that_came_with_a_model_stand_for_nothing_else() {
     run(dir, "export r tuned/other.gguf").ok();
     run(dir, "audit tuned").refused(2);
     run(dir, "verify tuned").refused(2);
+}
+
+#[test]
+fn a_tokenizer_that_transformers_would_replace_does_not_pass() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run_in(dir, &train_args(&["biased", "text"], &["model.qkv_bias=true"])).ok();
+    for (export, code) in [("hf", 2), ("model.gguf", 0)] {
+        run(dir, &format!("export biased {export}")).ok();
+        run(dir, &format!("audit {export} --data text.txt --tokenizer model/tokenizer.json"))
+            .exited(code);
+    }
 }

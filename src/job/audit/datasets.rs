@@ -8,9 +8,10 @@ use neuroshard_base::files;
 use neuroshard_base::units::format_number;
 use neuroshard_data::{ChatTemplate, Corpus, DataError, InputEntry, Manifest, Preparation, Recipe};
 
-use super::hub::check_is_unambiguous;
+use super::hub::{check_is_unambiguous, pin_commit};
 use super::text::NamedText;
 use super::{AuditReport, NamedInputs, changed_values};
+use crate::hub::{HubName, RepositoryKind};
 use crate::job::data::{find_tokenizer, names, show_progress};
 use crate::job::{Error, TOKENIZER_FILE};
 
@@ -49,6 +50,9 @@ pub(crate) fn check_datasets(
     }
     if let Some(name) = &named.tokenizer {
         check_is_unambiguous("--tokenizer", name)?;
+        if let Some(name) = HubName::from_path(name).filter(|_| !files::exists(name)) {
+            pin_commit(RepositoryKind::Model, &name, &[], "the tokenizer's repository", report);
+        }
         let source = TokenizerSource::Named(name.clone());
         tokenizers.push(TokenizerFile { path: find_tokenizer(name)?, source });
     }

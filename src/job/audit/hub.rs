@@ -34,7 +34,7 @@ pub(super) fn check_is_unambiguous(flag: &str, name: &Path) -> Result<(), Error>
 /// it to the inputs as `what`.
 ///
 /// A commit counts as named only if it is the owner's. That also holds for one that the auditor has
-/// typed, which was probably copied from the model card. Any other revision is taken as it is.
+/// typed, which was probably copied from the model card. A branch or a tag is taken as it is.
 pub(super) fn pin_commit(
     kind: RepositoryKind,
     name: &HubName,
@@ -49,7 +49,13 @@ pub(super) fn pin_commit(
         false => claimed.iter().find(is_same).and_then(HubName::commit),
     };
     let Some(commit) = commit else {
-        report.named(format!("{what} {name}, on the Hub"));
+        let revision = name.revision();
+        if revision.starts_with("refs/pr/") || revision.bytes().all(|it| it.is_ascii_hexdigit()) {
+            let what = format!("{what} {name}, which anybody may have made");
+            report.on_authors_word(what, "a branch, a tag or a whole commit as the revision");
+        } else {
+            report.named(format!("{what} {name}, on the Hub"));
+        }
         return name.clone();
     };
     let pinned = name.at_commit(commit);

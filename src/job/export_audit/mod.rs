@@ -14,12 +14,14 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::{Diagnose, OtherVersion};
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
+use neuroshard_data::TOKENIZER_CONFIG;
 use neuroshard_train::checkpoint::ARITHMETIC;
 use neuroshard_train::export::{BaseModelName, DEFAULT_FILE_BYTES};
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::provenance::{
     ExportLocation, ExportManifest, Lineage, ModelOrigin, RunOrigin,
 };
+use serde_json::Value;
 
 use self::inputs::InputSearch;
 use super::audit::{LOADED_MODEL, find_parent};
@@ -255,6 +257,10 @@ impl ExportAudit {
         let origin = claimed.origin.clone();
         write(&out, ExportManifest::new(claimed.export, claimed.profile, origin, lineage))?;
         let derived = ExportLocation::new(&out).read_manifest()?;
+        if has_replaced_tokenizer(&out) {
+            let why = "with qkv_bias, it follows Qwen's rules instead of tokenizer.json's";
+            report.not_checked("how transformers splits text", why, None);
+        }
         for (name, file) in &derived.files {
             if claimed.files.get(name) != Some(file) {
                 report.different(FILES, format!("{name} is not what the replay gives"));
@@ -271,6 +277,17 @@ impl ExportAudit {
         }
         Ok(())
     }
+}
+
+/// Whether the export in `dir` is a Qwen 2 with another tokenizer than Qwen's. `AutoTokenizer` goes
+/// by the model's type then, and ignores the tokenizer's own class.
+fn has_replaced_tokenizer(dir: &Path) -> bool {
+    let read = |file: &str, key: &str| {
+        let settings: Value = serde_json::from_slice(&fs::read(dir.join(file)).ok()?).ok()?;
+        settings[key].as_str().map(str::to_owned)
+    };
+    read("config.json", "model_type").is_some_and(|it| it == "qwen2")
+        && !read(TOKENIZER_CONFIG, "tokenizer_class").is_some_and(|it| it.starts_with("Qwen2"))
 }
 
 /// The author's choices in writing the files.
