@@ -239,6 +239,10 @@ fn an_adapter_that_loaders_would_compute_differently_does_not_pass() {
     run(dir, &format!("train text.txt --from base --lora 2 --out runs/plain {SHORT}")).ok();
     run(dir, "export runs/plain honest --format adapter").ok();
     run(dir, "audit honest --data text.txt --from base").ok();
+    for adapter in ["honest", "base+honest"] {
+        run(dir, &format!("audit honest --data text.txt --from base --tokenizer {adapter}"))
+            .exited(2);
+    }
     for file in ["adapter_config.json", "adapter_model.safetensors"] {
         fs::copy(dir.join("honest").join(file), dir.join("base").join(file)).unwrap();
     }

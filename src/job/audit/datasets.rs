@@ -13,6 +13,7 @@ use super::text::NamedText;
 use super::{AuditReport, NamedInputs, changed_values};
 use crate::hub::{HubName, RepositoryKind};
 use crate::job::data::{find_tokenizer, names, show_progress};
+use crate::job::model::ModelSource;
 use crate::job::{Error, TOKENIZER_FILE};
 
 /// A dataset as its author describes it.
@@ -52,6 +53,13 @@ pub(crate) fn check_datasets(
         check_is_unambiguous("--tokenizer", name)?;
         if let Some(name) = HubName::from_path(name).filter(|_| !files::exists(name)) {
             pin_commit(RepositoryKind::Model, &name, &[], "the tokenizer's repository", report);
+        }
+        // Its tokenizer may be that of a base model which the auditor has not named.
+        if let Ok(ModelSource::HuggingFace(files)) = ModelSource::resolve(name)
+            && files.adapter.is_some()
+        {
+            let reason = "this is an adapter; name a whole model, or a tokenizer.json";
+            return Err(Error::invalid("--tokenizer", reason));
         }
         let source = TokenizerSource::Named(name.clone());
         tokenizers.push(TokenizerFile { path: find_tokenizer(name)?, source });
