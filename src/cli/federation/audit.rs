@@ -1,9 +1,10 @@
 //! `neuroshard audit` of a member or an archive: replays spans of a federation, offline.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use neuroshard_base::files::ScratchDir;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_protocol::{Seat, Seats};
@@ -51,7 +52,9 @@ pub fn run(
         RunConfig::load_over("the federation", &federation, |_| true, None, &args.overrides)?;
     on_ranks(args, out, |rank, out| {
         let notice = rank.is_rank_zero().then(|| SlowNotice::new("reading the archive"));
-        let archive = rank.on_rank_zero(|| args.read(&history, &genesis))?;
+        // A node's database is exported only once: a crafted one can give another chain each time.
+        let scratch = ScratchDir::create()?;
+        let (archive, chain) = rank.on_rank_zero(|| args.read(&history, &genesis, &scratch))?;
         drop(notice);
         let report = match export {
             Some(export) => rank.on_rank_zero(|| export.start_report())?,
@@ -72,7 +75,7 @@ pub fn run(
         audit.report_archive(&trusted);
         audit.printer.update(&audit.report, out)?;
         let spans = match export {
-            Some(export) => audit.compare_export(export, rank)?,
+            Some(export) => audit.compare_export(export, &chain, rank)?,
             None => Some(rank.agree(args.matching(&archive, &genesis))?),
         };
         match spans {
@@ -91,12 +94,19 @@ impl Args {
         self.sample == Some(0)
     }
 
-    fn read(&self, history: &History, genesis: &Genesis) -> Result<Archive, job::Error> {
-        let chain = Some(self.path.join(CHAIN_FILE)).filter(|file| file.is_file());
-        if chain.is_some() || History::is_in(&self.path) {
-            return Archive::read(history, genesis, chain.as_deref());
+    /// Returns the archive, and the file of its chain, if it has one.
+    fn read(
+        &self,
+        history: &History,
+        genesis: &Genesis,
+        scratch: &ScratchDir,
+    ) -> Result<(Archive, PathBuf), job::Error> {
+        let own = self.path.join(CHAIN_FILE);
+        if own.is_file() || History::is_in(&self.path) {
+            return Ok((Archive::read(history, genesis, own.is_file().then_some(&own))?, own));
         }
-        Archive::read_from_node(&self.path, genesis)
+        let exported = scratch.path().join(CHAIN_FILE);
+        Ok((Archive::read_from_node(&self.path, genesis, &exported)?, exported))
     }
 
     /// The spans that `--member` and `--at` select.
@@ -204,6 +214,7 @@ impl Audit<'_> {
     fn compare_export(
         &mut self,
         export: &ExportAudit,
+        chain: &Path,
         rank: &Rank,
     ) -> Result<Option<Vec<ArchivedSpan>>, Failure> {
         let ModelOrigin::Federation(origin) = &export.manifest.origin else {
@@ -212,7 +223,8 @@ impl Audit<'_> {
         let Self { args, history, archive, .. } = *self;
         let genesis = &Genesis { data: self.config.data.clone(), ..self.genesis.clone() };
         let (named, dir) = (&args.named_inputs(), &args.path);
-        let archived = ArchivedExport { export, origin, named, dir, genesis, history, archive };
+        let archived =
+            ArchivedExport { export, origin, named, dir, genesis, history, archive, chain };
         let _notice = rank.is_rank_zero().then(|| SlowNotice::new("computing the export again"));
         let mut report = self.report.clone();
         let spans;

@@ -33,8 +33,6 @@ pub(crate) struct ModelWork {
     /// The bundle of the genesis file's dataset, and the hash of its tokens.
     first_bundle: Option<BlobRef>,
     first_dataset: Option<Hash>,
-    /// The root of the last ledger, if the blocks begin at the genesis.
-    pub root: Option<Hash>,
     /// The first round that closes in the chain.
     first_round: u64,
     /// The last block that has anything about these rounds.
@@ -72,17 +70,17 @@ pub(crate) struct CountedUpdate {
 impl ModelWork {
     /// Applies the blocks of the member or the archive in `dir`. It checks no certificates.
     pub fn read(dir: &Path, genesis: &Genesis, end: u64) -> Result<Self, Error> {
-        Self::read_until(dir, genesis, end, u64::MAX)
-    }
-
-    /// Like [`Self::read`], without the blocks after `height`.
-    pub fn read_until(dir: &Path, genesis: &Genesis, end: u64, height: u64) -> Result<Self, Error> {
         let scratch = ScratchDir::create()?;
         let mut path = dir.join(CHAIN_FILE);
         if !path.is_file() {
             path = scratch.path().join(CHAIN_FILE);
             node::export_chain(dir, &genesis.to_toml(), &path)?;
         }
+        Self::read_chain(&path, genesis, end)
+    }
+
+    /// Like [`Self::read`], from the file of an exported chain.
+    pub fn read_chain(path: &Path, genesis: &Genesis, end: u64) -> Result<Self, Error> {
         let federation = &genesis.federation;
         let mut work = Self {
             end,
@@ -91,7 +89,7 @@ impl ModelWork {
             first_dataset: federation.dataset,
             ..Self::default()
         };
-        if work.follow(&path, genesis, height).map_err(FederationError::from)? < end {
+        if work.follow(path, genesis).map_err(FederationError::from)? < end {
             let reason = format!("it ends before round {end}; export a longer one");
             return Err(Error::invalid("the chain", reason));
         }
@@ -111,21 +109,18 @@ impl ModelWork {
     }
 
     /// Returns the open round at the end of the chain.
-    fn follow(&mut self, path: &Path, genesis: &Genesis, height: u64) -> Result<u64, ChainError> {
+    fn follow(&mut self, path: &Path, genesis: &Genesis) -> Result<u64, ChainError> {
         let mut chain = ChainFile::open(path)?;
         let mut ledger = chain.base.clone();
         self.first_round = ledger.open_round();
         self.height = ledger.height();
         self.convictions.extend(ledger.convictions().recent().iter().map(|it| (self.height, *it)));
-        while ledger.height() < height
-            && let Some((block, _)) = chain.next_block()?
-        {
+        while let Some((block, _)) = chain.next_block()? {
             let (next, events) = ledger.apply(&block)?;
             self.add_amendments(&events, &block, &ledger, genesis);
             ledger = next;
             self.add_block(&events, &ledger);
         }
-        self.root = (chain.base.height() == 0).then(|| ledger.root());
         Ok(ledger.open_round())
     }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files::{self, ScratchDir};
+use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, WEIGHTS_FILE};
 use neuroshard_node::node::{self, ChainFile, NodeStatus};
@@ -93,14 +93,13 @@ impl Archive {
         self.gaps.is_empty() && self.chain.is_none_or(|chain| chain.later_records == 0)
     }
 
-    /// Reads the history of the node in `dir`, and compares it with that node's chain.
-    pub fn read_from_node(dir: &Path, genesis: &Genesis) -> Result<Self, Error> {
+    /// Exports the chain of the node in `dir` to the file `chain`, and compares that node's history
+    /// with it.
+    pub fn read_from_node(dir: &Path, genesis: &Genesis, chain: &Path) -> Result<Self, Error> {
         let history = &node_history(dir);
         // A running node closes further rounds after the export, which hide nothing.
         let earlier = history.rounds()?;
-        let scratch = ScratchDir::create()?;
-        let chain = scratch.path().join("chain");
-        node::export_chain(dir, &genesis.to_toml(), &chain).map_err(|error| {
+        node::export_chain(dir, &genesis.to_toml(), chain).map_err(|error| {
             let reason = format!(
                 "the node's own cannot be read ({error}); copy another member's export to {}",
                 dir.join(CHAIN_FILE).display()
@@ -108,7 +107,7 @@ impl Archive {
             Error::invalid("the chain", reason)
         })?;
         Self::await_last_round(dir, history);
-        let mut archive = Self::read(history, genesis, Some(&chain))?;
+        let mut archive = Self::read(history, genesis, Some(chain))?;
         if let Some(chain) = &mut archive.chain {
             chain.later_records = earlier.iter().filter(|n| **n >= chain.closed).count() as u64;
         }

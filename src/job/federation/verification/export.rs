@@ -32,6 +32,8 @@ pub struct ArchivedExport<'a> {
     /// With [`History::only_updates`].
     pub history: &'a History,
     pub archive: &'a Archive,
+    /// The file with which `archive` has been compared.
+    pub chain: &'a Path,
 }
 
 impl ArchivedExport<'_> {
@@ -58,7 +60,7 @@ impl ArchivedExport<'_> {
         if let Some(rounds) = self.repeat_outer_steps(&work, report)? {
             self.compare_files(rounds, &work, report)?;
         }
-        Ok((!report.has_difference()).then(|| self.spans_in(&work)))
+        (!report.has_difference()).then(|| self.spans_in(&work)).transpose()
     }
 
     /// The mixture from which the export has its chat template.
@@ -80,14 +82,7 @@ impl ArchivedExport<'_> {
             );
             return Err(Error::invalid("--data", reason));
         }
-        // A crafted database can give another chain each time that it is opened.
-        let verified = self.archive.chain;
-        let height = verified.map_or(0, |chain| chain.height);
-        let work = ModelWork::read_until(self.dir, self.genesis, rounds, height)?;
-        if work.root != verified.map(|chain| chain.root) {
-            return Err(Error::invalid("the chain", "it has changed since it was verified"));
-        }
-        Ok(work)
+        ModelWork::read_chain(self.chain, self.genesis, rounds)
     }
 
     fn check_claims(&self, work: &ModelWork, report: &mut AuditReport) {
@@ -188,16 +183,18 @@ impl ArchivedExport<'_> {
         })
     }
 
-    fn spans_in(&self, work: &ModelWork) -> Vec<ArchivedSpan> {
+    fn spans_in(&self, work: &ModelWork) -> Result<Vec<ArchivedSpan>, Error> {
         let empty = |span: &ArchivedSpan| (span.id, ArchivedSpan { end: 0, batches: 0, ..*span });
         let mut spans = BTreeMap::from_iter(self.archive.spans.iter().map(empty));
         for update in work.updates() {
-            if let Some(span) = spans.get_mut(&update.span) {
-                span.end = update.round + 1;
-                span.batches = span.batches.saturating_add(update.batches);
-            }
+            let Some(span) = spans.get_mut(&update.span) else {
+                let reason = format!("it lacks the record of round {}", update.round);
+                return Err(Error::invalid("the archive", reason));
+            };
+            span.end = update.round + 1;
+            span.batches = span.batches.saturating_add(update.batches);
         }
-        spans.into_values().filter(|span| span.end > 0).collect()
+        Ok(spans.into_values().filter(|span| span.end > 0).collect())
     }
 }
 
