@@ -60,3 +60,21 @@ fn a_new_federation_names_the_devices_that_can_join() {
         shell(script, &[temp.path().to_str().unwrap(), set]).shown();
     }
 }
+
+/// A change of this hash invalidates every row of the table of hardware.
+#[test]
+fn the_readme_s_command_gives_its_hash_on_any_cpu() {
+    let readme = include_str!("../../README.md");
+    let mut lines = readme.lines().skip_while(|line| !line.contains("--out runs/bits"));
+    let command = lines.next().unwrap().strip_prefix("$ neuroshard ").unwrap();
+    let result = lines.next().unwrap();
+    let hash = result.strip_prefix("state hash").unwrap().trim();
+    let table = include_str!("../../docs/evidence/what-has-been-tested.md");
+    assert!(hash.len() == 64 && table.contains(command) && table.contains(hash));
+    for machine in ["", "--set device.level=portable --set device.threads=1", "--ranks 2"] {
+        let temp = tempfile::tempdir().unwrap();
+        let words = command.split(' ').chain(machine.split_whitespace());
+        let printed = run_in(temp.path(), &Vec::from_iter(words)).ok().stdout;
+        assert!(printed.contains(result), "{machine}: {printed}");
+    }
+}

@@ -162,7 +162,7 @@ pub fn hostile_text() -> String {
 /// A page on which every string is hostile, except for the answers' own words.
 pub fn hostile() -> Page {
     let evil = hostile_text;
-    let mut page = Page { title: evil(), summary: evil(), ..federation(4, 22) };
+    let mut page = Page { title: evil(), summary: evil(), reader: evil(), ..federation(4, 22) };
     let link = |path: &str| PageLink::Relative { text: evil(), path: path.into() };
     let fraud = FraudBanner {
         headline: evil(),

@@ -54,6 +54,7 @@ const PYTHON_CLIENTS: &[&str] = &[
     "trl==1.21.0",
     // For reference/replay.py, whose other packages come with transformers.
     "blake3==1.*",
+    "wandb==0.32.*",
 ];
 const CUTLASS_WHEEL: &str = "nvidia-cutlass==4.2.0.0";
 const TRITON_WHEELS: &[&str] = &["triton==3.9.0", "numpy==2.*"];

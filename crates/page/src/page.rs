@@ -11,6 +11,8 @@ pub struct Page {
     pub title: String,
     /// One sentence, such as "Three members are training a model with 354k parameters."
     pub summary: String,
+    /// What follows it on a page, such as "You are anna." An SVG file is for others, and omits it.
+    pub reader: String,
     /// When these contents were current, as Unix time.
     pub time: u64,
     /// Whether the page keeps itself up to date.

@@ -24,6 +24,7 @@ pub const PEFT_CHECK: &[&str] = &["clients-python", "tests/clients/peft_check.py
 pub const LM_EVAL_CHECK: &[&str] = &["clients-python", "tests/clients/lm_eval_check.py"];
 pub const STRUCTURED_CHECK: &[&str] = &["clients-python", "tests/clients/structured_check.py"];
 pub const REPLAY_CHECK: &[&str] = &["clients-python", "tests/clients/replay_check.py"];
+pub const WANDB_CHECK: &[&str] = &["clients-python", "tests/clients/wandb_check.py"];
 pub const GGUF_CHECK: &[&str] = &["python3", "tests/clients/gguf_check.py"];
 pub const GPU_CHECK: &[&str] =
     &["scripts/gpu_check.sh", "--dry-run", "--out", "target/gpu-check", "--minutes", "10"];

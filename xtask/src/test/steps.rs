@@ -78,6 +78,8 @@ pub static STEPS: &[Step] = &[
         .needs(&["python-clients"]),
     Step::command("structured", "reasoning, tool calls and schemas", actions::STRUCTURED_CHECK)
         .needs(&["python-clients", "llama-cpp"]),
+    Step::command("wandb", "a run's metrics in Weights & Biases", actions::WANDB_CHECK)
+        .needs(&["python-clients"]),
     Step::command("gguf", "GGUF exports in llama.cpp", actions::GGUF_CHECK).needs(&["llama-cpp"]),
     Step::command("pages", "every kind of page in a browser", &["scripts/checks/pages.sh"])
         .uses(&["chromium", "librsvg"]),

@@ -53,7 +53,11 @@ impl<'a> Curves<'a> {
             entries.push((gap_mark(50.0, 50.0), "no finite value".into()));
         }
         for ((name, _), number) in self.chart.vertical_lines.iter().zip(1..=MAX_EVENTS) {
-            let key = format!("<text x=\"8\" y=\"13\" text-anchor=\"middle\">{number}</text>");
+            let key = format!(
+                "<line class=\"event\" x1=\"4\" x2=\"4\" y2=\"16\"/>\
+                 <text x=\"8\" y=\"13\">{}</text>",
+                self.event_label(number)
+            );
             entries.push((key, text::line(name, SHORT)));
         }
         entries
@@ -80,7 +84,7 @@ impl<'a> Curves<'a> {
                 out,
                 "<line class=\"event\" x1=\"{x:.1}%\" x2=\"{x:.1}%\" y2=\"100%\"/>\
                  <text x=\"{x:.1}%\" dx=\"4\" y=\"{y}\">{}</text>",
-                index + 1
+                self.event_label(index + 1)
             );
         }
         // The first line is the most important one, so it is drawn last.
@@ -160,6 +164,11 @@ impl<'a> Curves<'a> {
             );
         }
         out
+    }
+
+    /// A number tells the vertical lines apart, if there are several.
+    fn event_label(&self, number: usize) -> String {
+        if self.chart.vertical_lines.len() > 1 { number.to_string() } else { String::new() }
     }
 
     fn value_label(&self, value: f64) -> String {

@@ -63,7 +63,7 @@ impl<'a> Figure<'a> {
     /// Draws the numbers of the x axis.
     fn draw_ticks(&self) -> String {
         // A single round is numbered under the middle of its cell.
-        let has_cells = self.grid.as_ref().is_some_and(|grid| grid.latest.is_none());
+        let has_cells = self.grid.as_ref().is_some_and(|grid| grid.overview.rounds_each == 1);
         let offset = if has_cells { 0.5 } else { 0.0 };
         let mut out = String::new();
         for (index, tick) in self.x.ticks(6).into_iter().enumerate() {
@@ -105,22 +105,21 @@ impl<'a> MemberGrid<'a> {
     }
 
     fn legend(&self) -> Vec<LegendEntry> {
-        let has_bars = self.latest.is_some() || self.density == Density::Dense;
+        let has_bars = self.overview.rounds_each > 1 || self.density == Density::Dense;
         let entry = |kind: &Kind| {
             let is_striped = has_bars && kind.cell == RoundCell::DownWeighted;
             (kind.key(), kind.meaning.to_owned() + if is_striped { " (striped)" } else { "" })
         };
-        KINDS.iter().map(entry).collect()
+        let rows = || self.rows.iter().chain(&self.folded);
+        let occurs = |kind: &&Kind| rows().any(|row| row.cells.contains(&kind.cell));
+        KINDS.iter().filter(occurs).map(entry).collect()
     }
 
     /// Says how many rounds a column holds, if that is more than one.
     fn note(&self) -> Option<String> {
-        let latest = self.latest?.count;
         let each = format_count(self.overview.rounds_each);
-        Some(format!(
-            "Each column holds {each} rounds, stacked by their shares. The last {latest} rounds \
-             are repeated on the right."
-        ))
+        let note = format!("Each column holds {each} rounds, stacked by their shares.");
+        (self.overview.rounds_each > 1).then_some(note)
     }
 }
 

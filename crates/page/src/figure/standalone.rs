@@ -6,7 +6,7 @@ use super::curve::LegendEntry;
 use super::strip::Density;
 use super::{Figure, MemberGrid, STYLE};
 use crate::text::{self, SHORT};
-use crate::{Page, theme};
+use crate::{FraudBanner, Page, theme};
 
 impl Page {
     /// Renders the title, the latest conviction, the loss curve and the picture as an SVG file.
@@ -19,7 +19,7 @@ impl Page {
         }
         if let Some(fraud) = self.frauds.last() {
             canvas.write_line("critical strong", &text::line(&fraud.headline, LINE_CHARS));
-            canvas.write_line("", &text::line(&fraud.detail, LINE_CHARS));
+            canvas.write_evidence(fraud);
         }
         if let Some(figure) = Figure::new(&self.loss, self.picture.as_ref()) {
             canvas.write_figure(&figure, &self.loss.y.label);
@@ -45,17 +45,25 @@ struct Canvas {
 }
 
 impl Canvas {
+    /// Shows how the dispute has narrowed down, if there was one.
+    fn write_evidence(&mut self, fraud: &FraudBanner) {
+        if fraud.narrowing.is_empty() {
+            return self.write_line("", &text::line(&fraud.detail, LINE_CHARS));
+        }
+        self.write_line("", "A replay gave other bits, and the dispute narrowed down to");
+        for (step, depth) in fraud.narrowing.iter().zip(1..=MAX_NARROWING_STEPS) {
+            self.write_text(MARGIN + depth * INDENT, 0, "strong", &text::line(step, SHORT));
+            self.y += LINE_HEIGHT;
+        }
+    }
+
     fn write_figure(&mut self, figure: &Figure<'_>, y_label: &str) {
         let mut height = LOSS_HEIGHT;
-        match &figure.grid {
-            Some(grid) if grid.latest.is_some() => self.plot_width -= LATEST_WIDTH + GAP,
-            Some(_) => {}
-            // Without the names and states of members, the chart has their room.
-            None => {
-                self.left = LEFT / 2;
-                self.plot_width = WIDTH - 2 * self.left;
-                height *= 2;
-            }
+        // Without the names and states of members, the chart has their room.
+        if figure.grid.is_none() {
+            self.left = LEFT / 2;
+            self.plot_width = WIDTH - 2 * self.left;
+            height *= 2;
         }
         if let Some(curves) = &figure.curves {
             self.write_legend(&curves.legend(|name, _| name));
@@ -99,10 +107,6 @@ impl Canvas {
             let baseline = height / 2 + 4;
             self.write_text(MARGIN, baseline, "strong", &text::line(&row.name, NAME_CHARS));
             self.write_part(LEFT, self.plot_width, height, &grid.overview.draw(row, grid.density));
-            if let Some(latest) = grid.latest {
-                let x = LEFT + self.plot_width + GAP;
-                self.write_part(x, LATEST_WIDTH, height, &latest.draw(row, grid.density));
-            }
             let state = text::line(&row.state, STATE_CHARS);
             self.write_text(LEFT + PLOT_WIDTH + GAP, baseline, row.severity.class(), &state);
             self.y += height + 3;
@@ -149,7 +153,9 @@ const MARGIN: usize = 20;
 const GAP: usize = 12;
 const LEFT: usize = 180;
 const PLOT_WIDTH: usize = 610;
-const LATEST_WIDTH: usize = 120;
+const INDENT: usize = 20;
+/// A stage, a cell, an operation and a tile.
+const MAX_NARROWING_STEPS: usize = 4;
 const LOSS_HEIGHT: usize = 160;
 const LINE_HEIGHT: usize = 22;
 /// The characters that fit on a line, left of the picture, and right of it.

@@ -92,7 +92,7 @@ impl Page {
             "<header><h1>{}</h1><p class=\"age\">{age} {}</p><p class=\"summary\">{}</p></header>",
             text::line(&self.title, SHORT),
             time(self.time),
-            text::line(&self.summary, MEDIUM)
+            text::line(format!("{} {}", self.summary, self.reader).trim_end(), MEDIUM)
         );
     }
 }

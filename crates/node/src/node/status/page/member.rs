@@ -59,7 +59,8 @@ impl FederationRecord {
         });
         let disputed = status.audits.open.iter().filter(|audit| !audit.disputes.is_empty());
         Page {
-            summary: format!("{} You are {}.", self.summary(now), self.own_name()),
+            summary: self.summary(now),
+            reader: format!("You are {}.", self.own_name()),
             answers: vec![self.learning(), self.trust(), status.duty(commands, now)],
             picture: Some(self.picture_for(Some(RowOwner::Member(status.seat)), now)),
             sections: vec![
