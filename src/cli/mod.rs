@@ -222,6 +222,7 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Export(args) => export::run(&args, out),
         Command::Doctor(args) => doctor::run(&args, out),
         Command::Launch(args) => launch::run(&args, out),
+        Command::Bench(args) if args.has_verdict() => exit_with_verdict(bench::run(&args, out)),
         Command::Bench(args) => bench::run(&args, out),
         Command::Settings(_) => settings_reference::run(out),
         Command::Key(args) => key::run(&args, out),
@@ -229,15 +230,15 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     }
 }
 
-/// For commands where [`FAILED`] is a verdict: an error must not look like one.
+/// For commands whose exit code is a verdict: an error must look like none. Nor must a reader that
+/// closes the pipe before there is a verdict.
 fn exit_with_verdict(outcome: Result<CommandStatus, Failure>) -> Result<CommandStatus, Failure> {
-    match outcome {
-        Err(error) if !output::is_broken_pipe(&error) => {
+    outcome.or_else(|error| {
+        if !output::is_broken_pipe(&error) {
             print_error(&error, &[]);
-            Ok(CommandStatus::Unusable)
         }
-        other => other,
-    }
+        Ok(CommandStatus::Unusable)
+    })
 }
 
 /// Returns `status` after its report was `printed`. A closed pipe must not hide a verdict.

@@ -26,7 +26,7 @@ fn a_step_is_broken_down_and_compared_with_an_earlier_one() {
     let table = bench(&format!("--quick {SMALL} --against {json}")).ok().stdout;
     assert!(table.contains("time / earlier") && !table.contains("SLOWER"), "{table}");
 
-    let error = bench(&format!("--quick {SMALL} --decode --against {json}")).exited(1).stderr;
+    let error = bench(&format!("--quick {SMALL} --decode --against {json}")).exited(2).stderr;
     assert!(error.contains("of other work"), "{error}");
     report["is_busy"] = true.into();
     fs::write(&json, report.to_string()).unwrap();
@@ -59,7 +59,7 @@ fn invalid_arguments_are_rejected_with_the_valid_choices() {
     refused(&["--set", "numerics.profile=f8"]);
     refused(&["--set", "numerics.profile=bf16"]);
     refused(&["--sweep", "--op", "rope"]);
-    refused(&["--against", "/dev/null"]);
+    bench("--quick --against /dev/null").refused(2);
     refused(&["--json", "/nowhere/at/all"]);
     refused(&["--set", "device.tuning=some.toml"]);
 }

@@ -137,6 +137,23 @@ fn the_card_never_affects_a_verdict() {
     }
 }
 
+/// llama.cpp's server would take the linked directory for a model, with the name of the link.
+#[test]
+fn no_name_makes_a_symlink_to_a_directory_harmless() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run(dir, "export r folder/a.gguf").ok();
+    fs::remove_file(dir.join("folder/a.gguf.README.md")).unwrap();
+    for name in ["a.pdf", "a.gguf.README.md"] {
+        let link = dir.join("folder").join(name);
+        for (target, code) in [("../text.txt", 0), ("../r", 1), ("../later", 1)] {
+            symlink(target, &link).unwrap();
+            run(dir, "verify folder").exited(code);
+            fs::remove_file(&link).unwrap();
+        }
+    }
+}
+
 #[test]
 fn a_gguf_file_is_verified_alone_or_with_its_directory() {
     let _transcript = Transcript::start();

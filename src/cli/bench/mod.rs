@@ -52,7 +52,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = STANDARD_OUTPUT)]
     json: Option<PathBuf>,
     /// Compare each operation with the result that --json wrote to FILE. The exit code is 1 if one
-    /// is slower, and 2 if the machine was busy or has changed.
+    /// is slower, and 2 after an error, or if the machine was busy or has changed.
     #[arg(long, value_name = "FILE", conflicts_with = "check")]
     against: Option<PathBuf>,
     /// Find the fastest launch parameters, and write them to FILE, for the setting device.tuning.
@@ -135,6 +135,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 impl Args {
+    /// Whether the exit code 1 means that a kernel has become slower.
+    pub fn has_verdict(&self) -> bool {
+        self.against.is_some()
+    }
+
     fn effort(&self) -> Effort {
         match self.seconds.or(self.sweep.as_ref().map(|_| SWEEP_SECONDS)) {
             _ if self.quick => Effort::QUICK,

@@ -210,6 +210,13 @@ fn every_file_of_the_archive_is_checked(federation: &Federation) {
     std::os::unix::fs::symlink("/proc/self/fd/99", marker).unwrap();
     assert_eq!(audit_forged(), 2);
 
+    // A reader that leaves early, as `head` does, ends the audit before it has a verdict.
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut audit = program(&["audit", "export", "--data", "archive"]);
+    let status = audit.current_dir(federation.temp.path()).stdout(writer).status().unwrap();
+    assert_eq!(status.code(), Some(2));
+
     // The federation's hash does not cover data.dir, so a mirror could bring its own chat template.
     let mirror = federation.copy("archive", "mirror");
     let manifest = federation.list("archive").into_iter().find(|it| it.ends_with("manifest.json"));

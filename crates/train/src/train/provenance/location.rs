@@ -135,8 +135,11 @@ impl ExportLocation {
             differences
                 .push(format!("{name:?} may have only letters, digits and ._+- in its name"));
         }
-        for name in present.keys().filter(|name| !self.is_harmless(name)) {
-            differences.push(format!("{name:?} is not in the manifest, and a loader may use it"));
+        for (name, path) in &present {
+            if !self.is_harmless(name) || may_link_to_directory(path) {
+                let problem = "is not in the manifest, and a loader may use it";
+                differences.push(format!("{name:?} {problem}"));
+            }
         }
         if differences.len() > MAX_DIFFERENCES {
             let more = differences.split_off(MAX_DIFFERENCES - 1).len();
@@ -168,7 +171,9 @@ impl ExportLocation {
             Scope::Listed(names) => names.iter().map(|it| (it.clone(), dir.join(it))).collect(),
         };
         for path in [self.manifest_path(), self.card_path()] {
-            all.remove(&file_name(&path));
+            if !may_link_to_directory(&path) {
+                all.remove(&file_name(&path));
+            }
         }
         Ok(all)
     }
@@ -192,6 +197,11 @@ fn walk(dir: &Path) -> Result<BTreeMap<String, PathBuf>, Error> {
         }
     }
     Ok(all)
+}
+
+/// Whatever its name, such a symlink could show a loader files that nobody has looked at.
+fn may_link_to_directory(path: &Path) -> bool {
+    path.is_symlink() && !(has_fixed_target(path) && path.is_file())
 }
 
 /// Whether `path` is the same file for every process. A symlink that leads through another one,
