@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
-use neuroshard_data::{Corpus, MAX_PROOF_BYTES, Subset, check_proof};
+use neuroshard_data::{Corpus, MAX_PROOF_BYTES, check_proof};
 
 use super::Verification;
 use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
@@ -68,7 +68,7 @@ pub(super) fn verify_inclusion_proof(
         return Ok(());
     };
     found.add_fact("root", proven.root);
-    let subset = if proven.subset == Subset::Training { "training" } else { "held-out" };
+    let subset = proven.subset.name();
     let length = proven.tokens.len();
     let claim = format!("{subset} sequence {} of {}, {length} tokens", proven.index, proven.count);
     match trusted {

@@ -1,6 +1,7 @@
 //! Opens a prepared dataset.
 
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -9,11 +10,9 @@ use neuroshard_base::files::{RemoteFiles, ScratchDir, Storage};
 use neuroshard_base::shell::quote;
 use rayon::prelude::*;
 
-use crate::preparation::split::Split;
-use crate::storage::documents::mark_documents;
+use crate::preparation::split::{Split, Subset};
 use crate::storage::manifest::{Manifest, shard_path};
 use crate::storage::proof;
-use crate::storage::proof::Subset;
 use crate::storage::shard::{MASKED, Shard, decode_tokens};
 use crate::storage::shard_header::ShardHeader;
 use crate::tokenization::end_token;
@@ -233,19 +232,7 @@ impl Corpus {
     pub fn prove(&self, subset: Subset, index: u64, seq_len: u32) -> Result<Vec<u8>, DataError> {
         let fail =
             |reason: String| DataError::Manifest { path: self.dir.join(Manifest::FILE), reason };
-        let proof = proof::prove(self, subset, index, seq_len)?.ok_or_else(|| {
-            let split = &self.split;
-            let max = split.max_seq_len();
-            if seq_len == 0 || u64::from(seq_len) > max {
-                let path = self.dir.clone();
-                return DataError::SequenceTooLong { path, seq_len: seq_len as usize, max };
-            }
-            let (part, count) = match subset {
-                Subset::Training => ("training", split.num_train(u64::from(seq_len))),
-                Subset::HeldOut => ("held-out", split.num_heldout(u64::from(seq_len))),
-            };
-            DataError::NoSuchSequence { part, index, count }
-        })?;
+        let proof = proof::prove(self, subset, index, seq_len)?;
         // Hashes do not show that the dataset's author kept to the vocabulary.
         proof::check_proof(&proof).map_err(|error| fail(error.to_string()))?;
         Ok(proof)
@@ -264,11 +251,27 @@ impl Corpus {
         &self.split
     }
 
-    /// Like [`Self::read`], and flags the tokens that begin a document.
-    pub(crate) fn read_sequence(&self, start: u64, out: &mut [u32]) -> Result<(), DataError> {
-        self.read(start, out)?;
-        mark_documents(out, self.manifest.separator);
-        Ok(())
+    /// The number of sequences of `seq_len` predictions in `subset`.
+    pub(crate) fn count(&self, subset: Subset, seq_len: usize) -> Result<u64, DataError> {
+        let max = self.split.max_seq_len();
+        if !(1..=max).contains(&(seq_len as u64)) {
+            return Err(DataError::SequenceTooLong { path: self.dir.clone(), seq_len, max });
+        }
+        Ok(self.split.count(subset, seq_len as u64))
+    }
+
+    /// Where the `seq_len + 1` tokens of sequence `index` of `subset` are.
+    pub(crate) fn locate(
+        &self,
+        subset: Subset,
+        index: u64,
+        seq_len: usize,
+    ) -> Result<Range<u64>, DataError> {
+        let count = self.count(subset, seq_len)?;
+        if index >= count {
+            return Err(DataError::NoSuchSequence { part: subset.name(), index, count });
+        }
+        Ok(self.split.sequence(subset, index, seq_len as u64))
     }
 
     /// Copies the tokens starting at `start`, possibly across shards. All must be within the

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::corpus::Corpus;
 use super::mixture::{MixtureSource, WeightedDir, interleave, mixture_hash, open_sources};
 use super::permutation::Permutation;
-use crate::{Batch, DataError, Manifest, Tokenizer};
+use crate::storage::documents::mark_documents;
+use crate::{Batch, DataError, Manifest, Subset, Tokenizer};
 
 /// `[data]`: the training dataset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -145,64 +146,22 @@ impl Dataset {
 
     /// Number of training sequences with `seq_len` predictions.
     pub fn num_train_sequences(&self, seq_len: usize) -> Result<u64, DataError> {
-        self.check(seq_len)?;
-        Ok(match &self.source {
-            Source::Prepared(corpus) => corpus.split().num_train(seq_len as u64),
-            Source::Mixture(all) => {
-                return all.iter().map(|it| it.dataset.num_train_sequences(seq_len)).sum();
-            }
-        })
+        self.count(Subset::Training, seq_len)
     }
 
     /// Number of held-out sequences with `seq_len` predictions.
     pub fn num_heldout(&self, seq_len: usize) -> Result<u64, DataError> {
-        self.check(seq_len)?;
-        Ok(match &self.source {
-            Source::Prepared(corpus) => corpus.split().num_heldout(seq_len as u64),
-            Source::Mixture(all) => {
-                return all.iter().map(|it| it.dataset.num_heldout(seq_len)).sum();
-            }
-        })
+        self.count(Subset::HeldOut, seq_len)
     }
 
     /// Training sequence `index`: `seq_len + 1` tokens with their flags ([`crate::token_id`]).
     pub fn train_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
-        let count = self.num_train_sequences(seq_len)?;
-        if index >= count {
-            return Err(DataError::NoSuchSequence { part: "training", index, count });
-        }
-        let mut tokens = vec![0; seq_len + 1];
-        match &self.source {
-            Source::Prepared(corpus) => {
-                let start = corpus.split().train_start(index, seq_len as u64);
-                corpus.read_sequence(start, &mut tokens)?;
-            }
-            Source::Mixture(sources) => {
-                let (dataset, index) = find(sources, index, |it| it.num_train_sequences(seq_len))?;
-                return dataset.train_sequence(index, seq_len);
-            }
-        }
-        Ok(tokens)
+        self.sequence(Subset::Training, index, seq_len)
     }
 
     /// Held-out sequence `index`: `seq_len + 1` tokens with their flags ([`crate::token_id`]).
     pub fn heldout_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
-        let count = self.num_heldout(seq_len)?;
-        if index >= count {
-            return Err(DataError::NoSuchSequence { part: "held-out", index, count });
-        }
-        let mut tokens = vec![0; seq_len + 1];
-        match &self.source {
-            Source::Prepared(corpus) => {
-                let start = corpus.split().heldout_start(index, seq_len as u64);
-                corpus.read_sequence(start, &mut tokens)?;
-            }
-            Source::Mixture(sources) => {
-                let (dataset, index) = find(sources, index, |it| it.num_heldout(seq_len))?;
-                return dataset.heldout_sequence(index, seq_len);
-            }
-        }
-        Ok(tokens)
+        self.sequence(Subset::HeldOut, index, seq_len)
     }
 
     /// The tokens that end a completion: that of a chat's turn, if any, then that of a document.
@@ -214,44 +173,34 @@ impl Dataset {
         end_of_turn.filter(|&token| token != end).into_iter().chain([end]).collect()
     }
 
-    fn check(&self, seq_len: usize) -> Result<(), DataError> {
+    fn count(&self, subset: Subset, seq_len: usize) -> Result<u64, DataError> {
         if !(1..=MAX_SEQ_LEN).contains(&seq_len) {
             let key = "seq_len";
             let value = seq_len as u64;
             return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" });
         }
-        match &self.source {
-            Source::Prepared(corpus) if seq_len as u64 > corpus.split().max_seq_len() => {
-                Err(DataError::SequenceTooLong {
-                    path: corpus.dir().to_path_buf(),
-                    seq_len,
-                    max: corpus.split().max_seq_len(),
-                })
+        self.corpora().map(|corpus| corpus.count(subset, seq_len)).sum()
+    }
+
+    fn sequence(&self, subset: Subset, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
+        let count = self.count(subset, seq_len)?;
+        let mut first = 0;
+        for corpus in self.corpora() {
+            let end = first + corpus.count(subset, seq_len)?;
+            if index < end {
+                let mut tokens = vec![0; seq_len + 1];
+                corpus.read(corpus.locate(subset, index - first, seq_len)?.start, &mut tokens)?;
+                mark_documents(&mut tokens, corpus.manifest().separator);
+                return Ok(tokens);
             }
-            _ => Ok(()),
+            first = end;
         }
+        Err(DataError::NoSuchSequence { part: subset.name(), index, count })
     }
 }
 
 /// Sequences that are read from another machine at a time.
 const REMOTE_READS: usize = 128;
-
-/// The source of a mixture that has sequence `index`, and the sequence's index in it.
-fn find(
-    sources: &[MixtureSource],
-    mut index: u64,
-    count: impl Fn(&Dataset) -> Result<u64, DataError>,
-) -> Result<(&Dataset, u64), DataError> {
-    let mut rest = sources;
-    while let [first, others @ ..] = rest
-        && !others.is_empty()
-        && let Some(beyond) = index.checked_sub(count(&first.dataset)?)
-    {
-        rest = others;
-        index = beyond;
-    }
-    Ok((&rest[0].dataset, index))
-}
 
 /// The order of the training sequences of a run.
 ///
@@ -290,13 +239,12 @@ impl Loader {
             let value = batch_sequences as u64;
             return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" });
         }
-        let mut weights = vec![1];
-        let mut counts = vec![num_train];
-        if let sources @ [_, ..] = dataset.sources() {
-            weights = sources.iter().map(|source| source.weight).collect();
-            let count = |source: &MixtureSource| source.dataset.num_train_sequences(seq_len);
-            counts = sources.iter().map(count).collect::<Result<_, _>>()?;
-        }
+        let weights = match dataset.sources() {
+            [] => vec![1],
+            sources => sources.iter().map(|source| source.weight).collect(),
+        };
+        let counts = dataset.corpora().map(|corpus| corpus.count(Subset::Training, seq_len));
+        let counts = counts.collect::<Result<_, _>>()?;
         let start = (0, 0);
         Ok(Self {
             hash: dataset.hash(),

@@ -72,6 +72,23 @@ impl SplitRule {
     }
 }
 
+/// The sequences that an index counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Subset {
+    Training,
+    HeldOut,
+}
+
+impl Subset {
+    /// Its name in messages.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Training => "training",
+            Self::HeldOut => "held-out",
+        }
+    }
+}
+
 /// The split of a corpus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Split {
@@ -127,13 +144,30 @@ impl Split {
         self.rule.block_tokens - 1
     }
 
+    /// Number of sequences in `subset`.
+    pub fn count(&self, subset: Subset, seq_len: u64) -> u64 {
+        match subset {
+            Subset::Training => self.num_train(seq_len),
+            Subset::HeldOut => self.num_heldout(seq_len),
+        }
+    }
+
+    /// The inputs and targets of sequence `index` of `subset`, which is below [`Self::count`].
+    pub fn sequence(&self, subset: Subset, index: u64, seq_len: u64) -> Range<u64> {
+        let start = match subset {
+            Subset::Training => self.train_start(index, seq_len),
+            Subset::HeldOut => self.heldout_start(index, seq_len),
+        };
+        start..start + seq_len + 1
+    }
+
     /// Number of training sequences.
     pub fn num_train(&self, seq_len: u64) -> u64 {
         self.train_blocks * self.per_block(seq_len) + self.tail_len().saturating_sub(1) / seq_len
     }
 
     /// Number of held-out sequences.
-    pub fn num_heldout(&self, seq_len: u64) -> u64 {
+    fn num_heldout(&self, seq_len: u64) -> u64 {
         let SplitRule { validation_tokens, block_tokens, .. } = self.rule;
         let blocks = self.heldout_blocks + validation_tokens / block_tokens;
         let in_tail = (validation_tokens % block_tokens).saturating_sub(1) / seq_len;
@@ -160,7 +194,7 @@ impl Split {
     }
 
     /// The first token of held-out sequence `index`, which is below [`Self::num_heldout`].
-    pub fn heldout_start(&self, index: u64, seq_len: u64) -> u64 {
+    fn heldout_start(&self, index: u64, seq_len: u64) -> u64 {
         let group = index / self.per_block(seq_len);
         let j = index % self.per_block(seq_len);
         if self.heldout_blocks == 0 {

@@ -23,9 +23,9 @@ impl Loader {
         self.sequences(step, i, 1)?;
         let (source, index) = self.source_at(step, i)?;
         let Some(&corpus) = self.corpora().get(source) else { return Ok(Vec::new()) };
-        let start = corpus.split().train_start(index, self.seq_len() as u64);
+        let tokens = corpus.locate(Subset::Training, index, self.seq_len())?;
         let open = |(shard, part): (usize, Range<u64>)| corpus.shards()[shard].open_part(&part);
-        parts(corpus.manifest(), start..start + self.seq_len() as u64 + 1).map(open).collect()
+        parts(corpus.manifest(), tokens).map(open).collect()
     }
 }
 

@@ -14,15 +14,8 @@ use super::manifest::{MAX_SHARDS, MAX_TOKENS, token_bytes};
 use super::shard::MASKED;
 use crate::DataError;
 use crate::loading::corpus::Corpus;
-use crate::preparation::split::Split;
+use crate::preparation::split::{Split, Subset};
 use crate::tokenization::tokenizer::MAX_VOCAB;
-
-/// The sequences that an index counts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Subset {
-    Training,
-    HeldOut,
-}
 
 /// The result of a valid proof.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,16 +42,16 @@ impl Diagnose for InvalidProof {}
 pub const MAX_PROOF_BYTES: u64 = 80 << 20;
 
 /// Proves that a corpus contains sequence `index` of `subset`, with `seq_len`
-/// predictions. `None` if the sequence does not exist.
+/// predictions.
 pub(crate) fn prove(
     corpus: &Corpus,
     subset: Subset,
     index: u64,
     seq_len: u32,
-) -> Result<Option<Vec<u8>>, DataError> {
+) -> Result<Vec<u8>, DataError> {
     let manifest = corpus.manifest();
     let facts = manifest.facts();
-    let Some((range, _)) = sequence_range(&facts, subset, index, seq_len) else { return Ok(None) };
+    let range = corpus.locate(subset, index, seq_len as usize)?;
     let leaves = manifest.shard_leaves();
     let mut out = MAGIC.to_vec();
     out.extend(facts.bytes());
@@ -86,7 +79,7 @@ pub(crate) fn prove(
         }
         start = end;
     }
-    Ok(Some(out))
+    Ok(out)
 }
 
 /// Checks a proof. Its result is true for the dataset with the returned root, and for no other.
@@ -240,18 +233,8 @@ pub(crate) fn sequence_range(
     if seq_len == 0 || seq_len > split.max_seq_len() {
         return None;
     }
-    let count = match subset {
-        Subset::Training => split.num_train(seq_len),
-        Subset::HeldOut => split.num_heldout(seq_len),
-    };
-    if index >= count {
-        return None;
-    }
-    let start = match subset {
-        Subset::Training => split.train_start(index, seq_len),
-        Subset::HeldOut => split.heldout_start(index, seq_len),
-    };
-    Some((start..start + seq_len + 1, count))
+    let count = split.count(subset, seq_len);
+    (index < count).then(|| (split.sequence(subset, index, seq_len), count))
 }
 
 /// The bytes of tokens `range` within a shard that has the tokens `start..end`.
