@@ -14,7 +14,7 @@ use super::manifest::{MAX_SHARDS, MAX_TOKENS, token_bytes};
 use super::shard::MASKED;
 use crate::DataError;
 use crate::loading::corpus::Corpus;
-use crate::preparation::split::{Split, Subset};
+use crate::preparation::split::{Split, SplitRule, Subset};
 use crate::tokenization::tokenizer::MAX_VOCAB;
 
 /// The result of a valid proof.
@@ -131,7 +131,18 @@ pub fn check_proof(bytes: &[u8]) -> Result<ProvenSequence, InvalidProof> {
 
 /// Reads the facts, including the optional ones that follow the byte of the subset.
 fn read_facts(rest: &mut ProofReader<'_>) -> Result<(Facts, Subset), InvalidProof> {
-    let mut facts = Facts::parse(rest.array()?);
+    // In the order of `Facts::bytes`.
+    let mut facts = Facts {
+        tokenizer: Hash(*rest.array()?),
+        token_bytes: u32::from_le_bytes(*rest.array()?),
+        vocab_size: rest.number()?,
+        tokens: rest.number()?,
+        documents: rest.number()?,
+        split: SplitRule::new(rest.number()?, rest.number()?, rest.number()?),
+        shards: rest.number()?,
+        provenance: Hash(*rest.array()?),
+        separator: None,
+    };
     let &[mut part] = rest.array()?;
     check_facts(&facts)?;
     if part & FILE_SPLITS != 0 {

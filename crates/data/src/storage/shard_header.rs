@@ -15,8 +15,6 @@ pub(crate) struct ShardHeader {
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HeaderError {
-    #[error("truncated")]
-    Truncated,
     #[error("not a token shard")]
     Magic,
     #[error("{0}")]
@@ -34,8 +32,7 @@ impl ShardHeader {
     pub const HASH_RANGE: std::ops::Range<u64> = 24..56;
 
     /// Parses the header of a file.
-    pub fn parse(file: &[u8]) -> Result<Self, HeaderError> {
-        let header = file.first_chunk::<{ Self::BYTES }>().ok_or(HeaderError::Truncated)?;
+    pub fn parse(header: &[u8; Self::BYTES]) -> Result<Self, HeaderError> {
         let word = |at: usize| {
             u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
         };
@@ -67,14 +64,10 @@ impl ShardHeader {
         out
     }
 
-    /// Number of bytes of all tokens. `None` if it is too large for a file.
-    pub fn payload_bytes(&self) -> Option<u64> {
-        self.tokens.checked_mul(u64::from(self.token_bytes)).filter(|&bytes| bytes < 1 << 62)
-    }
-
     /// Length of a file with this header. `None` if it is too large for a file.
     pub fn file_bytes(&self) -> Option<u64> {
-        let payload = self.payload_bytes()?;
+        let payload =
+            self.tokens.checked_mul(self.token_bytes.into()).filter(|&it| it < 1 << 62)?;
         let values = 32 * ByteTree::groups(payload);
         payload.checked_add(values)?.checked_add(Self::BYTES as u64)
     }
