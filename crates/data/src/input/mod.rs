@@ -114,6 +114,16 @@ impl Item {
         }
     }
 
+    /// What stands for it in a hash of items.
+    pub fn hashed_bytes(&self) -> &[u8] {
+        match self {
+            Self::Text(text) => text.as_bytes(),
+            Self::Tokens(tokens) => bytemuck::cast_slice(tokens),
+            // No text contains this, and no token is so large.
+            Self::End => &[0xff; 4],
+        }
+    }
+
     /// Bytes of the text, or of the tokens in the file.
     pub fn bytes(&self) -> u64 {
         match self {

@@ -4,10 +4,11 @@
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 
+use neuroshard_base::crypto::{Domain, Hasher};
 use rayon::prelude::*;
 use tracing::trace_span;
 
-use super::scan::{ContentsHasher, ScannedInput};
+use super::scan::ScannedInput;
 use super::shard_writer::ShardWriter;
 use super::shuffle::ChatShuffler;
 use super::staging::{FinishedShard, Staging};
@@ -92,13 +93,13 @@ pub(crate) fn read_kept_documents(
     visit: &mut dyn FnMut(Item) -> Result<(), DataError>,
 ) -> Result<(), DataError> {
     for (input, found) in inputs.iter().zip(found) {
-        let mut contents = ContentsHasher::new();
+        let mut contents = Hasher::new(Domain::Document);
         let mut document = 0;
         input.read(read_options, &mut |item| {
             // The first pass has already counted unreadable items.
             let Ok(item) = item else { return Ok(()) };
-            contents.add(&item);
-            let kept = found.kept.get(document);
+            contents.update(item.hashed_bytes());
+            let kept = found.kept.get(document) == Some(&true);
             document += usize::from(item == Item::End);
             if kept { visit(item) } else { Ok(()) }
         })?;

@@ -21,8 +21,8 @@ pub(crate) struct ScannedInput {
     pub contents: Hash,
     /// Bytes of text.
     pub text_bytes: u64,
-    /// One bit per document, in order: whether it is kept.
-    pub kept: BitVec,
+    /// Whether each document is kept, in order.
+    pub kept: Vec<bool>,
     /// Number of documents that are kept.
     pub documents: u64,
 }
@@ -38,30 +38,6 @@ pub(crate) struct Scan {
     pub empty: u64,
     /// Number of documents that are equal to an earlier one.
     pub duplicates: u64,
-}
-
-/// Bits, packed.
-#[derive(Debug, Default)]
-pub(crate) struct BitVec {
-    words: Vec<u64>,
-    len: usize,
-}
-
-impl BitVec {
-    fn push(&mut self, bit: bool) {
-        if self.len.is_multiple_of(64) {
-            self.words.push(0);
-        }
-        if let Some(word) = self.words.last_mut() {
-            *word |= u64::from(bit) << (self.len % 64);
-        }
-        self.len += 1;
-    }
-
-    /// Bit `i`; false past the end.
-    pub fn get(&self, i: usize) -> bool {
-        i < self.len && self.words[i / 64] >> (i % 64) & 1 == 1
-    }
 }
 
 /// Reads the `inputs` of a `recipe`, adding unreadable parts to `left_out`. `progress` receives the
@@ -137,36 +113,6 @@ fn read_all(
     inputs.par_iter().zip(&recipe.inputs).map(task).collect()
 }
 
-/// Hashes the contents of an input while they are read.
-pub(crate) struct ContentsHasher(Hasher);
-
-impl ContentsHasher {
-    /// The hash of no items.
-    pub fn new() -> Self {
-        Self(Hasher::new(Domain::Document))
-    }
-
-    /// Adds the next item.
-    pub fn add(&mut self, item: &Item) {
-        match item {
-            Item::Text(text) => {
-                self.0.update(text.as_bytes());
-            }
-            Item::Tokens(tokens) => {
-                self.0.update(bytemuck::cast_slice(tokens));
-            }
-            // No text contains this, and no token is so large.
-            Item::End => {
-                self.0.update(&[0xff; 4]);
-            }
-        }
-    }
-
-    pub fn finish(&self) -> Hash {
-        self.0.finish()
-    }
-}
-
 /// The key of a document is the first 16 bytes of its hash. `None` if it has no text.
 type DocumentKeys = Vec<Option<[u8; 16]>>;
 
@@ -190,7 +136,7 @@ fn read(
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<ReadInput, DataError> {
     let file_bytes = file.bytes;
-    let mut contents = ContentsHasher::new();
+    let mut contents = Hasher::new(Domain::Document);
     let mut keys = Vec::new();
     let mut text_bytes = 0;
     let mut document = DocumentHasher::new();
@@ -213,12 +159,12 @@ fn read(
                 return check_any(input, &keys, bad_records == HOPELESS_RECORDS, &first_bad);
             }
         };
-        contents.add(&item);
+        contents.update(item.hashed_bytes());
         text_bytes += item.bytes();
-        match &item {
-            Item::Text(text) => document.add(text.as_bytes()),
-            Item::Tokens(tokens) => document.add(bytemuck::cast_slice(tokens)),
-            Item::End => keys.push(mem::replace(&mut document, DocumentHasher::new()).key()),
+        if item == Item::End {
+            keys.push(mem::replace(&mut document, DocumentHasher::new()).key());
+        } else {
+            document.add(item.hashed_bytes());
         }
         // The text may be longer than its compressed file.
         let now = (item.bytes()).min(file_bytes - reported);
@@ -233,7 +179,7 @@ fn read(
     check_any(input, &keys, bad_records > 0, &first_bad)?;
     progress(file_bytes - reported);
     let contents = contents.finish();
-    let kept = BitVec::default();
+    let kept = Vec::with_capacity(keys.len());
     let scanned = ScannedInput { contents, text_bytes, kept, documents: 0 };
     Ok(ReadInput { scanned, keys, bad_records, first_bad, loses_rest })
 }
