@@ -130,10 +130,9 @@ fn print_warnings(
 fn describe_data(status: &RunStatus) -> String {
     let describe = |dir: &Path| match Manifest::load(dir) {
         Ok(manifest) => {
-            let names =
-                Vec::from_iter(manifest.recipe.inputs.iter().map(|input| input.name.as_str()));
+            let names = list_names(manifest.recipe.inputs.iter().map(|input| &input.name));
             let tokens = format_si(manifest.tokens as f64, "");
-            format!("{} ({tokens} tokens)", list_names(&names, names.len() as u64))
+            format!("{names} ({tokens} tokens)")
         }
         Err(_) => format!("{} (not available here)", dir.display()),
     };

@@ -279,9 +279,7 @@ fn shown_names(paths: &[PathBuf], options: &Options) -> Vec<PathBuf> {
 
 /// The first few paths, for a message.
 pub(super) fn names(paths: &[PathBuf]) -> String {
-    let names: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
-    let names: Vec<_> = names.iter().map(AsRef::as_ref).collect();
-    data::list_names(&names, names.len() as u64)
+    data::list_names(paths.iter().map(|path| path.display()))
 }
 
 const TEXT_FLAGS: &str = "--field, --chat-columns and --keep-duplicates";

@@ -61,11 +61,10 @@ impl RecordNotes {
         let names = self.unused_fields.iter().filter(|name| !is_metadata(&name.to_lowercase()));
         let names: Vec<_> = names.map(|name| format!("{name:?}")).collect();
         if !names.is_empty() {
-            let names: Vec<_> = names.iter().map(String::as_str).collect();
             warnings.push(format!(
                 "these fields of the chats have no effect: {}; if they should, rewrite them as in \
                  docs/internals/datasets.md, section 10",
-                list_names(&names, names.len() as u64)
+                list_names(names)
             ));
         }
         for (warning, count) in &self.warnings {

@@ -113,10 +113,7 @@ impl<'a> EvalData<'a> {
         assign_splits(&mut inputs);
         let (mut inputs, others): (Vec<_>, Vec<_>) =
             inputs.into_iter().partition(|input| split.is_none_or(|split| input.split == split));
-        let names = |inputs: &[Input]| {
-            let names: Vec<_> = inputs.iter().map(|input| &input.name[..]).collect();
-            list_names(&names, names.len() as u64)
-        };
+        let names = |inputs: &[Input]| list_names(inputs.iter().map(|input| &input.name));
         let skipped = LeftOut { files: passed_over, ..LeftOut::default() }.to_string();
         let mut left_out: Vec<_> = skipped.lines().map(str::to_owned).collect();
         if !others.is_empty() {

@@ -22,30 +22,22 @@ pub struct LeftOut {
     /// Number of files of other kinds that are unreadable or truncated, each losing an unknown
     /// number of records.
     pub(crate) lost_parts: u64,
-    /// The first few of all these.
-    pub(crate) first_bad: Vec<BadPlace>,
-}
-
-/// A record or a text file that cannot be read.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct BadPlace {
-    /// The name of the input, and the line or row.
-    pub place: String,
-    pub reason: String,
+    /// The first few of all these: a line for each, with its place and its reason.
+    pub(crate) first_bad: Vec<String>,
 }
 
 impl LeftOut {
     /// Records the location if it is among the first few.
-    pub(crate) fn add_place(&mut self, place: String, reason: String) {
+    pub(crate) fn add_place(&mut self, place: &str, reason: &str) {
         if self.first_bad.len() < MAX_NAMES {
-            self.first_bad.push(BadPlace { place, reason });
+            self.first_bad.push(format!("\n  {place}: {reason}"));
         }
     }
 
     /// Counts a record of the input `name`.
     pub(crate) fn add_record(&mut self, name: &str, record: BadRecord) {
         *if record.loses_rest { &mut self.lost_parts } else { &mut self.bad_records } += 1;
-        self.add_place(format!("{name}, {} {}", record.row, record.number), record.reason);
+        self.add_place(&format!("{name}, {} {}", record.row, record.number), &record.reason);
     }
 
     /// The total number of unreadable items.
@@ -75,8 +67,7 @@ impl LeftOut {
 
     /// The first unreadable records, one per line.
     fn places(&self) -> String {
-        let line = |BadPlace { place, reason }: &BadPlace| format!("\n  {place}: {reason}");
-        let mut text: String = self.first_bad.iter().map(line).collect();
+        let mut text = self.first_bad.concat();
         let more = self.bad() - self.first_bad.len() as u64;
         if more > 0 {
             text += &format!("\n  and {more} more");
@@ -108,7 +99,7 @@ impl LeftOut {
                 (false, 1) => "file",
                 (false, _) => "files",
             };
-            let names = list_names(&names, count as u64);
+            let names = list_names(names);
             lines.push(format!("{count} {files} ({reason}): {names}"));
         }
         if more > 0 {
@@ -130,10 +121,11 @@ impl fmt::Display for LeftOut {
     }
 }
 
-/// The first of `count` names.
-pub fn list_names(names: &[&str], count: u64) -> String {
-    let first = &names[..names.len().min(MAX_NAMES)];
-    let more = count - first.len() as u64;
+/// The first few `names`, and how many more there are.
+pub fn list_names(names: impl IntoIterator<Item: fmt::Display>) -> String {
+    let mut names = names.into_iter();
+    let first: Vec<_> = names.by_ref().take(MAX_NAMES).map(|name| name.to_string()).collect();
+    let more = names.count();
     first.join(", ") + &if more > 0 { format!(" and {more} more") } else { String::new() }
 }
 

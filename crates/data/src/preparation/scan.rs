@@ -63,7 +63,7 @@ pub(crate) fn scan_inputs(
             Ok(read) => read,
             Err(error) => {
                 let Some(fault) = error.file_fault() else { return Err(error) };
-                left_out.add_place(name.clone(), fault);
+                left_out.add_place(name, &fault);
                 match kind {
                     FileKind::Txt => left_out.bad_texts += 1,
                     _ => left_out.lost_parts += 1,
@@ -78,7 +78,7 @@ pub(crate) fn scan_inputs(
         left_out.bad_records += bad_records - u64::from(loses_rest);
         left_out.lost_parts += u64::from(loses_rest);
         for BadRecord { row, number, reason, .. } in first_bad {
-            left_out.add_place(format!("{name}, {row} {number}"), reason);
+            left_out.add_place(&format!("{name}, {row} {number}"), &reason);
         }
         for key in keys {
             let kept = key.is_some_and(|key| is_new(key) || !split.is_train());

@@ -107,8 +107,7 @@ impl Report {
         let remarks = self.remarks.len();
         for (split, tokens, purpose) in splits.into_iter().filter(|(_, tokens, _)| *tokens > 0) {
             let own = manifest.recipe.inputs.iter().filter(|input| input.split == split);
-            let names: Vec<_> = own.map(|input| &input.name[..]).collect();
-            let names = list_names(&names, names.len() as u64);
+            let names = list_names(own.map(|input| &input.name));
             self.add(&split.to_string(), format!("{tokens} tokens, {purpose}: {names}"));
         }
         if self.remarks.len() > remarks {
