@@ -73,6 +73,11 @@ pub(crate) fn find(tokenizer: &Tokenizer, settings: &[SettingsFile]) -> Result<u
     })
 }
 
+/// The end-of-document token that the user has named by its `text`.
+pub(crate) fn named(tokenizer: &Tokenizer, text: &str) -> Result<u32, Unusable> {
+    tokenizer.token_to_id(text).ok_or_else(|| Unusable::NoSuchToken(text.into()))
+}
+
 /// The token that a config file names: `eos_token` has its text, `eos_token_id` its number or a
 /// list of numbers.
 fn named_in(tokenizer: &Tokenizer, settings: &Value) -> Option<u32> {

@@ -31,9 +31,7 @@ impl Tokenizer {
         let Some(end) = end else { return Self::from_pretrained_json(path, json) };
         let files = SideFiles::read(path)?;
         let (whole, json) = files.add_tokens(json)?;
-        let tokenizer = Self::from_parsed(path, whole, json, |inner| {
-            inner.token_to_id(end).ok_or_else(|| Unusable::NoSuchToken(end.into()))
-        })?;
+        let tokenizer = Self::from_parsed(path, whole, json, |inner| end_token::named(inner, end))?;
         files.check_settings(&tokenizer);
         Ok(tokenizer)
     }

@@ -16,7 +16,7 @@ use super::unusable::Unusable;
 use crate::DataError;
 
 /// Naming the model spares the crate from copying the vocabulary to find out its type.
-type BpeTokenizer = TokenizerImpl<
+pub(super) type BpeTokenizer = TokenizerImpl<
     BPE,
     NormalizerWrapper,
     PreTokenizerWrapper,

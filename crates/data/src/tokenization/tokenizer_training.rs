@@ -6,11 +6,10 @@ use neuroshard_base::crypto::{Domain, Hash};
 use tokenizers::models::bpe::{BPE, BpeTrainer};
 use tokenizers::pre_tokenizers::byte_level::ByteLevel;
 use tokenizers::{
-    AddedToken, DecoderWrapper, NormalizerWrapper, OffsetReferential, OffsetType,
-    PostProcessorWrapper, PreTokenizedString, PreTokenizer, PreTokenizerWrapper, TokenizerImpl,
-    Trainer,
+    AddedToken, OffsetReferential, OffsetType, PreTokenizedString, PreTokenizer, Trainer,
 };
 
+use super::supported::BpeTokenizer;
 use super::word_cache::WordCache;
 use crate::tokenization::end_token;
 use crate::{DataError, END_OF_TEXT, Tokenizer};
@@ -46,7 +45,7 @@ impl Tokenizer {
         on_merging();
         let mut model = BPE::default();
         let special_tokens = trainer.train(&mut model).map_err(fail)?;
-        let mut inner = ByteLevelBpe::new(model);
+        let mut inner = BpeTokenizer::new(model);
         inner.with_pre_tokenizer(Some(byte_level)).with_decoder(Some(byte_level));
         inner.add_special_tokens(&special_tokens);
         let json = inner.to_string(true).map_err(fail)?;
@@ -94,15 +93,6 @@ fn split_words(
     }
     Ok(cut)
 }
-
-/// The result of [`Tokenizer::train`]. Its pre-tokenizer splits words like GPT-2.
-type ByteLevelBpe = TokenizerImpl<
-    BPE,
-    NormalizerWrapper,
-    PreTokenizerWrapper,
-    PostProcessorWrapper,
-    DecoderWrapper,
->;
 
 /// The longest word passed to the BPE trainer. Ordinary words are much shorter, even in scripts
 /// without whitespace, where a word is a run of letters between punctuation marks.

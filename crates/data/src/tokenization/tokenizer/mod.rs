@@ -57,16 +57,13 @@ impl Tokenizer {
 
     /// Reads a `tokenizer.json` whose token `end` ends a document.
     pub fn load_with_end(path: &Path, end: &str) -> Result<Self, DataError> {
-        Self::build(path, read_bounded(path, MAX_FILE_BYTES)?, |inner| {
-            inner.token_to_id(end).ok_or_else(|| Unusable::NoSuchToken(end.into()))
-        })
+        Self::build(path, read_bounded(path, MAX_FILE_BYTES)?, |inner| end_token::named(inner, end))
     }
 
     /// Parses the bytes of the `tokenizer.json` at `path`. The files next to it determine the
     /// end-of-document token.
     pub fn from_json(path: &Path, json: Vec<u8>) -> Result<Self, DataError> {
-        let settings = end_token::read_settings(path)?;
-        Self::build(path, json, |inner| end_token::find(inner, &settings))
+        Self::from_files(path, json, |name| end_token::read_side_file(path, name))
     }
 
     /// Like [`Self::from_json`], with the side files that `read` returns by name, such as the
