@@ -46,37 +46,30 @@ pub fn prove(leaves: &[Hash], index: usize) -> Option<Vec<Hash>> {
 /// The root of `count` leaves, given `leaf` at `index` and its sibling hashes `path`. `None` if
 /// `path` has the wrong length.
 pub fn root_from_path(leaf: Hash, index: u64, count: u64, path: &[Hash]) -> Option<Hash> {
-    if index >= count || path.len() != path_len(index, count) {
+    let sides = sides(index, count);
+    if index >= count || path.len() != sides.len() {
         return None;
     }
     // The sides are found from the root down, but the path starts at the leaf.
-    let mut index = index;
-    let mut count = count;
-    let mut right = [false; 64];
-    let mut depth = 0;
-    while count > 1 {
-        let left = left_leaves(count);
-        right[depth] = index >= left;
-        (index, count) = if index >= left { (index - left, count - left) } else { (index, left) };
-        depth += 1;
-    }
-    let sides = right[..depth].iter().rev();
-    Some(path.iter().zip(sides).fold(leaf, |value, (sibling, &right)| {
+    Some(path.iter().zip(sides.iter().rev()).fold(leaf, |value, (sibling, &right)| {
         if right { node(sibling, &value) } else { node(&value, sibling) }
     }))
 }
 
 /// The number of siblings on the path of leaf `index` of `count`.
 pub fn path_len(index: u64, count: u64) -> usize {
-    let mut index = index;
-    let mut count = count;
-    let mut depth = 0;
+    sides(index, count).len()
+}
+
+/// For each node from the root down to leaf `index` of `count`, whether the leaf is on its right.
+fn sides(mut index: u64, mut count: u64) -> Vec<bool> {
+    let mut sides = Vec::new();
     while count > 1 {
         let left = left_leaves(count);
+        sides.push(index >= left);
         (index, count) = if index >= left { (index - left, count - left) } else { (index, left) };
-        depth += 1;
     }
-    depth
+    sides
 }
 
 fn node(left: &Hash, right: &Hash) -> Hash {
