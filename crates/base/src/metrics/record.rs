@@ -166,39 +166,32 @@ impl MetricsRecord {
 
     /// Its values by TensorBoard tag; the part before a slash is the group.
     pub fn scalars(&self) -> Vec<(String, f64)> {
-        let known = |name, x: Option<f64>| x.map(|x| (name, x));
-        let scalars: Vec<(&str, f64)> = match self {
-            Self::Step(step) => [
-                Some(("train/loss", step.loss)),
-                Some(("train/learning_rate", step.lr)),
-                Some(("train/gradient_norm", step.grad_norm)),
-                Some(("train/skipped", f64::from(u8::from(step.skipped)))),
-                Some(("train/tokens", step.tokens as f64)),
-                Some(("speed/tokens_per_s", step.tokens_per_s)),
-                Some(("speed/step_ms", step.step_ms)),
-                Some(("speed/exchange_ms", step.exchange_ms)),
-                known("speed/mfu", step.mfu),
-                known("memory/bytes", step.memory_bytes.map(|bytes| bytes as f64)),
-            ]
-            .into_iter()
-            .flatten()
-            .collect(),
-            Self::Eval(eval) => [
-                Some(("eval/loss", eval.loss)),
-                known("eval/bits_per_byte", eval.bits_per_byte),
-                Some(("eval/perplexity", eval.perplexity)),
-                Some(("eval/ms", eval.eval_ms)),
-                known("privacy/epsilon", eval.epsilon),
-            ]
-            .into_iter()
-            .flatten()
-            .collect(),
+        let scalars = match self {
+            Self::Step(step) => vec![
+                ("train/loss", Some(step.loss)),
+                ("train/learning_rate", Some(step.lr)),
+                ("train/gradient_norm", Some(step.grad_norm)),
+                ("train/skipped", Some(f64::from(u8::from(step.skipped)))),
+                ("train/tokens", Some(step.tokens as f64)),
+                ("speed/tokens_per_s", Some(step.tokens_per_s)),
+                ("speed/step_ms", Some(step.step_ms)),
+                ("speed/exchange_ms", Some(step.exchange_ms)),
+                ("speed/mfu", step.mfu),
+                ("memory/bytes", step.memory_bytes.map(|bytes| bytes as f64)),
+            ],
+            Self::Eval(eval) => vec![
+                ("eval/loss", Some(eval.loss)),
+                ("eval/bits_per_byte", eval.bits_per_byte),
+                ("eval/perplexity", Some(eval.perplexity)),
+                ("eval/ms", Some(eval.eval_ms)),
+                ("privacy/epsilon", eval.epsilon),
+            ],
             Self::SourceEval(eval) => {
                 return vec![(format!("eval_loss/{}", eval.source), eval.loss)];
             }
             Self::Unknown => Vec::new(),
         };
-        scalars.into_iter().map(|(tag, value)| (tag.to_owned(), value)).collect()
+        scalars.into_iter().filter_map(|(tag, value)| Some((tag.to_owned(), value?))).collect()
     }
 }
 
