@@ -101,8 +101,6 @@ pub enum Domain {
     Dispute,
     /// The values of an execution trace.
     Trace,
-    /// A key's consent to become a member's node key.
-    KeyConsent,
 }
 
 impl Domain {
@@ -152,7 +150,6 @@ impl Domain {
             Self::DriftSample => "neuroshard 2026 v2 drift sample",
             Self::Dispute => "neuroshard 2026 v2 dispute",
             Self::Trace => "neuroshard 2026 v2 trace",
-            Self::KeyConsent => "neuroshard 2026 v2 key consent",
         }
     }
 }

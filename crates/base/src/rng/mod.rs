@@ -26,8 +26,7 @@ pub enum Purpose {
     Sampling = 6,
     /// Inputs of tests and benches.
     Test = 7,
-    /// Synthetic updates, for forecasts.
-    Simulation = 9,
+    // 9 made synthetic updates, for forecasts.
     /// Updates of simulated cheaters. The step is the round.
     Attack = 10,
     // 11 chose the proposer of a block.
