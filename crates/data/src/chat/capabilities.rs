@@ -65,7 +65,7 @@ impl Capabilities {
         found.needs_parts = !has_sample(&reply(&found, &plain))
             && has_sample(&reply(&Self { needs_parts: true, ..Self::default() }, &plain));
         if let Some((_, ending)) = reply(&found, &plain).rsplit_once(SAMPLE) {
-            let special = template.special_tokens(tokenizer, &Rendered::parse(ending));
+            let special = Rendered::parse(ending).special_tokens(template, tokenizer);
             found.ending = ending[special.first().map_or(0, |(_, range)| range.start)..].into();
         }
         let so_far = found.clone();

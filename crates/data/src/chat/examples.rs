@@ -108,7 +108,7 @@ impl<'a> Example<'a> {
     fn tokens(&self, renderer: &Renderer<'_>, max_tokens: usize) -> Result<Vec<u32>, DataError> {
         let Renderer { template, tokenizer, .. } = renderer;
         let Rendered { text, generated, .. } = &self.rendered;
-        let special = template.special_tokens(tokenizer, &self.rendered);
+        let special = self.rendered.special_tokens(template, tokenizer);
         let mut is_target = vec![false; text.len()];
         for (message, answer) in &self.answers {
             let next = special.get(special.partition_point(|(_, range)| range.start < answer.end));
@@ -129,7 +129,7 @@ impl<'a> Example<'a> {
                 is_target[answer.clone()][range].fill(false);
             }
         }
-        let fixed = template.fixed_tokens(tokenizer, &self.rendered)?;
+        let fixed = self.rendered.fixed_tokens(template, tokenizer)?;
         let mut tokens = Vec::new();
         for (token, range) in tokenizer.encode_with_offsets(text, &fixed, max_tokens)? {
             // The later tokens of a character that was split have no bytes of their own.

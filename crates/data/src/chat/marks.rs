@@ -3,7 +3,7 @@
 //! The first character of each special token in a message is replaced by a mark. The template
 //! cannot tell the difference, short of looking for that token, and afterwards the character is
 //! restored and known to be plain text. Role markers count as special tokens; see
-//! [`super::ChatTemplate::is_role_marker`].
+//! [`ChatTemplate::is_role_marker`].
 
 use std::collections::BTreeSet;
 use std::iter;
@@ -11,8 +11,8 @@ use std::ops::Range;
 
 use serde_json::Value as Json;
 
-use crate::tokenization::special_tokens::{AlsoSpecial, LocatedToken};
-use crate::{DataError, Tokenizer};
+use crate::tokenization::special_tokens::LocatedToken;
+use crate::{ChatTemplate, DataError, Tokenizer};
 
 /// The output of a template, with its marks resolved. All offsets are in bytes.
 #[derive(Debug, Default)]
@@ -62,23 +62,23 @@ impl Rendered {
     /// The special tokens that the template itself wrote.
     pub fn special_tokens(
         &self,
+        template: &ChatTemplate,
         tokenizer: &Tokenizer,
-        also: AlsoSpecial<'_>,
     ) -> Vec<LocatedToken> {
-        tokenizer.special_tokens().find(&self.text, &self.plain, also)
+        tokenizer.special_tokens().find(&self.text, &self.plain, &|it| template.is_role_marker(it))
     }
 
     /// The tokens between which the text is plain: [`Self::special_tokens`], and the first
     /// character of each escaped role marker, since the tokenizer parses those that are whole.
     pub fn fixed_tokens(
         &self,
+        template: &ChatTemplate,
         tokenizer: &Tokenizer,
-        also: AlsoSpecial<'_>,
     ) -> Result<Vec<LocatedToken>, DataError> {
-        let mut tokens = self.special_tokens(tokenizer, also);
+        let mut tokens = self.special_tokens(template, tokenizer);
         for &at in &self.plain {
             let added = tokenizer.special_tokens().at_start(&self.text[at..]);
-            if added.is_some_and(|it| !it.special && also(&it.content)) {
+            if added.is_some_and(|it| !it.special && template.is_role_marker(&it.content)) {
                 let end = at + self.text[at..].chars().next().map_or(0, char::len_utf8);
                 let ranges = iter::once(at..end).chain(iter::repeat(end..end));
                 tokens.extend(tokenizer.encode(&self.text[at..end])?.into_iter().zip(ranges));
@@ -95,8 +95,8 @@ impl Rendered {
 /// every character that could open one is escaped too, unless it begins one of these [`tags_in`]
 /// the template, which may look for them.
 pub(super) fn escape(
+    template: &ChatTemplate,
     tokenizer: &Tokenizer,
-    also: AlsoSpecial<'_>,
     tags: Option<&BTreeSet<&str>>,
     text: &str,
 ) -> String {
@@ -104,8 +104,9 @@ pub(super) fn escape(
     let mut escaped = String::with_capacity(text.len());
     for (at, c) in text.char_indices() {
         let is_unknown = |tags: &BTreeSet<_>| tag(&text[at..]).is_none_or(|it| !tags.contains(it));
+        let added = special.at_start(&text[at..]);
         if c == OPEN
-            || special.at_start(&text[at..]).is_some_and(|it| it.special || also(&it.content))
+            || added.is_some_and(|it| it.special || template.is_role_marker(&it.content))
             || special.is_opener(c) && tags.is_some_and(is_unknown)
         {
             escaped += &format!("{OPEN}{}{CLOSE}", u32::from(c));

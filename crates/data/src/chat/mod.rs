@@ -41,7 +41,6 @@ use serde_json::Value;
 pub use tool_calls::{CallSyntax, ParsedCall, ToolCallFormat};
 
 use super::tokenization::end_token::read_side_file;
-use super::tokenization::special_tokens::LocatedToken;
 use super::{DataError, TOKENIZER_CONFIG, Tokenizer};
 
 /// A model's chat template. It is untrusted: errors in it surface when it is applied.
@@ -169,20 +168,8 @@ impl ChatTemplate {
             let field = oldest.written.find(&message::REASONING_FIELDS);
             omitted.insert(format!("messages[].{}", field.map_or("reasoning", |(name, _)| name)));
         }
-        let fixed = self.fixed_tokens(tokenizer, &prompt)?;
+        let fixed = prompt.fixed_tokens(self, tokenizer)?;
         Ok(ChatPrompt { tokens: tokenizer.encode_around(&prompt.text, &fixed)?, omitted })
-    }
-
-    fn special_tokens(&self, tokenizer: &Tokenizer, rendered: &Rendered) -> Vec<LocatedToken> {
-        rendered.special_tokens(tokenizer, &|text| self.is_role_marker(text))
-    }
-
-    fn fixed_tokens(
-        &self,
-        tokenizer: &Tokenizer,
-        rendered: &Rendered,
-    ) -> Result<Vec<LocatedToken>, DataError> {
-        rendered.fixed_tokens(tokenizer, &|text| self.is_role_marker(text))
     }
 
     /// Whether the template delimits turns with this added token. Some tokenizers, such as

@@ -29,13 +29,12 @@ impl<'a> Renderer<'a> {
             .get_or_init(|| Capabilities::probe(template, tokenizer, &chat.tools));
         let mut tags = marks::tags_in(template.source());
         tags.extend(template.tool_use.iter().flat_map(|it| marks::tags_in(it.source())));
-        let is_marker = &|text: &str| template.is_role_marker(text);
-        let escape = |text: &str| marks::escape(tokenizer, is_marker, Some(&tags), text);
+        let escape = |text: &str| marks::escape(template, tokenizer, Some(&tags), text);
         let convert = |message| marks::escape_json(&escape, &capabilities.convert(message));
         let messages = chat.messages.iter().map(convert).collect();
         let mut variables = marks::escape_json(&escape, &chat.variables);
         // Templates print tools in many ways, of which some would spell out the marks.
-        let escape = |text: &str| marks::escape(tokenizer, is_marker, None, text);
+        let escape = |text: &str| marks::escape(template, tokenizer, None, text);
         let tools = marks::escape_json(&escape, &Json::Array(chat.tools.clone()));
         variables.set("tools", if tools.is_empty() { Json::Null } else { tools });
         Self { template, tokenizer, capabilities, chat, messages, variables }

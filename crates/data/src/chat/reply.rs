@@ -93,7 +93,7 @@ fn answer_end(renderer: &Renderer<'_>, finished: &Rendered) -> usize {
     let text = &finished.text;
     let answer = text.strip_suffix(&renderer.capabilities.ending).unwrap_or_else(|| {
         // A call may have an end token of its own.
-        let last = renderer.template.special_tokens(renderer.tokenizer, finished).pop();
+        let last = finished.special_tokens(renderer.template, renderer.tokenizer).pop();
         let last = last.filter(|(_, range)| text[range.end..].trim().is_empty());
         &text[..last.map_or(text.len(), |(_, range)| range.start)]
     });
