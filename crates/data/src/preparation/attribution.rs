@@ -1,7 +1,7 @@
 //! Licences and sources of the inputs, as declared by the dataset's creator.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use neuroshard_base::bounded_toml;
 use neuroshard_base::files::read_bounded;
@@ -17,51 +17,37 @@ pub(crate) struct Attribution {
     pub source: String,
 }
 
-/// Attributions by input, from a TOML file with tables `["NAME"]`. NAME is the name of an input in
-/// the manifest, or of a directory that contains inputs. `*` stands for all other inputs.
-#[derive(Debug, Default)]
-pub(crate) struct Attributions {
-    path: PathBuf,
-    by_name: BTreeMap<String, Attribution>,
-    fallback: Attribution,
-}
-
-impl Attributions {
-    pub fn load(path: Option<&Path>) -> Result<Self, DataError> {
-        let Some(path) = path else {
-            return Ok(Self::default());
-        };
-        let fail = |reason| DataError::Input { path: path.to_path_buf(), reason };
-        let text =
-            String::from_utf8(read_bounded(path, MAX_FILE_BYTES).map_err(DataError::read(path))?)
-                .map_err(|e| fail(format!("not UTF-8: {e}")))?;
-        let mut by_name: BTreeMap<String, Attribution> =
-            bounded_toml::from_str(&text).map_err(|e| fail(e.to_string()))?;
-        let fallback = by_name.remove("*").unwrap_or_default();
-        Ok(Self { path: path.to_path_buf(), by_name, fallback })
-    }
-
-    /// The attributions of `names`, in order. An error if an entry of the file matches no name.
-    pub fn for_inputs(&self, names: &[&str]) -> Result<Vec<Attribution>, DataError> {
-        for stated in self.by_name.keys() {
-            if !names.iter().any(|name| covers(stated, name)) {
-                let reason = format!("[{stated:?}] is not an input; the inputs are {names:?}");
-                return Err(DataError::Input { path: self.path.clone(), reason });
-            }
+/// The attributions of the inputs `names`, in order, from the TOML file `path`, if there is one.
+///
+/// It has tables `["NAME"]`. NAME is the name of an input in the manifest, or of a directory that
+/// contains inputs. `*` stands for all other inputs. A table that matches no name is an error.
+pub(crate) fn read_attributions(
+    path: Option<&Path>,
+    names: &[&str],
+) -> Result<Vec<Attribution>, DataError> {
+    let Some(path) = path else { return Ok(vec![Attribution::default(); names.len()]) };
+    let fail = |reason| DataError::Input { path: path.to_path_buf(), reason };
+    let bytes = read_bounded(path, MAX_FILE_BYTES).map_err(DataError::read(path))?;
+    let text = String::from_utf8(bytes).map_err(|e| fail(format!("not UTF-8: {e}")))?;
+    let mut by_name: BTreeMap<String, Attribution> =
+        bounded_toml::from_str(&text).map_err(|e| fail(e.to_string()))?;
+    let fallback = by_name.remove("*").unwrap_or_default();
+    for stated in by_name.keys() {
+        if !names.iter().any(|name| covers(stated, name)) {
+            return Err(fail(format!("[{stated:?}] is not an input; the inputs are {names:?}")));
         }
-        let about = |name: &&str| {
-            let stated = self.by_name.iter().filter(|(stated, _)| covers(stated, name));
-            let closest = stated.max_by_key(|(stated, _)| stated.len()).map(|(_, s)| s);
-            let Attribution { licence, source } = closest.unwrap_or(&self.fallback).clone();
-            let or =
-                |text: String, other: &String| if text.is_empty() { other.clone() } else { text };
-            Attribution {
-                licence: or(licence, &self.fallback.licence),
-                source: or(source, &self.fallback.source),
-            }
-        };
-        Ok(names.iter().map(about).collect())
     }
+    let about = |name: &&str| {
+        let stated = by_name.iter().filter(|(stated, _)| covers(stated, name));
+        let closest = stated.max_by_key(|(stated, _)| stated.len()).map(|(_, s)| s);
+        let Attribution { licence, source } = closest.unwrap_or(&fallback).clone();
+        let or = |text: String, other: &String| if text.is_empty() { other.clone() } else { text };
+        Attribution {
+            licence: or(licence, &fallback.licence),
+            source: or(source, &fallback.source),
+        }
+    };
+    Ok(names.iter().map(about).collect())
 }
 
 /// Whether `stated` is this name or a directory above it.
@@ -79,17 +65,17 @@ mod tests {
     fn most_specific_attribution_wins() {
         let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("info.toml");
-        let load = |text: &str| {
+        let read = |text: &str, names: &[&str]| {
             std::fs::write(&path, format!("['*']\nlicence = 'L'\nsource = 'S'\n{text}")).unwrap();
-            Attributions::load(Some(&path))
+            read_attributions(Some(&path), names)
         };
-        let stated = load("[\"a\"]\nlicence = \"A\"\n[\"a/b.txt\"]\nsource = \"B\"\n").unwrap();
-        let about = stated.for_inputs(&["a/b.txt", "a/c.txt", "ab"]).unwrap();
+        let stated = "[\"a\"]\nlicence = \"A\"\n[\"a/b.txt\"]\nsource = \"B\"\n";
+        let about = read(stated, &["a/b.txt", "a/c.txt", "ab"]).unwrap();
         let pairs: Vec<_> = about.iter().map(|s| (&s.licence[..], &s.source[..])).collect();
         assert_eq!(pairs, [("L", "B"), ("A", "S"), ("L", "S")]);
-        let error = stated.for_inputs(&["ab"]).unwrap_err().to_string();
+        let error = read(stated, &["ab"]).unwrap_err().to_string();
         assert!(error.contains("info.toml") && error.contains("\"a\""), "{error}");
-        let error = load("[\"a\"]\nlicense = \"A\"").unwrap_err().to_string();
+        let error = read("[\"a\"]\nlicense = \"A\"", &["a"]).unwrap_err().to_string();
         assert!(error.contains("info.toml") && error.contains("license"), "{error}");
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use neuroshard_base::crypto::SigningKey;
 use rayon::prelude::*;
 
-use super::attribution::{Attribution, Attributions};
+use super::attribution::{Attribution, read_attributions};
 use super::prepare::{PrepareProgress, PrepareStage, ProgressFn};
 use super::tokenizers::{given_tokenizer, max_seq_len, template_hash, with_template};
 use crate::input::{
@@ -192,7 +192,7 @@ fn describe(
     progress: ProgressFn<'_>,
 ) -> Result<Vec<InputEntry>, DataError> {
     let names: Vec<_> = inputs.iter().map(|input| &input.name[..]).collect();
-    let attributions = Attributions::load(options.inputs_info.as_deref())?.for_inputs(&names)?;
+    let attributions = read_attributions(options.inputs_info.as_deref(), &names)?;
     let mut entries = Vec::new();
     for ((input, file), stated) in inputs.iter().zip(hash_all(inputs, progress)?).zip(attributions)
     {
