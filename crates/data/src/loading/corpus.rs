@@ -11,7 +11,7 @@ use neuroshard_base::shell::quote;
 use rayon::prelude::*;
 
 use crate::preparation::split::{Split, Subset};
-use crate::storage::manifest::{Manifest, shard_path};
+use crate::storage::manifest::Manifest;
 use crate::storage::proof;
 use crate::storage::shard::{MASKED, Shard, decode_tokens};
 use crate::storage::shard_header::ShardHeader;
@@ -44,7 +44,7 @@ impl Corpus {
         let mut corpus = Self::open_without_shards(dir)?;
         let manifest = &corpus.manifest;
         for entry in &manifest.shards {
-            corpus.shards.push(Shard::open_checked(&shard_path(dir, entry), &|header| {
+            corpus.shards.push(Shard::open_checked(&dir.join(&entry.file), &|header| {
                 header.tokens == entry.tokens
                     && header.token_bytes == manifest.token_bytes
                     && header.hash == entry.hash
@@ -292,7 +292,7 @@ impl Corpus {
             let (now, later) = rest.split_at_mut(available.min(rest.len()));
             let first = start - self.starts[index];
             if let Some(remote) = &self.remote {
-                let path = shard_path(&self.dir, entry);
+                let path = self.dir.join(&entry.file);
                 let width = self.manifest.token_bytes;
                 let offset = ShardHeader::BYTES as u64 + first * u64::from(width);
                 let mut bytes = vec![0; now.len() * width as usize];

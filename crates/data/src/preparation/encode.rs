@@ -287,13 +287,12 @@ impl Encoder<'_> {
                 self.close_shard()?;
                 // A resumed preparation encodes the other splits again, to count their tokens.
                 if let Some(shard) = self.shards.last().filter(|_| self.split.is_train()) {
-                    let shard = shard.clone();
-                    let tokens = at as u64;
-                    self.staging.record_shard(&FinishedShard {
-                        shard,
+                    let finished = FinishedShard {
+                        shard: shard.clone(),
                         items: self.items,
-                        tokens,
-                    })?;
+                        tokens: at as u64,
+                    };
+                    self.staging.append(&finished)?;
                 }
             }
         }

@@ -142,7 +142,7 @@ impl Preparation {
         if let Some(settings) = tokenizer.settings_json() {
             files::replace(&path.with_file_name(TOKENIZER_CONFIG), &settings)?;
         }
-        staging.begin_journal(&JournalHeader { preparation, tokenizer: tokenizer.hash() })?;
+        staging.append(&JournalHeader { preparation, tokenizer: tokenizer.hash() })?;
         Ok((staging, tokenizer, Vec::new()))
     }
 

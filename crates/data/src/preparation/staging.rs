@@ -83,16 +83,6 @@ impl Staging {
         &self.dir
     }
 
-    /// Starts the journal. The tokenizer file is already written.
-    pub fn begin_journal(&self, head: &JournalHeader) -> Result<(), DataError> {
-        self.append(head)
-    }
-
-    /// Records a shard that is complete and synced.
-    pub fn record_shard(&self, finished: &FinishedShard) -> Result<(), DataError> {
-        self.append(finished)
-    }
-
     /// Renames the completed directory to `out`.
     pub fn publish(mut self, out: &Path) -> Result<(), DataError> {
         // This releases the lock, which would otherwise restore its file.
@@ -103,7 +93,9 @@ impl Staging {
         Ok(files::publish_dir(&self.dir, out)?)
     }
 
-    fn append(&self, line: &impl Serialize) -> Result<(), DataError> {
+    /// Adds a line to the journal: first a [`JournalHeader`], once the tokenizer file is written,
+    /// and then each [`FinishedShard`], once it is synced.
+    pub fn append(&self, line: &impl Serialize) -> Result<(), DataError> {
         let path = self.dir.join(JOURNAL);
         let write = || -> io::Result<()> {
             let mut bytes = serde_json::to_vec(line)?;

@@ -55,10 +55,7 @@ impl<R: Read> Pieces<R> {
             self.fill(MAX_PIECE_BYTES)?;
             cut = self.cut()?;
         }
-        let end = match cut {
-            Some(end) => end,
-            None => valid_len(&self.pending),
-        };
+        let end = cut.unwrap_or_else(|| valid_prefix(&self.pending).len());
         if end == 0 {
             return Ok(None);
         }
@@ -98,18 +95,16 @@ impl<R: Read> Pieces<R> {
             let offset = self.offset + first as u64;
             return Err(DataError::BinaryText { path: self.path.clone(), offset });
         }
-        let (text, complete) = match std::str::from_utf8(bytes) {
-            Ok(text) => (text, true),
+        let text = match std::str::from_utf8(bytes) {
+            Ok(text) => text,
             // The next bytes may complete an incomplete character.
-            Err(e) if e.error_len().is_none() && !self.ended => {
-                (std::str::from_utf8(&bytes[..e.valid_up_to()]).unwrap_or(""), false)
-            }
+            Err(e) if e.error_len().is_none() && !self.ended => valid_prefix(bytes),
             Err(e) => {
                 let offset = self.offset + e.valid_up_to() as u64;
                 return Err(DataError::InvalidUtf8 { path: self.path.clone(), offset });
             }
         };
-        if self.ended && complete {
+        if self.ended {
             return Ok(Some(text.len()));
         }
         let mut after = None;
@@ -125,12 +120,9 @@ impl<R: Read> Pieces<R> {
     }
 }
 
-/// The length of the longest valid prefix.
-fn valid_len(bytes: &[u8]) -> usize {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => text.len(),
-        Err(e) => e.valid_up_to(),
-    }
+/// The longest prefix that is UTF-8.
+fn valid_prefix(bytes: &[u8]) -> &str {
+    bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid())
 }
 
 /// Bytes of a piece, if the text has white space.

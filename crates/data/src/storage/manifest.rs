@@ -1,6 +1,6 @@
 //! `manifest.json` of a prepared dataset: its contents and their hashes.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher, PeerId, PeerSignature, SigningKey, merkle};
 use neuroshard_base::diagnostic::OtherVersion;
@@ -130,7 +130,7 @@ impl Manifest {
     /// The sequences of `seq_len` predictions that one epoch reads. The held-out ones are not among
     /// them. `None` if the dataset has no such sequences.
     pub fn epoch_sequences(&self, seq_len: usize) -> Option<u64> {
-        let split = Split::new(self.split, self.tokens).ok()?;
+        let split = self.split().ok()?;
         let seq_len = seq_len as u64;
         (1..=split.max_seq_len()).contains(&seq_len).then(|| split.num_train(seq_len))
     }
@@ -328,11 +328,6 @@ pub(crate) fn token_bytes(vocab_size: usize, is_masked: bool) -> u32 {
 /// The name of shard `index` in its directory.
 pub(crate) fn shard_name(index: usize) -> String {
     format!("shard-{index:06}.tokens")
-}
-
-/// The path of a shard.
-pub(crate) fn shard_path(dir: &Path, entry: &ShardEntry) -> PathBuf {
-    dir.join(&entry.file)
 }
 
 /// The field that all versions of the manifest have.
