@@ -173,6 +173,12 @@ pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     replace_with_parts(path, &[bytes])
 }
 
+/// Like [`replace`], with `value` as JSON that people can read.
+pub fn replace_json(path: &Path, value: &impl serde::Serialize) -> Result<(), Error> {
+    let json = serde_json::to_vec_pretty(value).map_err(io::Error::from);
+    replace_with_parts(path, &[&json.map_err(Error::new("write", path))?, b"\n"])
+}
+
 /// Like [`replace`], with the concatenation of `parts`.
 pub fn replace_with_parts(path: &Path, parts: &[&[u8]]) -> Result<(), Error> {
     retry(path, || write_draft(&draft_options(), &draft_path(path), path, parts))

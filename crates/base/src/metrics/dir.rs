@@ -108,13 +108,7 @@ impl RunDir {
 
     /// Records the device of rank 0.
     pub fn write_device(&self, record: &DeviceRecord) -> Result<(), files::Error> {
-        let path = self.device();
-        let text = serde_json::to_string_pretty(record).map_err(|error| files::Error {
-            doing: "write",
-            path: path.clone(),
-            source: error.into(),
-        })?;
-        files::replace(&path, format!("{text}\n").as_bytes())
+        files::replace_json(&self.device(), record)
     }
 
     /// The device of rank 0; empty if the run has not recorded it.

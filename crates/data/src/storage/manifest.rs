@@ -225,7 +225,7 @@ impl Manifest {
 
     /// Writes the manifest file into `dir`.
     pub(crate) fn save(&self, dir: &Path) -> Result<(), DataError> {
-        Ok(super::save_json(&dir.join(Self::FILE), self)?)
+        Ok(files::replace_json(&dir.join(Self::FILE), self)?)
     }
 
     /// Identity of the data: tokenizer, shards, split and separator, but not the names of files.

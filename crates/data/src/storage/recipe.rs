@@ -110,6 +110,6 @@ impl Recipe {
 
     /// Writes a copy into the directory of a `run`.
     pub fn save(&self, run: &Path) -> Result<(), files::Error> {
-        super::save_json(&run.join(Self::FILE), self)
+        files::replace_json(&run.join(Self::FILE), self)
     }
 }

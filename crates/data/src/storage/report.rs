@@ -96,7 +96,7 @@ impl Report {
     }
 
     pub(crate) fn save(&self, dir: &Path) -> Result<(), files::Error> {
-        super::save_json(&dir.join(Self::FILE), self)
+        files::replace_json(&dir.join(Self::FILE), self)
     }
 
     fn add_held_out_files(&mut self, manifest: &Manifest) {
