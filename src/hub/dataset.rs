@@ -7,7 +7,6 @@ use super::download::check_free_space;
 use super::environment::Environment;
 use super::name::RepositoryKind;
 use super::repository::Repository;
-use super::server::HubServer;
 use super::splits::{DatasetSplit, find_split};
 use super::{HubError, HubName};
 
@@ -28,8 +27,7 @@ impl HubDataset {
     }
 
     pub(super) fn open_in(environment: Environment, name: &HubName) -> Result<Self, HubError> {
-        let find_commit = |server: &HubServer| Ok(server.info(name.revision())?.commit);
-        let repository = Repository::open(environment, RepositoryKind::Dataset, name, find_commit)?;
+        let repository = Repository::open(environment, RepositoryKind::Dataset, name)?;
         let listing = repository.list()?.ok_or_else(|| repository.server.no_listing())?;
         Ok(Self { repository, listing })
     }

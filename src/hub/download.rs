@@ -25,8 +25,12 @@ pub(super) fn download(
     blob: &Path,
 ) -> Result<(), HubError> {
     // Python's clients do not see our lock, so their `.incomplete` file is not ours to continue.
-    let mut download = Download::open(server, file, remote, files::draft_path(blob))?;
-    check_free_space(server, remote.size_bytes.saturating_sub(download.done_bytes))?;
+    let path = files::draft_path(blob);
+    let opened = File::options().create(true).append(true).open(&path);
+    let partial = opened.map_err(files::Error::new("create", &path))?;
+    let done_bytes = partial.metadata().map_err(files::Error::new("read", &path))?.len();
+    check_free_space(server, remote.size_bytes.saturating_sub(done_bytes))?;
+    let mut download = Download { server, file, remote, partial, path, done_bytes };
     download.receive_all()?;
     download.verify()?;
     Ok(files::publish_file(&download.partial, &download.path, blob)?)
@@ -59,19 +63,7 @@ struct Download<'a> {
     done_bytes: u64,
 }
 
-impl<'a> Download<'a> {
-    fn open(
-        server: &'a HubServer,
-        file: &'a str,
-        remote: &'a RemoteFile,
-        path: PathBuf,
-    ) -> Result<Self, HubError> {
-        let opened = File::options().create(true).append(true).open(&path);
-        let partial = opened.map_err(files::Error::new("create", &path))?;
-        let done_bytes = partial.metadata().map_err(files::Error::new("read", &path))?.len();
-        Ok(Self { server, file, remote, partial, path, done_bytes })
-    }
-
+impl Download<'_> {
     /// Reconnects for as long as that brings progress, since large files outlive connections.
     fn receive_all(&mut self) -> Result<(), HubError> {
         let size_bytes = self.remote.size_bytes;

@@ -9,7 +9,7 @@ use super::environment::Environment;
 use super::name::RepositoryKind;
 use super::repository::Repository;
 use super::server::HubServer;
-use super::{HubError, HubName, model};
+use super::{HubError, HubName};
 
 /// Whether `commit` is in the history of a branch or a tag of the repository `name`.
 ///
@@ -19,10 +19,7 @@ pub fn is_in_history(kind: RepositoryKind, name: &HubName, commit: &str) -> Resu
     let environment = Environment::read(|variable| std::env::var(variable).ok())?;
     let main = HubName { revision: None, ..name.clone() };
     // This much is known to a mirror without the Hub's API, and to the cache.
-    let newest = Repository::open(environment.clone(), kind, &main, |server| match kind {
-        RepositoryKind::Model => model::find_commit(server),
-        RepositoryKind::Dataset => Ok(server.info(main.revision())?.commit),
-    });
+    let newest = Repository::open(environment.clone(), kind, &main);
     if newest.is_ok_and(|it| it.commit.eq_ignore_ascii_case(commit)) {
         return Ok(true);
     }

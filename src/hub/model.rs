@@ -7,14 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_train::export::{HfListing, KeptFile};
 use walkdir::WalkDir;
 
 use super::environment::Environment;
 use super::name::RepositoryKind;
 use super::repository::Repository;
-use super::server::HubServer;
 use super::{HubError, HubName};
 
 /// One commit of a model or a LoRA adapter, as a directory in the format of transformers or PEFT.
@@ -35,7 +33,7 @@ impl HubSnapshot {
     }
 
     pub(super) fn open_in(environment: Environment, name: &HubName) -> Result<Self, HubError> {
-        let repository = Repository::open(environment, RepositoryKind::Model, name, find_commit)?;
+        let repository = Repository::open(environment, RepositoryKind::Model, name)?;
         let mut snapshot = match list_files(&repository) {
             Ok(files) => Self { repository, files },
             // Python keeps no listing, so a file that it has not downloaded may not exist.
@@ -124,20 +122,8 @@ impl HubSnapshot {
         if self.repository.fetch(file, max_bytes)? {
             return Ok(());
         }
-        Err(no_such_file(&self.repository.server.name, file))
+        Err(self.repository.server.no_such_file(file))
     }
-}
-
-/// Asks for a file instead of the revision, since not every mirror has the Hub's API.
-pub(super) fn find_commit(server: &HubServer) -> Result<String, HubError> {
-    for file in HfListing::CONFIG_FILES {
-        if let Some(remote) = server.describe(server.name.revision(), file)? {
-            return Ok(remote.commit);
-        }
-    }
-    // The list of its files may show what it has instead.
-    let commit = server.info(server.name.revision()).map(|info| info.commit);
-    commit.map_err(|_| no_such_file(&server.name, HfListing::CONFIG_FILES[0]))
 }
 
 /// The paths of a model's files. A mirror that does not list them is asked for the usual ones.
@@ -173,12 +159,6 @@ fn cached_files(dir: &Path) -> BTreeSet<String> {
     let paths = WalkDir::new(dir).into_iter().flatten().map(walkdir::DirEntry::into_path);
     let relative = |path: &Path| Some(path.strip_prefix(dir).ok()?.to_str()?.to_owned());
     paths.filter(|path| path.is_file()).filter_map(|path| relative(&path)).collect()
-}
-
-fn no_such_file(name: &HubName, file: &str) -> HubError {
-    Diagnostic::new(format!("{name} has no {file}"))
-        .with_remedy("name a model in the format of transformers, with safetensors")
-        .into()
 }
 
 /// These are never downloaded, but a refusal names them.

@@ -18,17 +18,16 @@ pub(super) struct Repository {
 }
 
 impl Repository {
-    /// Finds the commit that `name` stands for. Unless the name has it, `look_up` asks the server.
+    /// Finds the commit that `name` stands for. Unless the name has it, this asks the server.
     /// If that cannot be reached, it is the commit that the cache has.
     pub fn open(
         environment: Environment,
         kind: RepositoryKind,
         name: &HubName,
-        look_up: impl FnOnce(&HubServer) -> Result<String, HubError>,
     ) -> Result<Self, HubError> {
         let cache = RepositoryCache::new(&environment.cache, kind, name);
         let mut server = HubServer::new(environment, kind, name.clone());
-        let found = name.commit().map_or_else(|| look_up(&server), |it| Ok(it.to_lowercase()));
+        let found = name.commit().map_or_else(|| server.find_commit(), |it| Ok(it.to_lowercase()));
         let commit = match found {
             Ok(commit) => commit,
             Err(error) => {

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain;
+use neuroshard_train::export::HfListing;
 use reqwest::blocking::{Client, RequestBuilder, Response};
 use reqwest::header::{CONTENT_LENGTH, ETAG, LINK, LOCATION, RANGE, RETRY_AFTER};
 use reqwest::{Method, StatusCode, Url, redirect};
@@ -99,6 +100,22 @@ impl HubServer {
         let response =
             self.request(Method::GET, self.file_url(commit, file)?, offset, |_| false)?;
         self.check_status(&response).map(|()| response)
+    }
+
+    /// The commit that the name stands for. For a model it asks for a file instead of the revision,
+    /// since not every mirror has the Hub's API.
+    pub fn find_commit(&self) -> Result<String, HubError> {
+        let revision = self.name.revision();
+        if self.kind == RepositoryKind::Dataset {
+            return Ok(self.info(revision)?.commit);
+        }
+        for file in HfListing::CONFIG_FILES {
+            if let Some(remote) = self.describe(revision, file)? {
+                return Ok(remote.commit);
+            }
+        }
+        // The list of its files may show what it has instead.
+        Ok(self.info(revision).map_err(|_| self.no_such_file(HfListing::CONFIG_FILES[0]))?.commit)
     }
 
     /// Looks up a revision.
@@ -311,6 +328,13 @@ impl HubServer {
             .with_remedy(format!(
                 "check the spelling. For a private {kind}, set HF_TOKEN to a token that may read it"
             ))
+            .into()
+    }
+
+    /// The error for a model without this `file`.
+    pub fn no_such_file(&self, file: &str) -> HubError {
+        Diagnostic::new(format!("{} has no {file}", self.name))
+            .with_remedy("name a model in the format of transformers, with safetensors")
             .into()
     }
 
