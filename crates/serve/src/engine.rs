@@ -299,21 +299,17 @@ impl ChoiceProgress {
     ) -> Result<CompletionEvent, DataError> {
         let Self { choice, cached_tokens, .. } = *self;
         let logprobs = mem::take(&mut self.logprobs);
-        let Some(new) = token else {
-            let is_full = self.count == self.max_tokens;
-            let finish = Some(if is_full { FinishReason::Length } else { FinishReason::Stop });
-            return Ok(CompletionEvent {
-                choice,
-                cached_tokens,
-                token,
-                output: self.text.finish(),
-                logprobs,
-                finish,
-            });
+        let (output, finish) = match token {
+            Some(token) => {
+                self.count += 1;
+                let (output, stopped) = self.text.push(&model.tokenizer, token)?;
+                (output, stopped.then_some(FinishReason::Stop))
+            }
+            None if self.count == self.max_tokens => {
+                (self.text.finish(), Some(FinishReason::Length))
+            }
+            None => (self.text.finish(), Some(FinishReason::Stop)),
         };
-        self.count += 1;
-        let (output, stopped) = self.text.push(&model.tokenizer, new)?;
-        let finish = stopped.then_some(FinishReason::Stop);
         Ok(CompletionEvent { choice, cached_tokens, token, output, logprobs, finish })
     }
 }

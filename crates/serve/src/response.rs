@@ -150,7 +150,7 @@ impl CompletionResponse {
             }
             choices.push(value);
         }
-        let mut whole = self.head(choices, "text_completion", "chat.completion");
+        let mut whole = self.head(choices, "chat.completion");
         whole["usage"] = self.usage();
         self.add_receipt(&mut whole);
         whole
@@ -215,7 +215,7 @@ impl CompletionResponse {
             return parts;
         }
         if self.request.include_usage {
-            let mut usage = self.head(Vec::new(), "text_completion", "chat.completion.chunk");
+            let mut usage = self.head(Vec::new(), "chat.completion.chunk");
             usage["usage"] = self.usage();
             parts.push(usage);
         }
@@ -256,7 +256,7 @@ impl CompletionResponse {
         let mut choice = self.choice(index, finish);
         let is_chat = self.request.endpoint == ApiEndpoint::ChatCompletions;
         choice[if is_chat { "delta" } else { "text" }] = new;
-        let mut part = self.head(vec![choice], "text_completion", "chat.completion.chunk");
+        let mut part = self.head(vec![choice], "chat.completion.chunk");
         if self.request.include_usage {
             part["usage"] = Value::Null;
         }
@@ -267,12 +267,12 @@ impl CompletionResponse {
         json!({ "index": index, "finish_reason": finish.map(FinishReason::name), "logprobs": null })
     }
 
-    fn head(&self, choices: Vec<Value>, completion: &str, chat: &str) -> Value {
+    fn head(&self, choices: Vec<Value>, chat_object: &str) -> Value {
         let is_chat = self.request.endpoint == ApiEndpoint::ChatCompletions;
         let kind = if is_chat { "chatcmpl" } else { "cmpl" };
         json!({
             "id": format!("{kind}-{:016x}", self.metadata.id),
-            "object": if is_chat { chat } else { completion },
+            "object": if is_chat { chat_object } else { "text_completion" },
             "created": self.metadata.created,
             "model": self.metadata.model_name,
             "system_fingerprint": format!("fp_{}", &self.model.hash.to_string()[..16]),
