@@ -6,6 +6,10 @@
 //! It does not train, and it makes no protocol decisions: it feeds the state machines of
 //! `neuroshard-protocol` and executes their effects.
 
+// For the test support that other crates share.
+#[cfg(test)]
+extern crate self as neuroshard_node;
+
 pub mod billing;
 pub mod invitation;
 pub mod node;

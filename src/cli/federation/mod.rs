@@ -4,6 +4,9 @@ pub mod audit;
 mod create;
 mod datasets;
 mod demo;
+#[cfg(test)]
+#[path = "../../../crates/node/tests/support/example_status.rs"]
+mod example_status;
 mod genesis;
 mod genesis_plan;
 mod invite;

@@ -53,11 +53,12 @@ const SHOWN_ROUNDS: usize = 10;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::federation::example_status::example;
     use crate::cli::terminal::Appearance;
 
     #[test]
     fn a_forged_status_cannot_control_the_terminal() {
-        let mut status = NodeStatus::example();
+        let mut status = example();
         let hostile = "\x1b[2J\u{9b}\nphase";
         status.federation_name = hostile.into();
         status.model = hostile.into();

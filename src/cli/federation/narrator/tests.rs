@@ -4,6 +4,7 @@ use neuroshard_node::node::{ConvictionStatus, EventRecord, FederationEvent, Kept
 use neuroshard_protocol::{Amount, Offence, Seat};
 
 use super::*;
+use crate::cli::federation::example_status::example;
 use crate::cli::terminal::Appearance;
 
 /// A terminal with a clock.
@@ -149,7 +150,7 @@ fn each_event_is_taken_once_even_if_another_node_continues() {
             time: 0,
             event: closed(block),
         })),
-        ..NodeStatus::example()
+        ..example()
     };
     let mut cursor = EventCursor::after(&status(1, 5, &[(1, 5)]));
     let mut take = |status| Vec::from_iter(cursor.take(&status).iter().map(|it| it.block));
@@ -164,7 +165,7 @@ fn each_event_is_taken_once_even_if_another_node_continues() {
 
 #[test]
 fn a_demo_shows_its_own_time_left() {
-    let mut status = NodeStatus::example();
+    let mut status = example();
     for (member, name) in status.members.iter_mut().zip(["anna", "ben", "clara", "david"]) {
         member.name = name.into();
         member.route = Some("10.0.0.1:4919".into());

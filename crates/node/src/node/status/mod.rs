@@ -5,6 +5,8 @@ pub(super) mod audits;
 pub(super) mod checks;
 pub(super) mod curves;
 pub(super) mod events;
+#[cfg(test)]
+#[path = "../../../tests/support/example_status.rs"]
 mod example;
 mod from_ledger;
 pub(super) mod health;

@@ -1,19 +1,14 @@
-//! A status for tests.
+//! A status for the unit tests of this crate and of the command line.
 
-use neuroshard_diloco::spool::{NextSize, PoolMachine};
-use neuroshard_protocol::Amount;
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
+use neuroshard_node::node::{
+    AuditsStatus, AwaitedPart, ChecksStatus, FundsStatus, HeldoutLoss, LossStatus, MarginStatus,
+    MemberStatus, NodePhase, NodeProcess, NodeStatus, OwnContribution, OwnWork, RoundStatus,
+    RoundWait, Standing, ToleranceStatus, VolunteerEntry, WorkTotals,
+};
 use neuroshard_protocol::participant::CheckCounts;
-
-use super::members::MarginStatus;
-use super::*;
-
-impl NodeStatus {
-    /// The example, for the tests of other crates.
-    #[doc(hidden)]
-    pub fn example() -> Self {
-        example()
-    }
-}
+use neuroshard_protocol::{Amount, Seat, VolunteerTotals};
 
 /// A test status: four members with hostile names after three rounds, one of them disconnected and
 /// one Byzantine.
@@ -90,7 +85,7 @@ const CONTRIBUTION: OwnContribution = OwnContribution {
 };
 
 fn example_checks() -> ChecksStatus {
-    let volunteer = checks::VolunteerEntry {
+    let volunteer = VolunteerEntry {
         id: PeerId::from_index(9),
         name: "<script>erin".into(),
         tokens: Some(7000),
