@@ -4,8 +4,8 @@
 //! head-of-line blocking. A connection carries messages in both directions, so a node behind a NAT
 //! receives everything over its outbound connections.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use iroh::Endpoint;
@@ -24,7 +24,6 @@ use super::blobs::BlobProvider;
 use super::endpoint::{CloseReason, STREAMS, message_timeout, transport};
 use super::identify::{NodeIdentity, receive_release, send_release};
 use super::listener::widen;
-use super::members::Members;
 use super::peer::describe;
 
 /// What the tasks of all members share.
@@ -48,33 +47,14 @@ impl Messages {
     }
 }
 
-/// Accepts message connections from members.
-#[derive(Debug)]
-pub(super) struct MessageHandler {
-    /// Weak, because the members own the tasks that own the endpoint that owns this.
-    members: Weak<Members>,
-    messages: Arc<Messages>,
-}
-
-impl MessageHandler {
-    pub(super) fn new(members: &Arc<Members>, messages: &Arc<Messages>) -> Self {
-        Self { members: Arc::downgrade(members), messages: messages.clone() }
+/// Serves a connection for messages that a member has opened.
+pub(super) async fn accept(messages: &Arc<Messages>, peer: Arc<Peer>, connection: Connection) {
+    peer.set_reached_us();
+    if !peer.is_guest.load(Ordering::Relaxed) {
+        widen(&connection);
     }
-
-    pub(super) async fn accept(&self, connection: Connection) {
-        let id = PeerId(*connection.remote_id().as_bytes());
-        match self.members.upgrade().and_then(|members| members.find(id)) {
-            Some(peer) => {
-                peer.set_reached_us();
-                if !peer.is_guest.load(Ordering::Relaxed) {
-                    widen(&connection);
-                }
-                if welcome(&connection).await.is_ok() {
-                    receive(&self.messages, &peer, connection).await;
-                }
-            }
-            None => CloseReason::NOT_A_MEMBER.close(&connection),
-        }
+    if welcome(&connection).await.is_ok() {
+        receive(messages, &peer, connection).await;
     }
 }
 

@@ -44,7 +44,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use blobs::{BlobHandler, BlobProvider};
+use blobs::BlobProvider;
 pub use blobs::{BlobPin, BlobStore, FetchError, PlaceLimits, RangeRequest, VerifiedFile};
 pub(crate) use blobs::{FetchReport, SMALL_BLOB_BYTES};
 pub(crate) use channels::{Channel, ChannelEnd, ChannelNetwork};
@@ -62,7 +62,7 @@ use listener::{Listener, ListenerSetup};
 use members::Members;
 pub use members::PeerAddress;
 use message_queue::Origin;
-use messages::{MessageHandler, Messages};
+use messages::Messages;
 pub use meter::TrafficMeter;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
@@ -235,9 +235,9 @@ impl Network {
         let transport = endpoint::node_transport(&config);
         let protocols = Protocols {
             federation: config.federation,
-            messages: MessageHandler::new(&self.members, &self.messages),
-            blobs: BlobHandler::new(&self.members, &self.blobs),
-            requests: config.requests.map(|inbox| RequestHandler::new(&self.members, inbox)),
+            members: Arc::downgrade(&self.members),
+            messages: self.messages.clone(),
+            requests: config.requests.map(RequestHandler::new),
             watches: config.watches.map(watch::WatchHandler),
         };
         let listener = Listener::start(ListenerSetup {

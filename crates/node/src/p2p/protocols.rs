@@ -1,19 +1,19 @@
 //! Passes each incoming connection of a node to the handler of its protocol.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use iroh::endpoint::Connection;
-use neuroshard_base::crypto::Hash;
+use neuroshard_base::crypto::{Hash, PeerId};
 use tokio::task::JoinSet;
 
-use super::blobs::BlobHandler;
+use super::Peer;
 use super::endpoint::{
-    BLOB_PROTOCOL, IDENTIFY_PROTOCOL, MESSAGE_PROTOCOL, REQUEST_PROTOCOL, WATCH_PROTOCOL,
-    protocol_name, shared_protocol_name,
+    BLOB_PROTOCOL, CloseReason, IDENTIFY_PROTOCOL, MESSAGE_PROTOCOL, REQUEST_PROTOCOL,
+    WATCH_PROTOCOL, protocol_name, shared_protocol_name,
 };
-use super::identify::NodeIdentity;
 use super::listener::{Listener, Source};
-use super::messages::MessageHandler;
+use super::members::Members;
+use super::messages::{self, Messages};
 use super::requests::RequestHandler;
 use super::watch::WatchHandler;
 
@@ -21,8 +21,9 @@ use super::watch::WatchHandler;
 #[derive(Debug)]
 pub(super) struct Protocols {
     pub federation: Hash,
-    pub messages: MessageHandler,
-    pub blobs: BlobHandler,
+    /// Weak, because the members own the tasks that own the endpoint that owns this.
+    pub members: Weak<Members>,
+    pub messages: Arc<Messages>,
     pub requests: Option<RequestHandler>,
     pub watches: Option<WatchHandler>,
 }
@@ -50,16 +51,25 @@ impl Protocols {
     async fn handle(self: Arc<Self>, connection: Connection, source: Source) {
         let is = |protocol| connection.alpn() == protocol_name(protocol, self.federation);
         let is_watch = connection.alpn() == shared_protocol_name(WATCH_PROTOCOL);
-        if is(MESSAGE_PROTOCOL) {
-            self.messages.accept(connection).await;
-        } else if is(BLOB_PROTOCOL) {
-            self.blobs.accept(connection).await;
+        if is(MESSAGE_PROTOCOL) || is(BLOB_PROTOCOL) {
+            match self.member(&connection) {
+                None => CloseReason::NOT_A_MEMBER.close(&connection),
+                Some(peer) if is(MESSAGE_PROTOCOL) => {
+                    messages::accept(&self.messages, peer, connection).await
+                }
+                Some(peer) => self.messages.blobs.clone().accept(peer, connection).await,
+            }
         } else if let Some(requests) = self.requests.as_ref().filter(|_| is(REQUEST_PROTOCOL)) {
-            requests.accept(connection, source).await;
+            requests.accept(self.member(&connection).as_deref(), connection, source).await;
         } else if let Some(watches) = self.watches.as_ref().filter(|_| is_watch) {
             watches.accept(connection, source).await;
         } else {
-            NodeIdentity::new(self.federation).answer(&connection);
+            self.messages.identity.answer(&connection);
         }
+    }
+
+    /// The member at the other end, if there is one.
+    fn member(&self, connection: &Connection) -> Option<Arc<Peer>> {
+        self.members.upgrade()?.find(PeerId(*connection.remote_id().as_bytes()))
     }
 }

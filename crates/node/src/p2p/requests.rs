@@ -3,7 +3,6 @@
 //! Each request opens its own connection, so this is for rare calls. Unlike messages and blobs it
 //! is open to non-members, so request size and concurrency are tightly bounded.
 
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use iroh::endpoint::{Connection, VarInt};
@@ -14,11 +13,10 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::endpoint::CloseReason;
-use super::members::Members;
 use super::messages::CONNECT_TIMEOUT;
 use super::peer::describe;
 use super::rate_limit::RateLimit;
-use super::{Network, PeerAddress, Source};
+use super::{Network, Peer, PeerAddress, Source};
 
 /// The maximum size of a request.
 pub const MAX_REQUEST_BYTES: usize = 4096;
@@ -50,33 +48,26 @@ pub enum RequestError {
 
 #[derive(Debug)]
 pub(super) struct RequestHandler {
-    members: Weak<Members>,
     inbox: mpsc::Sender<IncomingRequest>,
     of_members: Semaphore,
     of_strangers: Slots<Source>,
 }
 
 impl RequestHandler {
-    pub(super) fn new(members: &Arc<Members>, inbox: mpsc::Sender<IncomingRequest>) -> Self {
+    pub(super) fn new(inbox: mpsc::Sender<IncomingRequest>) -> Self {
         Self {
-            members: Arc::downgrade(members),
             inbox,
             of_members: Semaphore::new(MEMBERS_AT_ONCE),
             of_strangers: Slots::new(STRANGERS_AT_ONCE),
         }
     }
 
-    /// Whether a member has a message connection.
-    fn is_connected(&self, id: PeerId) -> bool {
-        let peer = self.members.upgrade().and_then(|members| members.find(id));
-        peer.is_some_and(|peer| peer.is_connected())
-    }
-
-    async fn respond(&self, from: PeerId, connection: &Connection) -> Option<()> {
+    async fn respond(&self, member: Option<&Peer>, connection: &Connection) -> Option<()> {
+        let from = PeerId(*connection.remote_id().as_bytes());
         let (mut send, mut receive) = connection.accept_bi().await.ok()?;
         let request = receive.read_to_end(MAX_REQUEST_BYTES).await.ok()?;
         let response = match request.is_empty() {
-            true => vec![u8::from(self.is_connected(from))],
+            true => vec![u8::from(member.is_some_and(Peer::is_connected))],
             false => {
                 let (response, responded) = oneshot::channel();
                 self.inbox.send(IncomingRequest { from, request, response }).await.ok()?;
@@ -92,10 +83,15 @@ impl RequestHandler {
         Some(())
     }
 
-    pub(super) async fn accept(&self, connection: Connection, source: Source) {
-        let from = PeerId(*connection.remote_id().as_bytes());
-        let Some(member) = self.members.upgrade().and_then(|members| members.find(from)) else {
-            let respond = timeout(MAX_STRANGER_RESPONSE_TIME, self.respond(from, &connection));
+    /// Serves the request of a `member`, or else of a stranger.
+    pub(super) async fn accept(
+        &self,
+        member: Option<&Peer>,
+        connection: Connection,
+        source: Source,
+    ) {
+        let Some(member) = member else {
+            let respond = timeout(MAX_STRANGER_RESPONSE_TIME, self.respond(None, &connection));
             if self.of_strangers.take(source).run(respond).await.is_none() {
                 CloseReason::BUSY.close(&connection);
             }
@@ -106,7 +102,7 @@ impl RequestHandler {
             return CloseReason::BUSY.close(&connection);
         };
         // Without a response the connection is closed, which the peer sees.
-        _ = timeout(MAX_RESPONSE_TIME, self.respond(from, &connection)).await;
+        _ = timeout(MAX_RESPONSE_TIME, self.respond(Some(member), &connection)).await;
     }
 }
 

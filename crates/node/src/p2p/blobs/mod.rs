@@ -24,7 +24,7 @@ mod verified;
 pub use budget::PlaceLimits;
 pub(super) use fetch::fetch;
 pub use fetch::{FetchError, FetchReport};
-pub(super) use provide::{BlobHandler, BlobProvider};
+pub(super) use provide::BlobProvider;
 pub use request::RangeRequest;
 pub use source::SMALL_BLOB_BYTES;
 pub use store::{BlobPin, BlobStore};

@@ -2,13 +2,13 @@
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use borsh::BorshDeserialize;
 use iroh::Endpoint;
 use iroh::endpoint::{Connection, RecvStream, SendStream, VarInt};
-use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::crypto::Hash;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout};
@@ -18,8 +18,6 @@ use super::download_rate::DownloadRate;
 use super::priority::{Priority, UploadQueue};
 use super::request::{REQUEST_BYTES, RangeRequest, RangeStatus};
 use super::store::BlobStore;
-use crate::p2p::endpoint::CloseReason;
-use crate::p2p::members::Members;
 use crate::p2p::rate_limit::RateLimit;
 use crate::p2p::{Config, Peer, lock};
 
@@ -67,6 +65,14 @@ impl BlobProvider {
         }
     }
 
+    /// Serves a connection for blobs that a member has opened.
+    pub(in crate::p2p) async fn accept(self: Arc<Self>, peer: Arc<Peer>, connection: Connection) {
+        if peer.attach_blobs(&connection) {
+            peer.set_reached_us();
+            self.serve(peer, connection).await;
+        }
+    }
+
     /// Responds to a member's range requests until the connection ends.
     pub(in crate::p2p) async fn serve(self: Arc<Self>, peer: Arc<Peer>, connection: Connection) {
         let mut responses = JoinSet::new();
@@ -75,31 +81,6 @@ impl BlobProvider {
             while responses.try_join_next().is_some() {}
             responses.spawn(respond(self.clone(), peer.clone(), send, receive));
         }
-    }
-}
-
-/// Accepts blob connections from members.
-#[derive(Debug)]
-pub(in crate::p2p) struct BlobHandler {
-    members: Weak<Members>,
-    provider: Arc<BlobProvider>,
-}
-
-impl BlobHandler {
-    pub(in crate::p2p) fn new(members: &Arc<Members>, provider: &Arc<BlobProvider>) -> Self {
-        Self { members: Arc::downgrade(members), provider: provider.clone() }
-    }
-
-    pub(in crate::p2p) async fn accept(&self, connection: Connection) {
-        let id = PeerId(*connection.remote_id().as_bytes());
-        let Some(peer) = self.members.upgrade().and_then(|members| members.find(id)) else {
-            return CloseReason::NOT_A_MEMBER.close(&connection);
-        };
-        if !peer.attach_blobs(&connection) {
-            return;
-        }
-        peer.set_reached_us();
-        self.provider.clone().serve(peer, connection).await;
     }
 }
 
