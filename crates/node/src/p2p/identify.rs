@@ -120,14 +120,21 @@ pub(super) async fn receive_release(connection: Connection) -> Option<String> {
     plain_word(str::from_utf8(&datagram).ok()?).map(str::to_owned)
 }
 
+/// How the handshake has ended, if it has begun.
+pub(super) fn handshake_error(error: &ConnectError) -> Option<&ConnectionError> {
+    match error {
+        ConnectError::Connecting {
+            source: ConnectingError::ConnectionError { source, .. },
+            ..
+        } => Some(source),
+        _ => None,
+    }
+}
+
 fn is_protocol_refused(error: &ConnectError) -> bool {
-    let ConnectError::Connecting {
-        source: ConnectingError::ConnectionError { source, .. }, ..
-    } = error
-    else {
+    let Some(ConnectionError::ConnectionClosed(close)) = handshake_error(error) else {
         return false;
     };
-    let ConnectionError::ConnectionClosed(close) = source else { return false };
     u64::from(close.error_code) == NO_APPLICATION_PROTOCOL
 }
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use iroh::Endpoint;
 use iroh::endpoint::{
-    ConnectError, ConnectOptions, ConnectingError, Connection, ConnectionError, ReadToEndError,
-    RecvStream, WriteError,
+    ConnectError, ConnectOptions, Connection, ConnectionError, ReadToEndError, RecvStream,
+    WriteError,
 };
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::error_chain::one_line;
@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Peer;
 use super::blobs::BlobProvider;
 use super::endpoint::{CloseReason, STREAMS, message_timeout, transport};
-use super::identify::{NodeIdentity, receive_release, send_release};
+use super::identify::{NodeIdentity, handshake_error, receive_release, send_release};
 use super::listener::widen;
 use super::peer::describe;
 
@@ -88,10 +88,9 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
                 Err(_) => peer.set_error("no answer".to_owned()),
             },
             // The handshake has reached the idle timeout.
-            Ok(Err(ConnectError::Connecting {
-                source: ConnectingError::ConnectionError { source: ConnectionError::TimedOut, .. },
-                ..
-            })) => peer.set_error(peer.routes.note_silence(peer.id)),
+            Ok(Err(error)) if handshake_error(&error) == Some(&ConnectionError::TimedOut) => {
+                peer.set_error(peer.routes.note_silence(peer.id));
+            }
             Ok(Err(error)) => {
                 peer.set_dial_error(
                     &messages.identity.explain(&error, &messages.endpoint, address).await,

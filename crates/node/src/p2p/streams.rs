@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use iroh::endpoint::{
-    ConnectError, ConnectingError, ConnectionError, QuicTransportConfigBuilder, RecvStream,
-    SendStream,
+    ConnectError, ConnectionError, QuicTransportConfigBuilder, RecvStream, SendStream,
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, TransportAddr};
 use neuroshard_base::address::NodeAddress;
@@ -20,6 +19,7 @@ use tokio::io::{Join, join};
 use tokio::time::timeout;
 
 use super::endpoint::{bind_to, builder, transport};
+use super::identify::handshake_error;
 use super::listener::{HandshakeFilter, Listener, ListenerSetup};
 use super::messages::CONNECT_TIMEOUT;
 use super::names::Resolver;
@@ -136,18 +136,13 @@ impl StreamConnector {
 }
 
 pub(super) fn describe(error: &ConnectError) -> String {
-    let ConnectError::Connecting {
-        source: ConnectingError::ConnectionError { source, .. }, ..
-    } = error
-    else {
-        return one_line(error);
-    };
-    match source {
+    match handshake_error(error) {
         // This side has rejected the peer's key.
-        ConnectionError::TransportError(error) if error.crypto.is_some() => {
+        Some(ConnectionError::TransportError(error)) if error.crypto.is_some() => {
             "the peer at this address has a different key".to_owned()
         }
-        other => peer::describe(other),
+        Some(other) => peer::describe(other),
+        None => one_line(error),
     }
 }
 

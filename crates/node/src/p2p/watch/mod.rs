@@ -12,8 +12,7 @@ use std::time::Duration;
 use direct::DialFailure;
 pub(super) use direct::DirectDialer;
 use iroh::endpoint::{
-    ConnectError, ConnectOptions, ConnectingError, Connection, ConnectionError, RecvStream,
-    SendStream,
+    ConnectError, ConnectOptions, Connection, ConnectionError, RecvStream, SendStream,
 };
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
@@ -22,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::endpoint::{WATCH_PROTOCOL, shared_protocol_name, transport};
-use super::identify::DialError;
+use super::identify::{DialError, handshake_error};
 use super::messages::CONNECT_TIMEOUT;
 use super::peer::{describe, printable};
 use super::{Network, PeerAddress, Source, TrafficMeter};
@@ -176,13 +175,8 @@ async fn dial_routed(network: &Network, to: &PeerAddress) -> Result<Link, WatchE
 
 /// Whether this node has aborted the handshake because the peer presented an unexpected key.
 fn is_other_key(error: &ConnectError) -> bool {
-    let ConnectError::Connecting {
-        source: ConnectingError::ConnectionError { source, .. }, ..
-    } = error
-    else {
-        return false;
-    };
-    matches!(source, ConnectionError::TransportError(it) if u64::from(it.code) == UNKNOWN_CA)
+    let Some(ConnectionError::TransportError(error)) = handshake_error(error) else { return false };
+    u64::from(error.code) == UNKNOWN_CA
 }
 
 /// Passes watches to their inbox, and their replies back.
