@@ -12,7 +12,6 @@ use iroh::endpoint::{Connection, ConnectionError, VarInt};
 use iroh::{Endpoint, TransportAddr};
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use tokio::io::join;
-use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::endpoint::{Gate, RELAY_PROTOCOL, STREAMS, bind_with, protocol_name, transport};
@@ -49,15 +48,14 @@ pub struct ChannelEnd {
 impl ChannelNetwork {
     /// Binds the ports. Of `config`, only the identity, the addresses and the peer timeout count.
     pub async fn start(config: &Config, key: &SigningKey) -> Result<Self, StartError> {
-        let runtime = Handle::try_current().map_err(|_| StartError::Runtime)?;
         let (switch, packets) = Switch::new(key.public_key());
         let switch = Arc::new(switch);
         let tls = LinkTls::new(key, protocol_name(RELAY_PROTOCOL, config.federation))?;
         let relays = RelayTransport::new(switch.clone(), packets);
         let quic = transport(config.peer_timeout, 8 * STREAMS);
-        let gate = Gate::new(PROTOCOL);
+        let gate = Gate::new(PROTOCOL, None);
         let endpoint = bind_with(config.listen, key, quic.clone().build(), gate, relays).await?;
-        let routes = Arc::new(Routes::new(switch, RelayDialer::new(tls.clone(), None), runtime));
+        let routes = Arc::new(Routes::new(switch, RelayDialer::new(tls.clone(), None)));
         let exposure = Exposure::start(config, &endpoint, &routes, tls).await?;
         let listener = Listener::start(ListenerSetup {
             endpoint: endpoint.clone(),

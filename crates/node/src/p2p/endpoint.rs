@@ -65,13 +65,9 @@ pub(super) struct Gate {
 
 impl Gate {
     /// No members. `requests` is the name of the protocol that is open to everybody.
-    pub(super) fn new(requests: &[u8]) -> Self {
-        Self { members: Arc::default(), requests: requests.into(), meter: None }
-    }
-
-    /// Also shows every connection to `meter`.
-    pub(super) fn metered(self, meter: Option<TrafficMeter>) -> Self {
-        Self { meter, ..self }
+    /// Every connection is shown to `meter`.
+    pub(super) fn new(requests: &[u8], meter: Option<TrafficMeter>) -> Self {
+        Self { members: Arc::default(), requests: requests.into(), meter }
     }
 
     /// Admits only these nodes from now on. Open connections stay.

@@ -8,7 +8,6 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use iroh::EndpointId;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
-use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use super::endpoint::{CloseReason, Gate};
@@ -35,12 +34,10 @@ impl PeerAddress {
 /// All members but this node.
 #[derive(Debug)]
 pub(super) struct Members {
-    own_id: PeerId,
     queue_bytes: usize,
     gate: Gate,
     routes: Arc<Routes>,
     messages: Arc<Messages>,
-    runtime: Handle,
     members: Mutex<BTreeMap<PeerId, Member>>,
 }
 
@@ -52,23 +49,20 @@ struct Member {
 }
 
 impl Members {
-    /// No members. `runtime` runs the tasks of later ones.
+    /// No members.
     pub(super) fn new(
-        own_id: PeerId,
         queue_bytes: usize,
         gate: Gate,
         routes: Arc<Routes>,
         messages: Arc<Messages>,
-        runtime: Handle,
     ) -> Self {
-        let members = Mutex::default();
-        Self { own_id, queue_bytes, gate, routes, messages, runtime, members }
+        Self { queue_bytes, gate, routes, messages, members: Mutex::default() }
     }
 
     /// Replaces the list.
     pub(super) fn replace(&self, addresses: &[PeerAddress]) {
         let mut wanted = BTreeMap::new();
-        for address in addresses.iter().filter(|address| address.peer != self.own_id) {
+        for address in addresses.iter().filter(|address| address.peer != self.messages.own_id) {
             match address.endpoint_id() {
                 Some(endpoint) => _ = wanted.insert(address.peer, endpoint),
                 None => tracing::warn!("member {} is ignored: not a public key", address.peer),
@@ -87,14 +81,7 @@ impl Members {
             stays
         });
         for (id, endpoint_id) in wanted {
-            members.entry(id).or_insert_with(|| {
-                self.start(Arc::new(Peer::new(
-                    id,
-                    endpoint_id,
-                    self.routes.clone(),
-                    self.queue_bytes,
-                )))
-            });
+            members.entry(id).or_insert_with(|| self.start(id, endpoint_id));
         }
     }
 
@@ -113,10 +100,11 @@ impl Members {
         lock(&self.members).values().map(|member| member.peer.clone()).collect()
     }
 
-    fn start(&self, peer: Arc<Peer>) -> Member {
+    fn start(&self, id: PeerId, endpoint_id: EndpointId) -> Member {
+        let peer = Arc::new(Peer::new(id, endpoint_id, self.routes.clone(), self.queue_bytes));
         let mut tasks = JoinSet::new();
-        tasks.spawn_on(keep_connected(self.messages.clone(), peer.clone()), &self.runtime);
-        tasks.spawn_on(send_queued(self.messages.clone(), peer.clone()), &self.runtime);
+        tasks.spawn_on(keep_connected(self.messages.clone(), peer.clone()), &self.routes.runtime);
+        tasks.spawn_on(send_queued(self.messages.clone(), peer.clone()), &self.routes.runtime);
         Member { peer, _tasks: tasks }
     }
 }

@@ -78,7 +78,6 @@ pub use requests::{IncomingRequest, RequestError};
 use routes::Routes;
 pub use streams::StreamListener;
 pub(crate) use streams::{SecureStream, StreamConnector};
-use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use watch::DirectDialer;
@@ -106,8 +105,6 @@ pub struct Network {
 #[derive(Debug, thiserror::Error)]
 #[error("{}", self.diagnose())]
 pub enum StartError {
-    /// No tokio runtime is running here.
-    Runtime,
     /// The port cannot be opened.
     Listen {
         /// UDP or TCP.
@@ -122,7 +119,6 @@ pub enum StartError {
 impl Diagnose for StartError {
     fn diagnose(&self) -> Diagnostic {
         match self {
-            Self::Runtime => Diagnostic::new("the network needs a tokio runtime"),
             Self::Listen { protocol, address, reason } => {
                 Diagnostic::new(format!("cannot listen on {protocol} {address}: {reason}"))
                     .with_remedy(listen_remedy(reason))
@@ -178,10 +174,9 @@ impl Network {
         key: &SigningKey,
         store: Arc<BlobStore>,
     ) -> Result<(Self, mpsc::Receiver<(PeerId, Vec<u8>)>), StartError> {
-        let runtime = Handle::try_current().map_err(|_| StartError::Runtime)?;
         let name = |protocol| protocol_name(protocol, config.federation);
         let request_protocol = name(REQUEST_PROTOCOL);
-        let gate = Gate::new(&request_protocol).metered(config.meter.clone());
+        let gate = Gate::new(&request_protocol, config.meter.clone());
         let (switch, packets) = Switch::new(key.public_key());
         let switch = Arc::new(switch);
         let tls = LinkTls::new(key, shared_protocol_name(RELAY_PROTOCOL))?;
@@ -190,7 +185,7 @@ impl Network {
         let endpoint =
             endpoint::bind_with(config.listen, key, quic, gate.clone(), transport).await?;
         let dialer = RelayDialer::new(tls.clone(), config.relay_pass.clone());
-        let routes = Arc::new(Routes::new(switch, dialer, runtime.clone()));
+        let routes = Arc::new(Routes::new(switch, dialer));
         let exposure = Exposure::start(&config, &endpoint, &routes, tls).await?;
         let (inbox, received) = mpsc::channel(config.inbox_messages.max(1));
         let blobs =
@@ -206,14 +201,8 @@ impl Network {
             max_message_bytes: config.max_message_bytes,
             inbox,
         });
-        let members = Arc::new(Members::new(
-            key.public_key(),
-            config.queue_bytes,
-            gate,
-            routes.clone(),
-            messages.clone(),
-            runtime,
-        ));
+        let members =
+            Arc::new(Members::new(config.queue_bytes, gate, routes.clone(), messages.clone()));
         let direct = DirectDialer::new(key, config.meter.clone())?;
         let tasks = JoinSet::new();
         let mut network = Self {

@@ -27,7 +27,7 @@ pub(super) struct Routes {
     pub(super) filter: Arc<HandshakeFilter>,
     pub(super) resolver: Resolver,
     dialer: RelayDialer,
-    runtime: Handle,
+    pub(super) runtime: Handle,
     nodes: Mutex<BTreeMap<PeerId, Entry>>,
 }
 
@@ -50,7 +50,9 @@ impl Remote {
 }
 
 impl Routes {
-    pub(super) fn new(switch: Arc<Switch>, dialer: RelayDialer, runtime: Handle) -> Self {
+    /// No nodes. The current runtime runs the tasks of later ones.
+    pub(super) fn new(switch: Arc<Switch>, dialer: RelayDialer) -> Self {
+        let runtime = Handle::current();
         let filter = Arc::new(HandshakeFilter::new());
         Self { switch, filter, resolver: Resolver::new(), dialer, runtime, nodes: Mutex::default() }
     }
