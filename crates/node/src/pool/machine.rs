@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_base::files::Storage;
+use neuroshard_serve::wait_until;
 use neuroshard_train::train::StopSignal;
 use tokio::io::AsyncRead;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::mpsc::unbounded_channel;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::file_service::FileClient;
 use super::link::PoolLink;
@@ -116,14 +117,9 @@ impl Machine {
     }
 
     async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let stopped = async {
-            while !self.stop.is_requested() {
-                sleep(POLL_PERIOD).await;
-            }
-        };
         tokio::select! {
             done = work => Some(done),
-            () = stopped => None,
+            () = wait_until(|| self.stop.is_requested()) => None,
         }
     }
 

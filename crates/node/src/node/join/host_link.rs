@@ -16,7 +16,7 @@ use super::host_messages::{
     CodeRefusal, HostPurpose, HostReply, HostRequest, LineProgress, MAX_ABSENCE,
 };
 use super::spending::Payee;
-use super::{Invitee, JoinError, STOP_INTERVAL, TrustCheck, final_model};
+use super::{Invitee, JoinError, TrustCheck, final_model};
 use crate::node::NetworkOptions;
 use crate::node::request::encode;
 use crate::p2p::{RequestError, Watch, WatchError};
@@ -354,3 +354,5 @@ const MIN_RETRY: Duration = Duration::from_secs(1);
 /// An absence below this saves no traffic.
 const MIN_RELAY_ABSENCE: Duration = Duration::from_secs(2 * 60);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
+/// How soon a stop request is noticed.
+const STOP_INTERVAL: Duration = Duration::from_millis(100);

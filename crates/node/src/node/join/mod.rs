@@ -37,6 +37,7 @@ use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::quorum::has_two_thirds;
 use neuroshard_protocol::{CertifiedLedger, Ledger, Rules, Validator};
+use neuroshard_serve::wait_until;
 use neuroshard_train::train::StopSignal;
 use tokio::runtime::Runtime;
 
@@ -403,11 +404,7 @@ impl Invitee {
 
     /// Runs `work` until it ends or a stop is requested.
     fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, JoinError> {
-        let stopped = async {
-            while !self.stop.is_requested() {
-                tokio::time::sleep(STOP_INTERVAL).await;
-            }
-        };
+        let stopped = wait_until(|| self.stop.is_requested());
         self.runtime.block_on(async {
             tokio::select! {
                 done = work => Ok(done),
@@ -454,8 +451,6 @@ impl Drop for Invitee {
 }
 
 const PAUSE: Duration = Duration::from_secs(1);
-/// How soon a stop request is noticed.
-const STOP_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_TRIES: u32 = 6;
 /// An inviter could name any number of silent validators.
 const MAX_OTHER_SOURCES: usize = 4;
