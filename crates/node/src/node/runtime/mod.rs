@@ -98,9 +98,18 @@ impl NodeSetup {
 ///
 /// # Errors
 /// Among others, [`Error::KeyReplaced`] after such an amendment.
-pub fn run(setup: NodeSetup, started: impl FnOnce(), stop: impl Fn() -> bool) -> Result<(), Error> {
+pub fn run(
+    mut setup: NodeSetup,
+    started: impl FnOnce(),
+    stop: impl Fn() -> bool,
+) -> Result<(), Error> {
+    let page = setup.page.take();
     let runtime = new_runtime()?;
-    let outcome = runtime.block_on(run_node(setup, started, stop));
+    let outcome = runtime.block_on(async {
+        let node = Node::start(setup).await?;
+        started();
+        node.run(page, stop).await
+    });
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     outcome
 }
@@ -108,17 +117,6 @@ pub fn run(setup: NodeSetup, started: impl FnOnce(), stop: impl Fn() -> bool) ->
 pub(super) fn new_runtime() -> Result<tokio::runtime::Runtime, Error> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.worker_threads(2).enable_all().build().map_err(Error::Runtime)
-}
-
-async fn run_node(
-    mut setup: NodeSetup,
-    started: impl FnOnce(),
-    stop: impl Fn() -> bool,
-) -> Result<(), Error> {
-    let page = setup.page.take();
-    let node = Node::start(setup).await?;
-    started();
-    node.run(page, stop).await
 }
 
 /// The time since the node started.

@@ -22,7 +22,7 @@ use neuroshard_protocol::{Block, CertifiedLedger, Ledger, Payload, Transaction};
 use state_sync::SyncedLedger;
 
 use super::tasks::Tasks;
-use super::{Clock, Report};
+use super::{Clock, NodeSetup, Report};
 use crate::node::address_book::AddressBook;
 use crate::node::status::reporter::Reporter;
 use crate::node::store::Store;
@@ -46,13 +46,12 @@ pub(crate) struct Chain {
 
 impl Chain {
     pub fn new(
+        setup: &NodeSetup,
         replica: Replica<Tendermint>,
         store: Store,
         handover: Option<Handover>,
-        dir: PathBuf,
         network: Arc<Network>,
         clock: Clock,
-        report: Report,
     ) -> Self {
         Self {
             replica,
@@ -61,10 +60,10 @@ impl Chain {
             submitted: Submissions::default(),
             handover,
             has_grown: false,
-            dir,
+            dir: setup.dir.clone(),
             network,
             clock,
-            report,
+            report: setup.report.clone(),
         }
     }
 

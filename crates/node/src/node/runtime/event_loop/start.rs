@@ -57,15 +57,7 @@ impl Node {
         let node = Self {
             admissions: Admissions::open(dir, genesis_file.clone(), &own, clock)?,
             reporter: Reporter::new(dir.clone(), genesis, own, setup.commands.clone(), events),
-            chain: Chain::new(
-                replica,
-                store,
-                handover,
-                dir.clone(),
-                network.clone(),
-                clock,
-                report.clone(),
-            ),
+            chain: Chain::new(&setup, replica, store, handover, network.clone(), clock),
             sync: StateSync::new(network.clone(), setup.archive, report.clone()),
             commands: LocalRequests::new(dir, genesis_file),
             planner: Planner::new(key.clone(), setup.auto_back),

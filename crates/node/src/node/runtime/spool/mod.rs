@@ -49,19 +49,11 @@ impl TrainerLink {
         blobs: Arc<BlobStore>,
         clock: Clock,
     ) -> Self {
-        let format = setup.outer.format().clone();
         Self {
             has_trainer: false,
             pool: None,
             check: None,
-            reader: Some(SpoolReader::new(
-                spool.clone(),
-                setup.dir.clone(),
-                own.key,
-                format,
-                sampler,
-                blobs.clone(),
-            )),
+            reader: Some(SpoolReader::new(setup, sampler, spool.clone(), blobs.clone())),
             writer: Some(SpoolWriter::new(spool.clone(), blobs.clone(), setup.archive)),
             spool,
             seat: own.seat,

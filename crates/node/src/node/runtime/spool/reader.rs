@@ -24,9 +24,9 @@ use neuroshard_protocol::{
     Action, BlobRef, DisputeId, Ledger, Move, SpanId, Testimony, UpdateReceipt,
 };
 
-use crate::node::Error;
 use crate::node::runtime::storage::blobs::check_update;
 use crate::node::runtime::tasks::{Done, Tasks};
+use crate::node::{Error, NodeSetup};
 use crate::p2p::{BlobPin, BlobStore};
 
 /// The state between polls.
@@ -87,23 +87,20 @@ struct WantedUpdate {
 
 impl SpoolReader {
     pub fn new(
-        spool: Spool,
-        dir: PathBuf,
-        member: PeerId,
-        format: Arc<UpdateFormat>,
+        setup: &NodeSetup,
         sampler: DriftSampler,
+        spool: Spool,
         blobs: Arc<BlobStore>,
     ) -> Self {
-        let monitor = TrainerMonitor::default();
         let now = Instant::now();
         Self {
             spool,
-            dir,
-            member,
-            format,
+            dir: setup.dir.clone(),
+            member: setup.key.public_key(),
+            format: setup.outer.format().clone(),
             sampler,
             blobs,
-            monitor,
+            monitor: TrainerMonitor::default(),
             testimonies_at: now,
             update_at: now,
             pins: Vec::new(),

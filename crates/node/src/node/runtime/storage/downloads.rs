@@ -22,8 +22,8 @@ use super::StorageDone;
 use super::blobs::check_update;
 use super::proofs::Proofs;
 use super::steps::StepDownload;
-use crate::node::runtime::Report;
 use crate::node::runtime::tasks::{Done, Tasks};
+use crate::node::runtime::{NodeSetup, Report};
 use crate::node::{Error, LocalEvent};
 use crate::p2p::{FetchError, Network};
 
@@ -53,12 +53,9 @@ pub(super) enum Download {
 }
 
 impl Downloads {
-    pub fn new(
-        setup: OuterSetup,
-        sampler: DriftSampler,
-        network: Arc<Network>,
-        report: Report,
-    ) -> Self {
+    pub fn new(node: &NodeSetup, sampler: DriftSampler, network: Arc<Network>) -> Self {
+        let setup = node.outer.clone();
+        let report = node.report.clone();
         let [backlog, checks] = [MAX_BACKLOG, MAX_CHECKS].map(|n| Arc::new(Semaphore::new(n)));
         let step = watch::Sender::new(None);
         Self { running: BTreeMap::new(), backlog, checks, step, setup, sampler, network, report }

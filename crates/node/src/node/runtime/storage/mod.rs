@@ -94,7 +94,7 @@ impl Storage {
         network: &Arc<Network>,
         clock: Clock,
     ) -> Self {
-        let NodeSetup { dir, genesis, outer, cpu, report, .. } = setup;
+        let NodeSetup { dir, genesis, outer, report, .. } = setup;
         let format = outer.format();
         let blobs = network.blobs().clone();
         let files = OuterFiles {
@@ -104,16 +104,9 @@ impl Storage {
         };
         Self {
             bundles: Bundles::new(setup, own, history, network.clone()),
-            proofs: Proofs::new(
-                genesis,
-                cpu.clone(),
-                own.seat,
-                dir,
-                network.clone(),
-                report.clone(),
-            ),
+            proofs: Proofs::new(setup, own.seat, network.clone()),
             step_requests: StepRequests::default(),
-            downloads: Downloads::new(outer.clone(), sampler, network.clone(), report.clone()),
+            downloads: Downloads::new(setup, sampler, network.clone()),
             outer: OuterWorker::new(files, own.seat, report.clone()),
             index: IndexFile::new(dir, own.key),
             collector: BlobCollector::default(),

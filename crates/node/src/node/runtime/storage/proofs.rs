@@ -4,7 +4,7 @@
 //! node has are in the blob store, and so are served to the other members.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ use tokio::time::sleep;
 
 use super::StorageDone;
 use super::downloads::{Download, MAX_SNAPSHOT_PAUSE, MAX_UPDATE_PAUSE, fetch};
-use crate::node::runtime::Report;
 use crate::node::runtime::tasks::{Done, Tasks};
+use crate::node::runtime::{NodeSetup, Report};
 use crate::node::status::page::PROOFS;
 use crate::node::{Error, KeptProof, LocalEvent};
 use crate::p2p::{BlobStore, Network};
@@ -56,17 +56,12 @@ pub(crate) enum Rejection {
 }
 
 impl Proofs {
-    pub fn new(
-        genesis: &Genesis,
-        cpu: Arc<dyn Kernels>,
-        seat: Seat,
-        dir: &Path,
-        network: Arc<Network>,
-        report: Report,
-    ) -> Self {
+    pub fn new(setup: &NodeSetup, seat: Seat, network: Arc<Network>) -> Self {
+        let turn = Arc::new(Semaphore::new(1));
         let verifier =
-            Arc::new(Verifier { genesis: genesis.clone(), cpu, turn: Arc::new(Semaphore::new(1)) });
-        Self { verifier, kept: BTreeMap::new(), seat, dir: dir.to_owned(), network, report }
+            Arc::new(Verifier { genesis: setup.genesis.clone(), cpu: setup.cpu.clone(), turn });
+        let report = setup.report.clone();
+        Self { verifier, kept: BTreeMap::new(), seat, dir: setup.dir.clone(), network, report }
     }
 
     /// The proofs to check, and those of convictions that are not kept yet.
