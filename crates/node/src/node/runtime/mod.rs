@@ -133,6 +133,15 @@ impl Clock {
     }
 }
 
+/// Whether the time `next` has come. If so, it is moved to an `interval` after `now`.
+fn take_turn(next: &mut Duration, now: Duration, interval: Duration) -> bool {
+    let is_due = now >= *next;
+    if is_due {
+        *next = now + interval;
+    }
+    is_due
+}
+
 /// The file with the chain and the voting record of the node in `dir`.
 pub fn database(dir: &Path) -> PathBuf {
     dir.join("chain.redb")

@@ -14,6 +14,7 @@ use crate::node::Error;
 use crate::node::chain_file::write_chain;
 use crate::node::local_request::{LocalRequest, SubmitResponse, request_dir, response_path};
 use crate::node::request::encode;
+use crate::node::runtime::take_turn;
 use crate::node::status::reporter::Reporter;
 
 #[derive(Debug)]
@@ -21,7 +22,7 @@ pub(crate) struct LocalRequests {
     dir: PathBuf,
     /// The genesis file for exported chains, without paths of this machine.
     genesis: String,
-    looked: Duration,
+    next_look: Duration,
 }
 
 /// Pending transactions, and who waits for each.
@@ -38,15 +39,14 @@ pub(crate) enum Submitter {
 
 impl LocalRequests {
     pub fn new(node_dir: &Path, genesis: String) -> Self {
-        Self { dir: request_dir(node_dir), genesis, looked: Duration::ZERO }
+        Self { dir: request_dir(node_dir), genesis, next_look: LOOK_INTERVAL }
     }
 
     /// The files that may be requests. Looks at most four times a second.
     pub fn poll(&mut self, now: Duration) -> Vec<PathBuf> {
-        if now < self.looked + LOOK_INTERVAL {
+        if !take_turn(&mut self.next_look, now, LOOK_INTERVAL) {
             return Vec::new();
         }
-        self.looked = now;
         // The directory is missing until the first request is made.
         let names = files::list_names(&self.dir).unwrap_or_default();
         let names = names.iter().filter(|name| name.parse::<Hash>().is_ok());

@@ -17,8 +17,8 @@ use neuroshard_protocol::{
 
 use super::Chain;
 use crate::node::request::{NodeRequest, encode};
-use crate::node::runtime::Report;
 use crate::node::runtime::tasks::{Done, Tasks};
+use crate::node::runtime::{Report, take_turn};
 use crate::node::{Error, LocalEvent};
 use crate::p2p::{Network, PeerAddress};
 
@@ -98,12 +98,7 @@ impl StateSync {
     fn take_ledger_turn(&mut self, now: Duration, ledger: &Ledger, member: PeerId) -> bool {
         let members = ledger.members();
         let Some(place) = members.by_key(&member).and_then(|it| it.place) else { return true };
-        let next = self.next_turns.entry(place).or_default();
-        let is_due = now >= *next;
-        if is_due {
-            *next = now + VOLUNTEER_INTERVAL;
-        }
-        is_due
+        take_turn(self.next_turns.entry(place).or_default(), now, VOLUNTEER_INTERVAL)
     }
 
     /// Asks members that claim to be ahead for proof, if no block has arrived for a while. After

@@ -13,7 +13,7 @@ use super::poll::{has_membership_ended, is_confirmed};
 use crate::node::address_book::{AddressBook, Contact, SignedContact};
 use crate::node::request::NodeRequest;
 use crate::node::runtime::tasks::{Done, Tasks};
-use crate::node::runtime::{Clock, NodeSetup};
+use crate::node::runtime::{Clock, NodeSetup, take_turn};
 use crate::node::status::reporter::Reporter;
 use crate::node::{Error, MemberList, unix_time};
 use crate::p2p::{Network, PeerAddress};
@@ -30,7 +30,7 @@ pub(crate) struct Membership {
     admitted: BTreeMap<PeerId, Duration>,
     /// The keys without a seat that may connect, to fetch blobs.
     visitors: BTreeSet<PeerId>,
-    looked: Duration,
+    next_look: Duration,
     asked: Duration,
     /// When a poorly connected node next checks its membership.
     next_check: Duration,
@@ -57,7 +57,7 @@ impl Membership {
             published: None,
             admitted: BTreeMap::new(),
             visitors: BTreeSet::new(),
-            looked: Duration::ZERO,
+            next_look: LOOK_INTERVAL,
             asked: Duration::ZERO,
             next_check: Duration::ZERO,
             questions: 0,
@@ -69,12 +69,7 @@ impl Membership {
 
     /// Whether the next update is due, which is the case once per second.
     pub fn begin_update(&mut self) -> bool {
-        let now = self.clock.now();
-        let is_due = now >= self.looked + LOOK_INTERVAL;
-        if is_due {
-            self.looked = now;
-        }
-        is_due
+        take_turn(&mut self.next_look, self.clock.now(), LOOK_INTERVAL)
     }
 
     /// Deletes the contacts of all who are neither admitted nor invited.

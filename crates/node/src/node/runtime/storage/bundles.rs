@@ -31,7 +31,7 @@ use super::disk_budget::within_disk;
 use super::downloads::{MAX_SNAPSHOT_PAUSE, fetch};
 use crate::node::join::preflight::needed_disk_bytes;
 use crate::node::runtime::tasks::{Done, Tasks};
-use crate::node::runtime::{NodeSetup, Report};
+use crate::node::runtime::{NodeSetup, Report, take_turn};
 use crate::node::{Error, LocalEvent};
 use crate::p2p::Network;
 
@@ -44,7 +44,7 @@ pub(crate) struct Bundles {
     proposal_margin_bytes: u64,
     copying: Arc<Mutex<()>>,
     known: BTreeMap<BlobRef, (Arc<Transfer>, Phase)>,
-    looked: Option<Duration>,
+    next_look: Duration,
     is_archive: bool,
     is_volunteer: bool,
     history: History,
@@ -103,7 +103,7 @@ impl Bundles {
                 .saturating_mul(2),
             copying: Arc::default(),
             known: BTreeMap::new(),
-            looked: None,
+            next_look: Duration::ZERO,
             is_archive: *archive,
             is_volunteer: own.is_volunteer(),
             history: history.clone(),
@@ -166,10 +166,9 @@ impl Bundles {
         tasks: &mut Tasks,
     ) -> Result<(), Error> {
         let history = &self.history;
-        if self.looked.is_some_and(|looked| now < looked + LOOK_INTERVAL) {
+        if !take_turn(&mut self.next_look, now, LOOK_INTERVAL) {
             return Ok(());
         }
-        self.looked = Some(now);
         let federation = &self.genesis.federation;
         let requested = history.requested_bundles()?;
         let mut wanted = ledger.datasets_in_use();

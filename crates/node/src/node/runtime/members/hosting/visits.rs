@@ -6,6 +6,8 @@ use std::time::Duration;
 use neuroshard_base::crypto::PeerId;
 use tokio::sync::mpsc;
 
+use crate::node::runtime::take_turn;
+
 /// The visitors, the oldest first.
 #[derive(Default)]
 pub(super) struct Visits {
@@ -63,12 +65,7 @@ impl Visits {
     /// Whether to serve a request of this key for the ledger, which is copied on the event loop.
     pub fn take_ledger_turn(&mut self, now: Duration, key: PeerId) -> bool {
         let Some(visit) = self.visits.iter().find(|it| it.key == key) else { return false };
-        let next = self.ledger_turns.entry(visit.group).or_default();
-        let is_due = now >= *next;
-        if is_due {
-            *next = now + LEDGER_INTERVAL;
-        }
-        is_due
+        take_turn(self.ledger_turns.entry(visit.group).or_default(), now, LEDGER_INTERVAL)
     }
 }
 
