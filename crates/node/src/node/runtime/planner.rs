@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_diloco::spool::CheckOrders;
+use neuroshard_protocol::Ledger;
 use neuroshard_protocol::participant::{Inventory, Orders, Participant, Policy, Turns};
-use neuroshard_protocol::{Amendment, Ledger};
 
 use super::AutoBack;
 
@@ -59,13 +59,7 @@ impl Planner {
         self.has_changed = !dropped.is_empty() || !orders.drop_snapshots.is_empty();
     }
 
-    /// Sets the amendments that the node backs for its operator.
-    pub fn set_approved(&mut self, approved: Vec<Amendment>) {
-        self.has_changed |= self.inventory.policy.approved != approved;
-        self.inventory.policy.approved = approved;
-    }
-
-    /// Changes a host's policy.
+    /// Changes what the node backs, or whom it seats as a host.
     pub fn change_policy(&mut self, change: impl FnOnce(&mut Policy)) {
         let before = self.inventory.policy.clone();
         change(&mut self.inventory.policy);

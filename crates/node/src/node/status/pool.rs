@@ -11,16 +11,13 @@ impl NodeStatus {
     pub(super) fn pool_topic(&self) -> Option<Topic> {
         let pool = self.pool.as_ref()?;
         let facts = pool.machines.iter().map(machine).chain(capacity(pool)).collect();
-        Some(Topic { title: self.pool_title(), facts })
-    }
-
-    pub(super) fn pool_title(&self) -> &'static str {
-        if self.has_trainer { "Pool" } else { "Pool, as last seen" }
+        let title = if self.has_trainer { "Pool" } else { "Pool, as last seen" };
+        Some(Topic { title, facts })
     }
 }
 
 /// What a machine holds and offers.
-pub(super) fn machine(machine: &PoolMachine) -> Fact {
+fn machine(machine: &PoolMachine) -> Fact {
     let PoolMachine { name, memory_bytes, layers, round_trip_ms } = machine;
     let held = match layers.len() {
         0 => "spare".to_owned(),
@@ -33,7 +30,7 @@ pub(super) fn machine(machine: &PoolMachine) -> Fact {
 }
 
 /// The largest model that fits, and what the next size lacks.
-pub(super) fn capacity(pool: &PoolStatus) -> Vec<Fact> {
+fn capacity(pool: &PoolStatus) -> Vec<Fact> {
     let parameters = |count: u64| format!("{} parameters", format_si(count as f64, ""));
     let missing = pool.next.map(|NextSize { missing_bytes, .. }| match missing_bytes {
         Some(0) => "fits from the next span on".to_owned(),

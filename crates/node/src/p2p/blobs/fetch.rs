@@ -319,11 +319,6 @@ impl Fetch {
         Ok(())
     }
 
-    /// Releases all ranges assigned to the holder.
-    pub(super) fn give_back_all(&self, peer: &Peer) {
-        self.schedule().give_back_all(peer.id);
-    }
-
     pub(super) fn add_wrong(&self, peer: &Peer, reason: String) {
         tracing::warn!("peer {} sent corrupt data for blob {}: {reason}", peer.id, self.hash());
         peer.set_error(format!("it sent corrupt data for blob {}: {reason}", self.hash()));

@@ -26,10 +26,8 @@ pub(super) const REQUEST_BYTES: usize = 32 + 3 * 8;
 
 impl RangeRequest {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(REQUEST_BYTES);
         // Writing to memory cannot fail.
-        _ = self.serialize(&mut bytes);
-        bytes
+        borsh::to_vec(self).unwrap_or_default()
     }
 
     /// The range, if it is valid.

@@ -47,7 +47,7 @@ pub(super) async fn fetch_from(fetch: Arc<Fetch>, peer: Arc<Peer>) {
             Ok(connection) => fetch_over(&fetch, &peer, connection).await,
             Err(end) => end,
         };
-        fetch.give_back_all(&peer);
+        fetch.schedule().give_back_all(peer.id);
         match end {
             End::Complete => return,
             End::Wrong(reason) => return fetch.add_wrong(&peer, reason),

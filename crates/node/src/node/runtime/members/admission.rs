@@ -57,7 +57,7 @@ impl Admissions {
         let is_asking = |id: &PeerId| self.asking.contains_key(id);
         let Backings { approved, mut stale } =
             self.invitations.review(ledger, own.seat, unix_time(), is_asking)?;
-        planner.set_approved(approved);
+        planner.change_policy(|policy| policy.approved = approved);
         let policy = &planner.inventory.policy;
         // The policy would back it again as another validator's invitation, block after block.
         stale.retain(|amendment| {

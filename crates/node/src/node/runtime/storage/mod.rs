@@ -182,8 +182,20 @@ impl Storage {
             StorageDone::Update(key, checked) => {
                 self.take_update(key, checked, ledger, inventory, reporter)
             }
-            StorageDone::Snapshot(round, blob) => self.take_snapshot(round, blob, inventory)?,
-            StorageDone::Step(order, blob) => self.take_step(order, blob, inventory)?,
+            StorageDone::Snapshot(round, blob) => {
+                self.downloads.finish(Download::Snapshot(round, blob));
+                inventory.snapshots.insert(round, blob);
+                self.index.save(inventory)?;
+            }
+            StorageDone::Step(order, Some(blob)) => {
+                self.downloads.finish(Download::Step(order));
+                inventory.steps.insert(order.round, blob);
+                self.index.save(inventory)?;
+            }
+            StorageDone::Step(order, None) => {
+                self.downloads.finish(Download::Step(order));
+                inventory.lost_step = Some(order.round);
+            }
             StorageDone::Bundle(id, is_ready) => {
                 self.bundles.finish(self.clock.now(), id, is_ready)
             }
@@ -263,34 +275,6 @@ impl Storage {
             }
         };
         inventory.updates.insert(key, stored);
-    }
-
-    /// Adds a downloaded snapshot to the inventory.
-    fn take_snapshot(
-        &mut self,
-        round: u64,
-        blob: BlobRef,
-        inventory: &mut Inventory,
-    ) -> Result<(), Error> {
-        self.downloads.finish(Download::Snapshot(round, blob));
-        inventory.snapshots.insert(round, blob);
-        self.index.save(inventory)
-    }
-
-    /// Adds a downloaded step to the inventory, or notes that the host has none.
-    fn take_step(
-        &mut self,
-        order: StepOrder,
-        blob: Option<BlobRef>,
-        inventory: &mut Inventory,
-    ) -> Result<(), Error> {
-        self.downloads.finish(Download::Step(order));
-        let Some(blob) = blob else {
-            inventory.lost_step = Some(order.round);
-            return Ok(());
-        };
-        inventory.steps.insert(order.round, blob);
-        self.index.save(inventory)
     }
 
     /// Forgets a blob that is missing or damaged on disk, so that it is downloaded again.
