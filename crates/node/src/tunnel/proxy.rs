@@ -15,7 +15,7 @@ use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::error_chain::one_line;
-use neuroshard_protocol::{Amount, Seat};
+use neuroshard_protocol::Amount;
 use neuroshard_serve::{
     AccessPolicy, ApiError, CLIENT_ID_HEADER, ClientIds, EVENT_STREAM, JSON, LIMITS,
     error_response, http, new_runtime, read_body, response, wait_until,
@@ -39,8 +39,6 @@ pub struct ServerDescription {
     pub hash: Hash,
     /// The price, if there is one.
     pub neuro_per_1000_tokens: Option<Amount>,
-    /// The member that customers pay, as `Recipient::Member`.
-    pub pay_to_seat: Option<Seat>,
 }
 
 /// Serves the model of another machine on this one.

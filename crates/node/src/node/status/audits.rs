@@ -1,7 +1,5 @@
 //! The part of a node's status about spans, audits, disputes and convictions.
 
-use std::collections::BTreeMap;
-
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::event::{Event, Level, Notice};
 use neuroshard_base::shell::quote;
@@ -9,8 +7,8 @@ use neuroshard_base::units::format_duration;
 use neuroshard_diloco::dispute::DisputedPart;
 use neuroshard_protocol::participant::Orders;
 use neuroshard_protocol::{
-    Amount, AuditState, BlobRef, Conviction, DisputeRecord, Ledger, MOVE_TICKS, Offence, Seat,
-    SpanId, SpanPhase, Window,
+    Amount, AuditState, Conviction, DisputeRecord, Ledger, MOVE_TICKS, Offence, Seat, SpanId,
+    SpanPhase, Window,
 };
 use serde::{Deserialize, Serialize};
 
@@ -98,16 +96,12 @@ pub struct KeptProof {
 }
 
 impl ConvictionStatus {
-    pub(super) fn new(
-        conviction: &Conviction,
-        name: String,
-        proofs: &BTreeMap<BlobRef, KeptProof>,
-    ) -> Self {
+    /// Without its proof, which this node may get later.
+    pub(super) fn new(conviction: &Conviction, name: String) -> Self {
         let Conviction { member: id, seat, round, offence, proof, forfeited, .. } = *conviction;
         let lost = Amount(forfeited);
         let proof_hash = proof.map(|proof| proof.hash);
-        let proof = proof.and_then(|proof| proofs.get(&proof).cloned());
-        Self { id, seat, name, caught_by: None, round, offence, lost, proof_hash, proof }
+        Self { id, seat, name, caught_by: None, round, offence, lost, proof_hash, proof: None }
     }
 
     /// Whether a fraud proof or a concession shows that its update for `round` is false.

@@ -324,11 +324,6 @@ impl NodeStatus {
         self.members.iter().find(|member| member.id == self.member)
     }
 
-    /// Whether a member was ever slashed, even if it has been reinstated or removed since.
-    pub fn is_slashed(&self, id: PeerId) -> bool {
-        self.convictions.iter().any(|conviction| conviction.id == id)
-    }
-
     /// Whether a key has no grant: its member was removed, or it has no seat at all.
     pub fn is_removed(&self, id: PeerId) -> bool {
         !self.members.iter().any(|member| member.id == id && member.standing != Standing::Removed)

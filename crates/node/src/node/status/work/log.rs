@@ -211,8 +211,7 @@ impl WorkLog {
         before: Option<&Ledger>,
         name: impl Fn(&PeerId) -> String,
     ) {
-        let mut status =
-            ConvictionStatus::new(conviction, name(&conviction.member), &BTreeMap::new());
+        let mut status = ConvictionStatus::new(conviction, name(&conviction.member));
         if self.history.convictions.iter().any(|known| known.is_same(&status)) {
             return;
         }
