@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
+use neuroshard_page::count;
 use neuroshard_protocol::{Amount, CodeKind, PlaceApplication};
 
 /// The request of a watch on a host. Each reply is a `Result<HostReply, CodeRefusal>`.
@@ -118,8 +119,7 @@ impl fmt::Display for HostReply {
                 write!(f, "number {position} in line, until the host opens places")
             }
             Waiting { position, expected_s } => {
-                let plural = if places == 1 { "" } else { "s" };
-                write!(f, "number {position} in line for {places} place{plural}")?;
+                write!(f, "number {position} in line for {}", count(places.into(), "place"))?;
                 match expected_s {
                     None => f.write_str(", until a volunteer with a personal address leaves"),
                     Some(_) if pause.is_some() => Ok(()),

@@ -2,6 +2,7 @@
 //! the federation tolerates.
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_page::count;
 use neuroshard_protocol::{
     Amount, AuditLot, FaultMargin, Ledger, Member, PlaceId, Seat, UpdateReceipt,
 };
@@ -176,9 +177,7 @@ impl MemberStatus {
         if self.is_volunteer {
             return "volunteer".to_owned();
         }
-        let votes = if self.votes == 1 { "vote" } else { "votes" };
-        let shares = if self.shares == 1 { "share" } else { "shares" };
-        format!("{} {votes}, {} {shares}", self.votes, self.shares)
+        format!("{}, {}", count(self.votes.into(), "vote"), count(self.shares.into(), "share"))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use neuroshard_base::event::Event;
 use neuroshard_base::units::{format_duration, format_si};
+use neuroshard_page::count;
 pub use neuroshard_page::{Fact, Severity};
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 
@@ -113,10 +114,8 @@ impl NodeStatus {
     pub(super) fn tolerance_topic(&self) -> Topic {
         let fact = |name, kind, margin: &MarginStatus| {
             let MarginStatus { members, offline, byzantine, essential } = margin;
-            let plural = if *members == 1 { "" } else { "s" };
-            let value = format!(
-                "{offline} of {members} {kind}{plural} may be offline, {byzantine} may cheat"
-            );
+            let members = count(*members as u64, kind);
+            let value = format!("{offline} of {members} may be offline, {byzantine} may cheat");
             if essential.is_empty() {
                 return Fact::new(name, value);
             }
@@ -219,8 +218,7 @@ impl NodeStatus {
     fn describe_rounds(&self) -> String {
         let rounds = self.round;
         match self.rounds_left() {
-            Some(0) | None if rounds == 1 => "1 round done".to_owned(),
-            Some(0) | None => format!("{rounds} rounds done"),
+            Some(0) | None => format!("{} done", count(rounds, "round")),
             Some(left) => format!("round {rounds} of about {}", rounds.saturating_add(left)),
         }
     }

@@ -6,7 +6,7 @@ use super::words::sentence;
 use crate::node::status::overview::list;
 use crate::node::{Fact, NodePhase, NodeStatus, Severity, StartCommands};
 
-pub(super) const QUESTION: &str = "Must I do anything?";
+const QUESTION: &str = "Must I do anything?";
 
 impl NodeStatus {
     /// The most severe open notice with its command. `now` is Unix time.
@@ -86,7 +86,7 @@ impl NodeStatus {
 }
 
 /// An answer with the severity and the command of a `fact`.
-fn answer(verdict: &str, detail: &str, fact: &Fact) -> Answer {
+pub(super) fn answer(verdict: &str, detail: &str, fact: &Fact) -> Answer {
     Answer {
         question: QUESTION.into(),
         verdict: verdict.into(),

@@ -5,9 +5,8 @@ use neuroshard_page::{Answer, Page, PageBlock, PageSection, count};
 use neuroshard_protocol::Amount;
 
 use super::FederationRecord;
-use super::duties::QUESTION;
+use super::duties::answer;
 use super::member::fact_section;
-use super::words::sentence;
 use crate::node::status::work::RowOwner;
 use crate::node::{Fact, NodeStatus, RoundWait, Severity, StartCommands, round_amount};
 
@@ -102,24 +101,19 @@ impl VolunteerView {
 
     /// `seated` is the status of its running node.
     fn duty(&self, seated: Option<&NodeStatus>) -> Answer {
-        let answer = |verdict: &str, detail: &str, severity, command: Option<&String>| Answer {
-            question: QUESTION.into(),
-            verdict: verdict.into(),
-            detail: sentence(detail),
-            severity,
-            command: command.cloned(),
-        };
         let problem = seated.and_then(|it| it.fault_notice().or_else(|| it.wasted_work()));
         if self.is_paused {
             let detail = "this computer does nothing until you resume it";
-            answer("You have paused it", detail, Severity::Waiting, Some(&self.commands.resume))
+            let waiting = Fact::default().with_severity(Severity::Waiting);
+            answer("You have paused it", detail, &waiting.fix_with(&self.commands.resume))
         } else if let Some(problem) = problem {
             let detail = format!("{}: {}", problem.value, problem.detail);
-            answer("Check this computer", &detail, Severity::Warning, None)
+            let warning = Fact::default().with_severity(Severity::Warning);
+            answer("Check this computer", &detail, &warning)
         } else {
             let detail =
                 "a volunteer needs no attention while it runs. You can pause it at any time";
-            answer("No", detail, Severity::Good, Some(&self.commands.pause))
+            answer("No", detail, &Fact::default().fix_with(&self.commands.pause))
         }
     }
 
