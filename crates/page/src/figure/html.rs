@@ -3,11 +3,11 @@
 use std::fmt::Write;
 
 use super::curve::LegendEntry;
-use super::strip::Density;
+use super::strip::{Density, count_kinds};
 use super::{Figure, MemberGrid};
 use crate::html::write_omitted;
 use crate::text::{self, MEDIUM, SHORT, format_count};
-use crate::{Chart, Picture, PictureRow, RoundCell};
+use crate::{Chart, Picture, PictureRow};
 
 /// Appends the main figure, unless there is nothing to draw.
 pub(crate) fn write_html(out: &mut String, loss: &Chart, picture: Option<&Picture>) {
@@ -119,17 +119,7 @@ fn write_rows(out: &mut String, grid: &MemberGrid<'_>, rows: &[&PictureRow]) {
 
 /// A row in words, for a screen reader.
 fn describe(row: &PictureRow) -> String {
-    let mut counts = [0; 4];
-    for cell in &row.cells {
-        match cell {
-            RoundCell::Replayed => counts[0] += 1,
-            RoundCell::Used => counts[1] += 1,
-            RoundCell::DownWeighted => counts[2] += 1,
-            RoundCell::ProvenFalse => counts[3] += 1,
-            RoundCell::Absent | RoundCell::Unknown => {}
-        }
-    }
-    let [replayed, used, outliers, proven_false]: [usize; 4] = counts;
+    let [replayed, used, outliers, proven_false, _absent] = count_kinds(&row.cells);
     format!(
         "Rounds: {replayed} replayed, {used} used but not replayed, {outliers} down-weighted, \
          {proven_false} proven false"

@@ -55,24 +55,12 @@ impl Columns {
     }
 
     fn count_cells(&self, row: &PictureRow) -> Vec<Counts> {
-        let mut counts = vec![Counts::default(); self.count as usize];
         let index = |column: u64| {
             let round = self.first_round.saturating_add(column.saturating_mul(self.rounds_each));
             round.saturating_sub(row.first_round).min(row.cells.len() as u64) as usize
         };
-        for (counts, column) in counts.iter_mut().zip(0..) {
-            for cell in &row.cells[index(column)..index(column + 1)] {
-                match cell {
-                    RoundCell::Replayed => counts[0] += 1,
-                    RoundCell::Used => counts[1] += 1,
-                    RoundCell::DownWeighted => counts[2] += 1,
-                    RoundCell::ProvenFalse => counts[FALSE] += 1,
-                    RoundCell::Absent => counts[4] += 1,
-                    RoundCell::Unknown => {}
-                }
-            }
-        }
-        counts
+        let cells = |column| &row.cells[index(column)..index(column + 1)];
+        (0..self.count).map(cells).map(count_kinds).collect()
     }
 
     fn draw_tiles(&self, out: &mut String, counts: &[Counts]) {
@@ -120,6 +108,11 @@ impl Columns {
     fn percent(&self, columns: f64) -> f64 {
         100.0 * columns / self.count as f64
     }
+}
+
+/// How many of the `cells` are of each kind.
+pub(super) fn count_kinds(cells: &[RoundCell]) -> Counts {
+    KINDS.map(|kind| cells.iter().filter(|cell| **cell == kind.cell).count() as u64)
 }
 
 /// The symbol that tells a kind of cell from the others without color.
