@@ -5,6 +5,8 @@ pub(super) mod audits;
 pub(super) mod checks;
 pub(super) mod curves;
 pub(super) mod events;
+#[cfg(test)]
+#[path = "../../../tests/support/example_status.rs"]
 mod example;
 mod from_ledger;
 pub(super) mod health;
@@ -320,11 +322,6 @@ impl NodeStatus {
     /// This member, unless its record is deleted or its key replaced.
     pub fn own(&self) -> Option<&MemberStatus> {
         self.members.iter().find(|member| member.id == self.member)
-    }
-
-    /// Whether a member was ever slashed, even if it has been reinstated or removed since.
-    pub fn is_slashed(&self, id: PeerId) -> bool {
-        self.convictions.iter().any(|conviction| conviction.id == id)
     }
 
     /// Whether a key has no grant: its member was removed, or it has no seat at all.
