@@ -26,15 +26,11 @@ impl Aggregator {
         Self { config: *config }
     }
 
-    pub fn config(&self) -> &Config {
-        &self.config
-    }
-
     /// Overwrites `out` (flat, of `layout`) with the aggregate of `inputs`, one per peer, in any
     /// order.
     ///
     /// If an update cannot be decoded, the error names its peer (the first by ID in the first such
-    /// slab), so the caller can drop that peer and retry. After an error `out` is unspecified.
+    /// slab). After an error `out` is unspecified.
     ///
     /// # Panics
     /// If `out` does not have as many elements as `layout`.
@@ -103,18 +99,15 @@ impl Aggregator {
             CombineMethod::WeightedSum(coefficients) => Some(coefficients),
             CombineMethod::PerCoordinate(_) => None,
         };
-        let squared = coefficients.map_or(stats.squared, |c| gram.squared_distances_to(c));
         let share = |i: usize| weights.weight(i) / weights.total();
         let is_empty = norms.iter().all(|norm| *norm == 0.0);
         let kept = |i: usize| kept_part(coefficients.map(|it| it[i]), share(i), how.factors[i]);
         let update = |(i, input): (usize, &Input<'_>)| UpdateStats {
             peer: input.peer,
-            share: share(i),
             norm: norms[i],
             clip: how.factors[i],
             weight: coefficients.map(|coefficients| coefficients[i]),
             kept: factor(input.scale) * if is_empty { 1.0 } else { kept(i) },
-            distance: squared[i].sqrt(),
             capped_chunks: stats.capped[i],
         };
         Ok(AggregationStats {

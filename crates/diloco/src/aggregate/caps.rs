@@ -57,7 +57,7 @@ pub(super) fn cap_step(values: &mut [f64], lr_sum: f64) -> bool {
 }
 
 /// Eight interleaved sums, added in order.
-pub(super) fn sum_of_squares(values: &[f64]) -> f64 {
+fn sum_of_squares(values: &[f64]) -> f64 {
     let mut sums = [0.0; 8];
     let mut add = |lane: &[f64]| sums.iter_mut().zip(lane).for_each(|(sum, x)| *sum += x * x);
     let (lanes, rest) = values.as_chunks::<8>();

@@ -7,7 +7,7 @@ use tracing::trace_span;
 
 use super::Contribution;
 use super::block::{Block, BlockError, PackedChunk};
-use super::caps::{ChunkCap, cap_step, chunk_norm, sum_of_squares};
+use super::caps::{ChunkCap, cap_step, chunk_norm};
 use super::coordinate::{CoordinateBuffers, CoordinateRule};
 use super::exact_sum::power_of_two;
 use super::weights::Weights;
@@ -35,8 +35,6 @@ pub(super) enum CombineMethod<'a> {
 
 #[derive(Clone, Debug)]
 pub(super) struct CombineStats {
-    /// Per update: its squared distance to the aggregate; only for coordinate-wise rules.
-    pub squared: Vec<f64>,
     /// Per update: how many of its chunks were capped.
     pub capped: Vec<u64>,
     /// How many chunks of the aggregate were capped.
@@ -117,10 +115,6 @@ impl Combination<'_> {
             CombineMethod::PerCoordinate(rule) => {
                 factors.iter_mut().zip(&self.factors).for_each(|(cap, clip)| *cap *= clip);
                 rule.chunk(coordinates, chunks, factors, sums);
-                let length = sum_of_squares(sums);
-                for (squared, chunk) in stats.squared.iter_mut().zip(chunks) {
-                    *squared += squared_distance(chunk, sums, length);
-                }
             }
         }
         self.finish(sums, stats, out);
@@ -172,26 +166,11 @@ impl Combination<'_> {
 
 impl CombineStats {
     fn new(updates: usize) -> Self {
-        let squared = vec![0.0; updates];
-        let capped = vec![0; updates];
-        Self { squared, capped, capped_steps: 0 }
+        Self { capped: vec![0; updates], capped_steps: 0 }
     }
 
     fn add(&mut self, other: &Self) {
-        self.squared.iter_mut().zip(&other.squared).for_each(|(sum, more)| *sum += more);
         self.capped.iter_mut().zip(&other.capped).for_each(|(sum, more)| *sum += more);
         self.capped_steps += other.capped_steps;
     }
-}
-
-/// The squared distance of an update's chunk to the aggregate's. `length` is the squared length of
-/// the latter.
-fn squared_distance(chunk: &Chunk<'_>, aggregate: &[f64], length: f64) -> f64 {
-    let scale = power_of_two(chunk.exponent);
-    let mut sum = length;
-    for (value, center) in chunk.values.iter().zip(aggregate) {
-        let x = scale * f64::from(*value);
-        sum += x * (x - 2.0 * center);
-    }
-    sum.max(0.0)
 }

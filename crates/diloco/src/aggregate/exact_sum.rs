@@ -17,20 +17,6 @@ pub(super) struct ExactSum {
     pending: u32,
 }
 
-impl Default for ExactSum {
-    fn default() -> Self {
-        Self::ZERO
-    }
-}
-
-impl PartialEq for ExactSum {
-    fn eq(&self, other: &Self) -> bool {
-        self.carried().digits == other.carried().digits
-    }
-}
-
-impl Eq for ExactSum {}
-
 impl ExactSum {
     pub const ZERO: Self = Self { digits: [0; DIGITS], pending: 0 };
 
@@ -127,6 +113,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    impl PartialEq for ExactSum {
+        fn eq(&self, other: &Self) -> bool {
+            self.carried().digits == other.carried().digits
+        }
+    }
 
     fn sum(terms: &[(i64, i32)]) -> ExactSum {
         let mut sum = ExactSum::ZERO;

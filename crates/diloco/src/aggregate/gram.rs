@@ -13,7 +13,7 @@ use crate::codec::{CHUNK, Layout, Packing};
 
 /// The Gram matrix of several vectors, as exact integers. The matrices of different blocks can
 /// be merged in any order.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) struct Gram {
     /// Lower triangle, row by row.
     products: Vec<ExactSum>,
@@ -86,15 +86,6 @@ impl Gram {
     pub fn cosine(&self, i: usize, j: usize) -> f64 {
         let squares = self.product(i, i).to_f64() * self.product(j, j).to_f64();
         if squares > 0.0 { (self.product(i, j).to_f64() / squares.sqrt()).min(1.0) } else { 0.0 }
-    }
-
-    /// The approximate squared distance of every vector to their sum with these `coefficients`.
-    pub fn squared_distances_to(&self, coefficients: &[f64]) -> Vec<f64> {
-        let terms = || coefficients.iter().enumerate();
-        let dot = |i: usize| terms().map(|(j, c)| c * self.product(i, j).to_f64()).sum();
-        let dots: Vec<f64> = (0..coefficients.len()).map(dot).collect();
-        let own: f64 = terms().map(|(i, c)| c * dots[i]).sum();
-        terms().map(|(i, _)| (self.product(i, i).to_f64() - 2.0 * dots[i] + own).max(0.0)).collect()
     }
 
     /// The squared distance of two vectors, rounded once.

@@ -93,25 +93,21 @@ pub struct AggregationStats {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct UpdateStats {
     pub peer: PeerId,
-    /// Its part of the weight of all updates.
-    pub share: f64,
     /// Its Euclidean norm, before clipping.
     pub norm: f64,
     /// Its clip factor; 1 if it was not clipped.
     pub clip: f64,
     /// Its coefficient, including the clip factor but not its scale, if the rule is a weighted sum.
     pub weight: Option<f64>,
-    /// The part of its share with which it has entered the aggregate, after clipping and with its
+    /// The part of its weight with which it has entered the aggregate, after clipping and with its
     /// scale: about 1 if it counts in full, and 0 if it is left out. A coordinate-wise rule has no
     /// weights, so only clipping to zero and the scale lower it there.
     pub kept: f64,
-    /// Distance of the update (before clipping) to the aggregate (before caps and scales).
-    pub distance: f64,
     /// How many of its chunks were capped.
     pub capped_chunks: u64,
 }
 
-/// An update that keeps at most this part of its share is reported as down-weighted.
+/// An update that keeps at most this part of its weight is reported as down-weighted.
 const LITTLE_WEIGHT: f64 = 0.25;
 
 impl AggregationStats {
@@ -133,7 +129,6 @@ impl AggregationStats {
         let length = |a: f64, b: f64| (a * a + b * b).sqrt();
         for (update, more) in self.peers.iter_mut().zip(&other.peers) {
             update.norm = length(update.norm, more.norm);
-            update.distance = length(update.distance, more.distance);
             update.clip = mean(update.clip, more.clip);
             update.weight = update.weight.zip(more.weight).map(|(a, b)| mean(a, b));
             update.kept = mean(update.kept, more.kept);

@@ -41,11 +41,10 @@ fn every_rule_agrees_with_f64_on_copies() {
     let values = copies(&values, &WEIGHTS);
     for config in &all_cases(8) {
         let expected = expected(config, &values);
-        let (out, stats) = config.run(&layout, &weighted(&vectors, &WEIGHTS));
+        let (out, _) = config.run(&layout, &weighted(&vectors, &WEIGHTS));
         let error = distance(&wide(&out), &expected);
         let error = error / distance(&expected, &vec![0.0; expected.len()]);
         assert!(error < 1e-7, "{config:?}: relative error {error}");
-        assert_eq!(stats.peers[2].share, 4.0 / 25.0);
     }
 }
 
