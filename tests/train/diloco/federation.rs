@@ -168,7 +168,7 @@ impl<'a> Federation<'a> {
             let rounds = self.job.plan.train.steps / cluster.settings().inner_steps;
             let weights = received.iter().map(|update| update.weight);
             let rates = cluster.settings().rates(round, rounds, weights);
-            self.outer.step(rates, 0, &aggregated.unwrap().aggregate[own]);
+            self.outer.step(rates, 0, &aggregated.unwrap()[own]);
         }
     }
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use neuroshard_diloco::aggregate::RoundLimits;
+use neuroshard_diloco::aggregate::{self, RoundLimits};
 use neuroshard_diloco::codec::CodecKind::{F32, Int2, Sign};
 use neuroshard_diloco::codec::Update;
-use neuroshard_diloco::diloco::{self, Received, Rejection, aggregate_round};
+use neuroshard_diloco::diloco::{self, Received, aggregate_round};
 use neuroshard_train::train::StopReasons;
 
 use crate::diloco::federation::{Federation, Job, averaging, codec_of, flat_weights};
@@ -133,7 +133,7 @@ fn one_cluster_with_averaging_matches_plain_training_up_to_rounding() {
 }
 
 #[test]
-fn aggregation_ignores_order_and_reports_excluded_updates() {
+fn aggregation_ignores_order_and_names_the_author_of_an_invalid_update() {
     let job = Job::new(&[]);
     let mut federation = Federation::new(&job, &averaging(2), 3);
     let [a, b, c] = [0, 1, 2].map(|i| federation.train(i, 0).update);
@@ -144,8 +144,8 @@ fn aggregation_ignores_order_and_reports_excluded_updates() {
         let limits = RoundLimits::default();
         aggregate_round(&job.aggregator(), limits, &id, job.codec.as_ref(), layout, &all)
     };
-    assert_eq!(aggregate(&[&c, &a, &b, &c]).unwrap(), aggregate(&[&a, &b, &c]).unwrap());
-    let without = aggregate(&[&a, &b]).unwrap().aggregate;
+    assert_eq!(aggregate(&[&c, &a, &b]).unwrap(), aggregate(&[&a, &b, &c]).unwrap());
+    assert!(aggregate(&[&a, &b, &c, &c]).is_err());
     let end = c.bytes.len();
     for (what, bytes) in [
         ("empty", vec![]),
@@ -155,10 +155,10 @@ fn aggregation_ignores_order_and_reports_excluded_updates() {
         ("another's", a.bytes.to_vec()),
     ] {
         let bad = Received { bytes: bytes.into(), ..c.clone() };
-        let round = aggregate(&[&a, &bad, &b]).unwrap();
-        assert!(matches!(round.rejected[..], [(peer, Rejection::Update(_))] if peer == c.peer));
-        assert!(round.aggregate == without, "{what}");
-        assert_eq!(aggregate(&[&a, &bad, &c]).unwrap().rejected, [(c.peer, Rejection::Several)]);
+        let Err(diloco::Error::Aggregate { source, .. }) = aggregate(&[&a, &bad, &b]) else {
+            panic!("{what}: the update is accepted");
+        };
+        assert!(matches!(*source, aggregate::Error::Update { peer, .. } if peer == c.peer));
     }
     assert!(aggregate(&[]).unwrap_err().to_string().contains("round 0"));
 }

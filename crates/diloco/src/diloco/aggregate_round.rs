@@ -1,4 +1,4 @@
-//! Validates and aggregates the updates of a round.
+//! Aggregates the updates of a round in memory.
 
 use std::sync::Arc;
 
@@ -6,9 +6,8 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::UpdateScale;
 
 use super::Error;
-use crate::aggregate::{AggregationStats, Aggregator, Input, RoundLimits};
+use crate::aggregate::{self, Aggregator, Input, RoundLimits};
 use crate::codec::{Codec, Layout, Update, UpdateId};
-use crate::{aggregate, codec};
 
 /// A cluster's update as received.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,31 +20,8 @@ pub struct Received {
     pub bytes: Arc<[u8]>,
 }
 
-/// A round's aggregate, and the outcome for every update.
-#[derive(Clone, Debug, PartialEq)]
-pub struct AggregatedRound {
-    /// The aggregate, flat.
-    pub aggregate: Vec<f32>,
-    /// The rule's statistics of the updates that count.
-    pub outcome: AggregationStats,
-    /// The rejected updates, with the reasons.
-    pub rejected: Vec<(PeerId, Rejection)>,
-}
-
-/// Why an update was rejected.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Rejection {
-    /// It is malformed, or belongs to another round.
-    #[error(transparent)]
-    Update(#[from] codec::Error),
-    /// The cluster has sent conflicting updates; none of them counts.
-    #[error("one cluster has sent several updates that differ")]
-    Several,
-}
-
-/// Aggregates the updates `received` for a round, in any order. Each must have the
-/// identity `about`, with its sender as the author. Invalid updates are rejected, identically on
-/// all clusters; the others must weigh more than twice `limits.byzantine_weight`.
+/// The flat aggregate of the updates `received` for a round, in any order. Each must be valid, and
+/// have the identity `about` with its sender as the author.
 pub fn aggregate_round(
     aggregator: &Aggregator,
     limits: RoundLimits,
@@ -53,45 +29,19 @@ pub fn aggregate_round(
     codec: &dyn Codec,
     layout: &Layout,
     received: &[Received],
-) -> Result<AggregatedRound, Error> {
-    let mut received: Vec<_> = received.iter().collect();
-    received.sort();
-    received.dedup();
+) -> Result<Vec<f32>, Error> {
+    let failed = |source| Error::Aggregate { round: about.round, source: Box::new(source) };
     let mut updates = Vec::new();
-    let mut rejected = Vec::new();
-    for same in received.chunk_by(|a, b| a.peer == b.peer) {
-        match same {
-            [one] => match Update::parse(&one.bytes, codec, layout, &about.with_author(one.peer)) {
-                Ok(update) => updates.push((*one, update)),
-                Err(error) => rejected.push((one.peer, error.into())),
-            },
-            several => rejected.push((several[0].peer, Rejection::Several)),
-        }
+    for Received { peer, bytes, .. } in received {
+        let update = Update::parse(bytes, codec, layout, &about.with_author(*peer));
+        let invalid = |source| failed(aggregate::Error::Update { peer: *peer, source });
+        updates.push(update.map_err(invalid)?);
+    }
+    let mut inputs = Vec::new();
+    for (from, update) in received.iter().zip(&updates) {
+        inputs.push(Input { peer: from.peer, weight: from.weight, scale: from.scale, update });
     }
     let mut aggregate = vec![0.0; layout.elements()];
-    loop {
-        let inputs: Vec<_> = updates
-            .iter()
-            .map(|(from, update)| Input {
-                peer: from.peer,
-                weight: from.weight,
-                scale: from.scale,
-                update,
-            })
-            .collect();
-        match aggregator.aggregate(limits, layout, &inputs, &mut aggregate) {
-            Ok(outcome) => return Ok(AggregatedRound { aggregate, outcome, rejected }),
-            Err(aggregate::Error::Update { peer, source })
-                if updates.iter().any(|(from, _)| from.peer == peer) =>
-            {
-                updates.retain(|(from, _)| from.peer != peer);
-                rejected.push((peer, source.into()));
-            }
-            Err(source) => {
-                let round = about.round;
-                let rejected = rejected.len();
-                return Err(Error::Aggregate { round, rejected, source: Box::new(source) });
-            }
-        }
-    }
+    aggregator.aggregate(limits, layout, &inputs, &mut aggregate).map_err(failed)?;
+    Ok(aggregate)
 }

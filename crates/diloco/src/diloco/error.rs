@@ -10,12 +10,10 @@ pub enum Error {
     #[error(transparent)]
     Train(#[from] train::Error),
     /// The updates of a round cannot be aggregated.
-    #[error("round {round}: no aggregate; {rejected} updates were rejected")]
+    #[error("round {round}: no aggregate")]
     Aggregate {
         /// The round, from 0.
         round: u64,
-        /// How many updates did not count.
-        rejected: usize,
         source: Box<aggregate::Error>,
     },
     /// This cluster's pseudo-gradient has an infinite value or a NaN.

@@ -22,7 +22,7 @@ mod outer;
 mod partition;
 mod settings;
 
-pub use aggregate_round::{Received, Rejection, aggregate_round};
+pub use aggregate_round::{Received, aggregate_round};
 pub use assignment::StepAssignment;
 pub(crate) use cluster::execution_hasher;
 pub use cluster::{Cluster, ClusterSetup};

@@ -264,7 +264,7 @@ impl<'a> Simulation<'a> {
         let is_coded = self.scenario.has_places;
         let rates = OuterRates { is_coded, ..self.settings.round_rates(closed) };
         for slab in layout.slabs() {
-            self.outer.step(rates, slab.range.start, &aggregated.aggregate[slab.range.clone()]);
+            self.outer.step(rates, slab.range.start, &aggregated[slab.range.clone()]);
         }
         Ok(())
     }

@@ -117,7 +117,7 @@ impl Run {
         let settings = self.genesis.outer_settings().unwrap();
         let rates = settings.round_rates(&self.rounds[self.rounds.len() - 1]);
         for slab in layout.slabs() {
-            self.expected.step(rates, slab.range.start, &aggregated.aggregate[slab.range.clone()]);
+            self.expected.step(rates, slab.range.start, &aggregated[slab.range.clone()]);
         }
         rates.momentum
     }
