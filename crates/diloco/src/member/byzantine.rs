@@ -1,7 +1,6 @@
 //! Byzantine trainers, for testing a federation. Attacks on the update alone are shared with the
 //! simulator, in `simulate::attack`.
 
-use std::cell::RefCell;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::thread::sleep;
@@ -16,7 +15,7 @@ use super::{Behavior, Bluff, Error, MoveOutcome, OutgoingUpdate, ReplayOutcome};
 use crate::diloco::{Cluster, StepAssignment};
 use crate::dispute::{ATTENTION_BACKWARD, OperationId, TraceProgram};
 use crate::genesis::Genesis;
-use crate::simulate::attack::{AttackKind, UpdateForger, updates_in};
+use crate::simulate::attack::{AttackKind, forge_update, updates_in};
 
 /// An attack by a member, as `--cheat` names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,8 +117,6 @@ pub struct Byzantine {
     /// Cheaters with different indices send different noise.
     index: usize,
     blobs: PathBuf,
-    /// The forger, and the number of parameters that it was made for.
-    forger: RefCell<Option<(u64, UpdateForger)>>,
 }
 
 impl Byzantine {
@@ -128,7 +125,7 @@ impl Byzantine {
         let mut keys: Vec<_> = genesis.members.iter().map(|member| member.key).collect();
         keys.sort();
         let index = keys.iter().position(|key| *key == peer).unwrap_or(keys.len());
-        Self { attack, index, blobs, forger: RefCell::default() }
+        Self { attack, index, blobs }
     }
 
     fn training_attack(&self) -> Option<TrainingAttack> {
@@ -138,7 +135,7 @@ impl Byzantine {
     fn forge(&self, kind: AttackKind, update: &mut OutgoingUpdate<'_>) -> Result<(), Error> {
         let (cluster, Some(own)) = (update.cluster, &update.bytes) else { return Ok(()) };
         let id = cluster.update_id(update.receipt.round);
-        let codec = cluster.codec();
+        let codec = cluster.codec().as_ref();
         let layout = &cluster.partition().layout;
         if update.weights.len() < layout.elements() {
             return Err(Error::Attack("it forges whole updates, so it needs a single rank".into()));
@@ -147,17 +144,12 @@ impl Byzantine {
         let begun = Instant::now();
         while kind.needs_others() && others.is_empty() && begun.elapsed() < WAIT_FOR_OTHERS {
             sleep(POLL_PERIOD);
-            others = updates_in(&self.blobs, codec.as_ref(), layout, &id);
+            others = updates_in(&self.blobs, codec, layout, &id);
         }
-        let parameters = cluster.inner().plan().dims.trainable_parameters();
-        let mut forger = match self.forger.take() {
-            Some((made_for, forger)) if made_for == parameters => forger,
-            _ => UpdateForger::new(kind, self.index, codec.clone(), layout.clone()),
-        };
-        let forged = forger.forge(&id, &own[..].into(), &others, update.weights);
-        update.bytes = forged.map_err(|error| Error::Attack(error.into()))?.map(|it| it.to_vec());
+        let forged =
+            forge_update(kind, self.index, codec, layout, &id, own, &others, update.weights);
+        update.bytes = forged.map_err(|error| Error::Attack(error.into()))?;
         update.receipt.result.update = blob_ref(update.bytes.as_deref().unwrap_or_default());
-        self.forger.replace(Some((parameters, forger)));
         Ok(())
     }
 }

@@ -3,71 +3,48 @@
 use std::fs;
 use std::io::Read;
 use std::path::Path;
-use std::sync::Arc;
 
 use neuroshard_protocol::UpdateScale;
 
-use super::{Attack, AttackKind, CheaterOutput, CheaterView, Config, KnownUpdate};
+use super::{AttackKind, CheaterOutput, CheaterView, Config, KnownUpdate};
 use crate::codec;
 use crate::codec::{Codec, Layout, Update, UpdateId};
 use crate::diloco::Received;
 
-/// Replaces a member's updates with those of an attack.
-pub struct UpdateForger {
-    codec: Arc<dyn Codec>,
-    /// The cheater's index, which seeds its noise.
+/// The bytes that a cheater publishes in place of `own`, the update `id`; `None` for nothing at
+/// all. `number` is its index, which seeds its noise. `others` are the updates of this round that
+/// it has seen, and `weights` the outer weights. It fails only if `own` is invalid.
+pub fn forge_update(
+    kind: AttackKind,
     number: usize,
-    layout: Layout,
-    attack: Box<dyn Attack>,
-}
-
-impl std::fmt::Debug for UpdateForger {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("UpdateForger").field("number", &self.number).finish_non_exhaustive()
-    }
-}
-
-impl UpdateForger {
-    /// An attack on updates with this `layout`.
-    pub fn new(kind: AttackKind, number: usize, codec: Arc<dyn Codec>, layout: Layout) -> Self {
-        Self { codec, number, layout, attack: Config::from_kind(kind).attack() }
-    }
-
-    /// The bytes to publish in place of `own`, the update `id`; `None` for nothing at all. `others`
-    /// are the updates of this round that the cheater has seen, and `weights` the outer weights.
-    /// It fails only if `own` is invalid.
-    pub fn forge(
-        &mut self,
-        id: &UpdateId,
-        own: &Arc<[u8]>,
-        others: &[Received],
-        weights: &[f32],
-    ) -> Result<Option<Arc<[u8]>>, codec::Error> {
-        let layout = &self.layout;
-        let codec = self.codec.as_ref();
-        let decode =
-            |bytes: &[u8], id: &UpdateId| Update::parse(bytes, codec, layout, id)?.to_dense();
-        let encode = |values: &[f32]| codec::encode(codec, layout, id, &mut values.to_vec());
-        let valid = |other: &Received| decode(&other.bytes, &id.with_author(other.peer)).ok();
-        let others: Vec<Vec<f32>> = others.iter().filter_map(valid).collect();
-        let honest = others.iter().enumerate();
-        let honest = honest.map(|(cluster, update)| KnownUpdate { cluster, update });
-        let sent = self.attack.round(&CheaterView {
-            round: id.round,
-            seed: 0,
-            layout,
-            weights,
-            honest: &honest.collect::<Vec<_>>(),
-            colluders: &[KnownUpdate { cluster: self.number, update: &decode(own, id)? }],
-            encode: &|values| encode(values).unwrap_or_default(),
-        });
-        Ok(match sent.into_iter().next() {
-            Some(CheaterOutput::Dense(values)) => Some(encode(&values)?.into()),
-            Some(CheaterOutput::Bytes(bytes)) => Some(bytes.into()),
-            Some(CheaterOutput::Own) => Some(own.clone()),
-            Some(CheaterOutput::Nothing) | None => None,
-        })
-    }
+    codec: &dyn Codec,
+    layout: &Layout,
+    id: &UpdateId,
+    own: &[u8],
+    others: &[Received],
+    weights: &[f32],
+) -> Result<Option<Vec<u8>>, codec::Error> {
+    let decode = |bytes: &[u8], id: &UpdateId| Update::parse(bytes, codec, layout, id)?.to_dense();
+    let encode = |values: &[f32]| codec::encode(codec, layout, id, &mut values.to_vec());
+    let valid = |other: &Received| decode(&other.bytes, &id.with_author(other.peer)).ok();
+    let others: Vec<Vec<f32>> = others.iter().filter_map(valid).collect();
+    let honest = others.iter().enumerate();
+    let honest = honest.map(|(cluster, update)| KnownUpdate { cluster, update });
+    let sent = Config::from_kind(kind).attack().round(&CheaterView {
+        round: id.round,
+        seed: 0,
+        layout,
+        weights,
+        honest: &honest.collect::<Vec<_>>(),
+        colluders: &[KnownUpdate { cluster: number, update: &decode(own, id)? }],
+        encode: &|values| encode(values).unwrap_or_default(),
+    });
+    Ok(match sent.into_iter().next() {
+        Some(CheaterOutput::Dense(values)) => Some(encode(&values)?),
+        Some(CheaterOutput::Bytes(bytes)) => Some(bytes),
+        Some(CheaterOutput::Own) => Some(own.to_vec()),
+        Some(CheaterOutput::Nothing) | None => None,
+    })
 }
 
 /// The other members' updates for the round of `id` among the files in `dir`, where a
@@ -90,6 +67,8 @@ pub fn updates_in(dir: &Path, codec: &dyn Codec, layout: &Layout, id: &UpdateId)
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use neuroshard_base::crypto::{Hash, PeerId};
 
     use super::*;
@@ -119,8 +98,9 @@ mod tests {
         let others = updates_in(dir.path(), codec.as_ref(), &layout, &id(4, 0));
         assert_eq!(others.iter().map(|other| &other.bytes).collect::<Vec<_>>(), [&files[2]]);
         for kind in AttackKind::ALL {
-            let mut forger = UpdateForger::new(kind, 0, codec.clone(), layout.clone());
-            let sent = forger.forge(&id(4, 0), &own, &others, &[1.0; 5]).unwrap().unwrap();
+            let sent =
+                forge_update(kind, 0, codec.as_ref(), &layout, &id(4, 0), &own, &others, &[1.0; 5]);
+            let sent: Arc<[u8]> = sent.unwrap().unwrap().into();
             assert_ne!(sent, own, "{kind:?}");
             assert_eq!(sent == encode(id(4, 0), mine.map(|x| -x)), kind == AttackKind::SignFlip);
             assert_eq!(sent == encode(id(4, 0), theirs), kind == AttackKind::Copy, "{kind:?}");

@@ -18,7 +18,7 @@ mod testing;
 
 pub use camouflage::AttackPayload;
 pub use config::Config;
-pub(crate) use forger::{UpdateForger, updates_in};
+pub(crate) use forger::{forge_update, updates_in};
 pub use kind::AttackKind;
 use neuroshard_base::rng::{Address, Purpose};
 
