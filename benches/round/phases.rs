@@ -13,7 +13,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::rng::{Address, Purpose, fill_normal};
 use neuroshard_diloco::aggregate::DriftSampler;
 use neuroshard_diloco::codec::{self, SLAB};
-use neuroshard_diloco::diloco::{Cluster, ClusterSetup, InnerTrainer, OuterState, RankPlace};
+use neuroshard_diloco::diloco::{Cluster, InnerTrainer, OuterState, RankPlace};
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint};
 use neuroshard_diloco::history::{
     History, OuterModel, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob,
@@ -132,10 +132,7 @@ impl<'a> OverheadBench<'a> {
         let trainer =
             NoTraining { kernels, dims: *format.dims(0), place, weights: self.noise.clone() };
         let before = train::resident_bytes().unwrap_or(0);
-        let settings = self.genesis.outer_settings()?;
-        let codec = format.codec.clone();
-        let job = format.job;
-        let mut cluster = Cluster::new(ClusterSetup { trainer, settings, codec, job });
+        let mut cluster = Cluster::new(trainer, format.codec.clone(), format.job);
         self.history.catch_up(&self.setup, &mut model, place, 1..1, &|| true)?;
         let outer = model.as_ref().ok_or("no outer state")?.slice();
         cluster.restart(SpanId { first: 1, author: PeerId::from_index(0) }, 1, outer)?;

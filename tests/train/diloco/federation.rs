@@ -8,8 +8,7 @@ use neuroshard_data::Loader;
 use neuroshard_diloco::aggregate::{Aggregator, RoundLimits};
 use neuroshard_diloco::codec::{Codec, CodecKind};
 use neuroshard_diloco::diloco::{
-    Cluster, ClusterSetup, InnerTrainer, OuterState, Received, Settings, StepAssignment,
-    aggregate_round,
+    Cluster, InnerTrainer, OuterState, Received, Settings, StepAssignment, aggregate_round,
 };
 use neuroshard_diloco::{aggregate, codec, diloco};
 use neuroshard_kernels::backend;
@@ -118,6 +117,7 @@ pub struct Work {
 /// One rank of every cluster, which all train in every round.
 pub struct Federation<'a> {
     pub job: &'a Job,
+    pub settings: Settings,
     pub clusters: Vec<Cluster>,
     /// This rank's slice.
     pub outer: OuterState,
@@ -141,13 +141,21 @@ impl<'a> Federation<'a> {
         let settings = Settings::new(outer).unwrap();
         let cluster = |_| {
             let trainer = job.trainer_on(mesh, &kernels);
-            let settings = settings.clone();
-            Cluster::new(ClusterSetup { trainer, settings, codec: job.codec.clone(), job: job.id })
+            Cluster::new(trainer, job.codec.clone(), job.id)
         };
         let clusters: Vec<Cluster> = (0..peers).map(cluster).collect();
         let weights = clusters[0].partition().read(clusters[0].inner()).unwrap();
         let outer = OuterState::new(&settings, weights);
-        Self { job, clusters, outer, work: Vec::new(), span: u64::MAX, batches: 1, progress: None }
+        Self {
+            job,
+            settings,
+            clusters,
+            outer,
+            work: Vec::new(),
+            span: u64::MAX,
+            batches: 1,
+            progress: None,
+        }
     }
 
     /// Trains and applies this many more rounds.
@@ -165,9 +173,9 @@ impl<'a> Federation<'a> {
             let own = cluster.partition().owned_elements(cluster.inner().place());
             let aggregated =
                 aggregate_round(&rule, RoundLimits::default(), &id, codec, layout, &received);
-            let rounds = self.job.plan.train.steps / cluster.settings().inner_steps;
+            let rounds = self.job.plan.train.steps / self.settings.inner_steps;
             let weights = received.iter().map(|update| update.weight);
-            let rates = cluster.settings().rates(round, rounds, weights);
+            let rates = self.settings.rates(round, rounds, weights);
             self.outer.step(rates, 0, &aggregated.unwrap()[own]);
         }
     }
@@ -178,7 +186,7 @@ impl<'a> Federation<'a> {
         let batches = self.batches;
         let cluster = &mut self.clusters[i];
         let peer = PeerId::from_index(i as u64);
-        let steps = cluster.settings().inner_steps;
+        let steps = self.settings.inner_steps;
         let since = round * steps;
         let restarts = round.is_multiple_of(self.span);
         if restarts {
@@ -197,7 +205,7 @@ impl<'a> Federation<'a> {
         );
         let mut losses = Vec::new();
         for step in 0..steps {
-            if !restarts && step == cluster.settings().overlap_steps {
+            if !restarts && step == self.settings.overlap_steps {
                 cluster.follow(&self.outer).unwrap();
             }
             let progress = self.progress.as_mut().filter(|_| i == 0);

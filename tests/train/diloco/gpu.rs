@@ -5,7 +5,7 @@ use std::thread;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::codec::{self, BLOCK, CHUNK, CodecKind};
-use neuroshard_diloco::diloco::{Cluster, ClusterSetup, InnerTrainer, OuterState, Settings};
+use neuroshard_diloco::diloco::{Cluster, InnerTrainer, OuterState};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cuda::driver::detect_gpus;
 use neuroshard_kernels::ops::{Kernels, elementwise};
@@ -15,7 +15,7 @@ use neuroshard_train::collective;
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{PrivacySecret, PrivateBatch, StopReasons};
 
-use super::federation::{Job, averaging, codec_of, flat_weights};
+use super::federation::{Job, codec_of, flat_weights};
 use crate::counted_gpu::{CountedGpu, Counts};
 
 #[test]
@@ -57,11 +57,10 @@ fn rounds(
     kernels: Arc<dyn Kernels>,
     mark: &mut dyn FnMut(),
 ) -> (Vec<Vec<u8>>, Vec<Vec<u32>>) {
-    let settings = Settings::new(&averaging(1)).unwrap();
     let trainer = job.trainer_on(mesh, &kernels);
     let trained = flat_weights(&trainer);
     let codec = job.codec.clone();
-    let mut cluster = Cluster::new(ClusterSetup { trainer, settings, codec, job: job.id });
+    let mut cluster = Cluster::new(trainer, codec, job.id);
     let own = cluster.partition().owned_elements(cluster.inner().place());
     let outer = |round: u64| {
         let weights = own.clone().map(|i| (i * 7919 % (101 + round as usize)) as f32 * 1e-4);

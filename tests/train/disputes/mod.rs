@@ -17,7 +17,7 @@ use neuroshard::config::{self, GenesisFile, load_genesis};
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_data::{Dataset, Loader, Options, prepare};
 use neuroshard_diloco::diloco;
-use neuroshard_diloco::diloco::{Cluster, ClusterSetup, StepAssignment};
+use neuroshard_diloco::diloco::{Cluster, StepAssignment};
 use neuroshard_diloco::dispute::{
     self, Interpreter, InterpreterSetup, Need, NextMove, OperationId, Replayed, TraceProgram,
     TraceState, Turn,
@@ -329,12 +329,7 @@ impl Span {
             };
             trainer.load_base(read).unwrap();
         }
-        Cluster::new(ClusterSetup {
-            trainer,
-            settings: self.genesis.outer_settings().unwrap(),
-            codec: self.genesis.codec.codec().into(),
-            job: self.genesis.hash(),
-        })
+        Cluster::new(trainer, self.genesis.codec.codec().into(), self.genesis.hash())
     }
 
     fn close(&self, spec: &RoundSpec, receipt: Option<UpdateReceipt>, bytes: &[u8]) {

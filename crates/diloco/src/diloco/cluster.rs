@@ -17,8 +17,7 @@ use neuroshard_train::train::{
 
 use super::anchor::Anchor;
 use super::{
-    Error, InnerTrainer, OuterState, RankPlace, Settings, SlabPartition, StepAssignment,
-    scheduled_lr,
+    Error, InnerTrainer, OuterState, RankPlace, SlabPartition, StepAssignment, scheduled_lr,
 };
 use crate::codec::{self, Codec, UpdateId};
 
@@ -39,7 +38,6 @@ use crate::codec::{self, Codec, UpdateId};
 #[derive(Debug)]
 pub struct Cluster<I = Trainer> {
     trainer: I,
-    settings: Settings,
     codec: Arc<dyn Codec>,
     job: Hash,
     partition: SlabPartition,
@@ -53,23 +51,10 @@ pub struct Cluster<I = Trainer> {
     execution: ResumableHasher,
 }
 
-/// The inputs of a [`Cluster`].
-#[derive(Debug)]
-pub struct ClusterSetup<I = Trainer> {
-    /// The inner trainer. Its weights do not matter.
-    pub trainer: I,
-    /// The same for all clusters of a job.
-    pub settings: Settings,
-    /// How updates are encoded; the same for all.
-    pub codec: Arc<dyn Codec>,
-    /// Identity of the job; the same for all.
-    pub job: Hash,
-}
-
 impl<I: InnerTrainer> Cluster<I> {
-    /// A cluster that is ready for [`Self::restart`].
-    pub fn new(setup: ClusterSetup<I>) -> Self {
-        let ClusterSetup { trainer, settings, codec, job } = setup;
+    /// A cluster that is ready for [`Self::restart`]. The weights of `trainer` do not matter.
+    /// `codec` and the identity of the `job` must be the same for all clusters.
+    pub fn new(trainer: I, codec: Arc<dyn Codec>, job: Hash) -> Self {
         Self {
             partition: SlabPartition::new(trainer.dims()),
             anchor: Anchor::zeros(0),
@@ -79,7 +64,6 @@ impl<I: InnerTrainer> Cluster<I> {
             schedule: SchedulePosition::default(),
             execution: ResumableHasher::new(Some(Domain::ExecutionKey)),
             trainer,
-            settings,
             codec,
             job,
         }
@@ -185,11 +169,6 @@ impl<I: InnerTrainer> Cluster<I> {
     /// This rank's slice of the anchor, for fault injection. A change counts as a hardware fault.
     pub fn resident_anchor(&mut self) -> &mut Tensor {
         &mut self.anchor.values
-    }
-
-    /// The settings.
-    pub fn settings(&self) -> &Settings {
-        &self.settings
     }
 
     /// The update codec.

@@ -24,8 +24,8 @@ mod settings;
 
 pub use aggregate_round::{Received, aggregate_round};
 pub use assignment::StepAssignment;
+pub use cluster::Cluster;
 pub(crate) use cluster::execution_hasher;
-pub use cluster::{Cluster, ClusterSetup};
 pub use config::Config;
 pub use error::Error;
 pub use inner::{InnerTrainer, RankPlace};

@@ -25,7 +25,7 @@ use super::rank_zero::concatenate;
 use super::resume::ReplayStore;
 use super::{Behavior, Error, JobSource, JobSpec, MemberJob, from_rank_zero};
 use crate::codec::Codec;
-use crate::diloco::{Cluster, ClusterSetup, OuterState, Settings, StepAssignment};
+use crate::diloco::{Cluster, OuterState, Settings, StepAssignment};
 use crate::genesis::Genesis;
 use crate::history::{History, OuterSetup};
 use crate::{diloco, history};
@@ -209,10 +209,7 @@ impl<'a> SpanEngine<'a> {
         if trainer.plan().dims.lora.is_some() {
             self.load_base(&mut trainer, plan.round)?;
         }
-        let settings = self.settings.clone();
-        let codec = self.codec.clone();
-        let job = self.setup.genesis.hash();
-        let cluster = Cluster::new(ClusterSetup { trainer, settings, codec, job });
+        let cluster = Cluster::new(trainer, self.codec.clone(), self.setup.genesis.hash());
         let cluster =
             cluster.with_partition(self.setup.outer.format().partition(plan.size.into()).clone());
         let sources = plan.sources.clone();

@@ -15,8 +15,7 @@ use super::{Error, FaultyMembers, MemberFault, Scenario};
 use crate::aggregate::{Aggregator, DriftSampler, RoundLimits};
 use crate::codec::{self, Codec, Update, UpdateId, UpdateReader};
 use crate::diloco::{
-    self, Cluster, ClusterSetup, OuterRates, OuterState, Received, Settings, SlabPartition,
-    StepAssignment,
+    self, Cluster, OuterRates, OuterState, Received, Settings, SlabPartition, StepAssignment,
 };
 
 /// Encoded updates, by cluster.
@@ -50,12 +49,7 @@ impl<'a> Simulation<'a> {
         let codec: Arc<dyn Codec> = scenario.genesis.codec.codec().into();
         let job = scenario.hash();
         let settings = Settings::new(&scenario.genesis.outer)?;
-        let cluster = |_| {
-            let trainer = setup.trainer()?;
-            let settings = settings.clone();
-            let codec = codec.clone();
-            Ok(Cluster::new(ClusterSetup { trainer, settings, codec, job }))
-        };
+        let cluster = |_| Ok(Cluster::new(setup.trainer()?, codec.clone(), job));
         let clusters = scenario.clusters().map(cluster).collect::<Result<_, Error>>()?;
         let evaluator = setup.trainer()?;
         let chain = Chain::new(scenario);
