@@ -16,7 +16,7 @@ use neuroshard_diloco::codec::{self, SLAB};
 use neuroshard_diloco::diloco::{Cluster, InnerTrainer, OuterState, RankPlace};
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint};
 use neuroshard_diloco::history::{
-    History, OuterModel, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob,
+    History, Locator, OuterModel, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob,
 };
 use neuroshard_diloco::member::JobFailure;
 use neuroshard_diloco::spool::{Spool, UpdateWork};
@@ -109,7 +109,12 @@ impl<'a> OverheadBench<'a> {
         let snapshot = &self.history.snapshot_path(1);
         costs.measure("aggregate, step and hash into the next snapshot", rounds, || {
             let locate = &|it: BlobRef| self.peers.path_of(it.hash);
-            let inputs = ReplayInputs { first: 1, snapshot, rounds: &self.rounds, locate };
+            let inputs = ReplayInputs {
+                first: 1,
+                snapshot,
+                rounds: &self.rounds,
+                locator: Locator::Updates(locate),
+            };
             pool.install(|| self.setup.stream(inputs, Some(&draft)))?;
             Ok(format.snapshot_bytes(0))
         })?;

@@ -9,7 +9,7 @@ use std::process::Command;
 use borsh::BorshSerialize;
 use neuroshard::job::{ChainError, verify_chain};
 use neuroshard_base::crypto::{Hash, PeerId};
-use neuroshard_diloco::history::{History, ReplayInputs};
+use neuroshard_diloco::history::{History, Locator, ReplayInputs};
 use neuroshard_node::node::{
     AdmissionProgress, AdmissionRefusal, ChainFile, NodeRequest, SignedContact, VolunteerOffer,
     Welcome,
@@ -85,7 +85,12 @@ fn a_snapshot_and_two_rounds_give_the_next_snapshot() {
     let snapshot = &history.snapshot_path(2);
     let next = dir.path().join("next");
     let locate = &|blob: BlobRef| history.update_path(blob.hash);
-    SETUP.stream(ReplayInputs { first: 2, snapshot, rounds, locate }, Some(&next)).unwrap();
+    SETUP
+        .stream(
+            ReplayInputs { first: 2, snapshot, rounds, locator: Locator::Updates(locate) },
+            Some(&next),
+        )
+        .unwrap();
     assert!(fs::read(next).unwrap() == golden("history/snapshots/000000000004"));
 }
 

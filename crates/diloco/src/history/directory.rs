@@ -10,7 +10,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files::{self, Storage};
 use neuroshard_protocol::{AcceptedUpdate, BlobRef, ClosedRound, VolunteerTotals};
 
-use super::replay::Replay;
+use super::replay::{Replay, ReplayInputs};
 use super::round::Locator;
 use super::{Error, OuterModel, OuterSetup, OuterSource};
 use crate::diloco::RankPlace;
@@ -168,7 +168,9 @@ impl History {
         let setup = &self.locate_weights(setup);
         let snapshot = &self.snapshot_path(first);
         let rounds = &rounds.map(|n| self.require_closed(n)).collect::<Result<Vec<_>, _>>()?;
-        self.locate(self.source()?, |it| Replay::new(setup, first, snapshot, rounds, it, place))
+        self.locate(self.source()?, |locator| {
+            Replay::new(setup, ReplayInputs { first, snapshot, rounds, locator }, place)
+        })
     }
 
     /// Calls `read` with the way to find the files of `source`.

@@ -8,7 +8,7 @@
 //!
 //! In a charter with places the outer step is coded. A host's node then writes it to a file as it
 //! applies the round ([`OuterSetup::apply_round`]), and a volunteer computes the same weights from
-//! those files, without updates or momentum ([`OuterSetup::follow_steps`], [`OuterSource`]).
+//! those files, without updates or momentum ([`Locator::Steps`], [`OuterSource`]).
 //!
 //! [`OuterOpening`] and [`SequenceOpening`] prove parts of a span's public inputs to a verifier
 //! that has no files.
@@ -34,8 +34,8 @@ pub use initial_weights::{InitialOpening, InitialWeights, WEIGHTS_FILE, write_in
 pub use opening::{OuterOpening, OuterReader};
 pub use outer_model::OuterModel;
 pub(crate) use outer_model::SlabHashes;
-pub use replay::{ReplayInputs, RoundFiles, StepInputs, StreamedStates};
-pub use round::{OuterStep, verify_blob};
+pub use replay::{ReplayInputs, RoundFiles, StreamedStates};
+pub use round::{Locator, OuterStep, verify_blob};
 pub use sequence_opening::SequenceOpening;
 pub use setup::OuterSetup;
 pub use snapshot::SnapshotWriter;

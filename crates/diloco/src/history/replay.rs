@@ -9,7 +9,7 @@ use neuroshard_protocol::ClosedRound;
 use neuroshard_train::model::{GrownState, Growth, fill_initial_weight};
 
 use super::initial_weights::InitialWeights;
-use super::round::{Locate, LocateStep, Locator, OpenRound};
+use super::round::{Locate, Locator, OpenRound};
 use super::setup::slab_hash;
 use super::slab_file::SlabWriter;
 use super::snapshot::SnapshotFile;
@@ -22,25 +22,11 @@ use crate::diloco::{OuterState, RankPlace};
 pub struct ReplayInputs<'a> {
     /// The round before which the snapshot was taken. 0: the initial state.
     pub first: u64,
-    /// The snapshot. The initial state has none.
+    /// The snapshot. The initial state has none. Coded steps can also follow a volunteer's own.
     pub snapshot: &'a Path,
     /// The rounds from `first` on.
     pub rounds: &'a [ClosedRound],
-    /// Finds the file of an update.
-    pub locate: Locate<'a>,
-}
-
-/// The files from which a volunteer's outer weights follow.
-#[derive(Clone, Copy)]
-pub struct StepInputs<'a> {
-    /// The round before which the snapshot was taken. 0: the initial state.
-    pub first: u64,
-    /// A whole snapshot or a volunteer's own. The initial state has none.
-    pub snapshot: &'a Path,
-    /// The rounds from `first` on.
-    pub rounds: &'a [ClosedRound],
-    /// Finds the step file of a round that has one.
-    pub locate: LocateStep<'a>,
+    pub locator: Locator<'a>,
 }
 
 /// The files that a host reads and writes for one round.
@@ -95,30 +81,18 @@ pub(super) struct CachedReplay {
 
 impl OuterSetup {
     /// Computes the state after the rounds of `inputs` in one pass, and writes it to `out`. The
-    /// memory for this does not depend on the size of the model.
+    /// memory for this does not depend on the size of the model. After coded steps, the snapshot in
+    /// `out` has only the weights.
+    ///
+    /// # Errors
+    /// [`Error::Uncoded`] if it follows coded steps, and a round has an outer step that is not
+    /// coded.
     pub fn stream(
         &self,
         inputs: ReplayInputs<'_>,
         out: Option<&Path>,
     ) -> Result<StreamedStates, Error> {
-        let ReplayInputs { first, snapshot, rounds, locate } = inputs;
-        let locator = Locator::Updates(locate);
-        Replay::new(self, first, snapshot, rounds, locator, RankPlace::SINGLE)?
-            .write(rounds.is_empty(), out)
-    }
-
-    /// Like [`Self::stream`], but from coded steps. The snapshot in `out` has only the weights.
-    ///
-    /// # Errors
-    /// [`Error::Uncoded`] if a round has an outer step that is not coded.
-    pub fn follow_steps(
-        &self,
-        inputs: StepInputs<'_>,
-        out: Option<&Path>,
-    ) -> Result<StreamedStates, Error> {
-        let StepInputs { first, snapshot, rounds, locate } = inputs;
-        Replay::new(self, first, snapshot, rounds, Locator::Steps(locate), RankPlace::SINGLE)?
-            .write(rounds.is_empty(), out)
+        Replay::new(self, inputs, RankPlace::SINGLE)?.write(inputs.rounds.is_empty(), out)
     }
 
     /// Like [`Self::stream`] for one round, and also writes its coded step, if it has one. The step
@@ -136,16 +110,13 @@ impl OuterSetup {
 }
 
 impl Replay {
-    /// Opens the snapshot before round `first`, and the files of the `rounds` from that one on.
-    /// See [`OpenRound::new`] for `place`.
+    /// Opens the snapshot and the files of the rounds. See [`OpenRound::new`] for `place`.
     pub fn new(
         setup: &OuterSetup,
-        first: u64,
-        snapshot: &Path,
-        rounds: &[ClosedRound],
-        locator: Locator<'_>,
+        inputs: ReplayInputs<'_>,
         place: RankPlace,
     ) -> Result<Self, Error> {
+        let ReplayInputs { first, snapshot, rounds, locator } = inputs;
         let start = Self::open(setup, first, snapshot, locator.source())?;
         rounds.iter().try_fold(start, |replay, closed| {
             let round = replay.open_round(closed, locator, place)?;

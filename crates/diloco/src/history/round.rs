@@ -20,12 +20,14 @@ use crate::diloco::{OuterPart, OuterRates, OuterSource, RankPlace};
 pub(super) type Locate<'a> = &'a (dyn Fn(BlobRef) -> PathBuf + Sync);
 
 /// Finds the file with the coded step of a round.
-pub(super) type LocateStep<'a> = &'a (dyn Fn(u64) -> PathBuf + Sync);
+type LocateStep<'a> = &'a (dyn Fn(u64) -> PathBuf + Sync);
 
 /// Finds the files of rounds.
 #[derive(Clone, Copy)]
-pub(super) enum Locator<'a> {
+pub enum Locator<'a> {
+    /// Their updates.
     Updates(Locate<'a>),
+    /// Their coded steps, which a volunteer follows.
     Steps(LocateStep<'a>),
 }
 
@@ -55,7 +57,7 @@ pub struct OuterStep {
 }
 
 impl Locator<'_> {
-    pub fn source(&self) -> OuterSource {
+    pub(super) fn source(&self) -> OuterSource {
         match self {
             Self::Updates(_) => OuterSource::Updates,
             Self::Steps(_) => OuterSource::Steps,

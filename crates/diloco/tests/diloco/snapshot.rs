@@ -11,8 +11,8 @@ use neuroshard_diloco::codec::{self, CodecKind, SLAB};
 use neuroshard_diloco::diloco::{OuterState, RankPlace, Received, aggregate_round, weights_layout};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::{
-    Bundle, Error, History, OuterOpening, OuterReader, OuterSetup, ReplayInputs, StreamedStates,
-    WEIGHTS_FILE, verify_blob, write_initial_weights,
+    Bundle, Error, History, Locator, OuterOpening, OuterReader, OuterSetup, ReplayInputs,
+    StreamedStates, WEIGHTS_FILE, verify_blob, write_initial_weights,
 };
 use neuroshard_protocol::{
     AcceptedUpdate, BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePosition, Seat,
@@ -204,7 +204,12 @@ impl Run {
     fn stream(&self, first: u64, end: u64) -> Result<StreamedStates, Error> {
         let locate = &|blob: BlobRef| self.history.update_path(blob.hash);
         let rounds = &self.rounds[first as usize..end as usize];
-        let inputs = ReplayInputs { first, snapshot: &self.snapshot(first), rounds, locate };
+        let inputs = ReplayInputs {
+            first,
+            snapshot: &self.snapshot(first),
+            rounds,
+            locator: Locator::Updates(locate),
+        };
         self.setup.stream(inputs, Some(&self.snapshot(end)))
     }
 

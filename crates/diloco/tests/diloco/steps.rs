@@ -8,7 +8,7 @@ use neuroshard_diloco::codec::{SLAB, step};
 use neuroshard_diloco::diloco::{OuterRates, OuterState, RankPlace};
 use neuroshard_diloco::genesis::{Genesis, VolunteerForecast};
 use neuroshard_diloco::history::{
-    Error, History, OuterSource, RoundFiles, StepInputs, StreamedStates,
+    Error, History, Locator, OuterSource, ReplayInputs, RoundFiles, StreamedStates,
 };
 use neuroshard_protocol::{Amount, BlobRef, Charter};
 
@@ -60,7 +60,10 @@ impl Hosted {
         let locate = &|round| self.volunteer.step_path(round);
         let rounds = &self.run.rounds[first as usize..end as usize];
         let [snapshot, out] = &[first, end].map(|round| self.volunteer.snapshot_path(round));
-        self.run.setup.follow_steps(StepInputs { first, snapshot, rounds, locate }, Some(out))
+        self.run.setup.stream(
+            ReplayInputs { first, snapshot, rounds, locator: Locator::Steps(locate) },
+            Some(out),
+        )
     }
 
     /// Checks the host's working state, and a volunteer that joins before round 1: its node, and a

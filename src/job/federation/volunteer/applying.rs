@@ -8,7 +8,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
-use neuroshard_diloco::history::{OuterSetup, StepInputs};
+use neuroshard_diloco::history::{Locator, OuterSetup, ReplayInputs};
 use neuroshard_node::node::{
     self, HostLink, HostReply, JoinError, LineProgress, Readiness, Welcome,
 };
@@ -300,9 +300,13 @@ fn check_final_weights(dir: &Path, genesis: &Genesis, ledger: &Ledger) -> Result
     let history = node_history(dir);
     let snapshot = history.snapshot_path(first);
     let outer = history.locate_weights(&OuterSetup::new(genesis, &genesis.member_plan(0)?)?);
-    let inputs =
-        StepInputs { first, snapshot: &snapshot, rounds: &[], locate: &|_| PathBuf::new() };
-    let found = outer.follow_steps(inputs, None)?.hashes.pop();
+    let inputs = ReplayInputs {
+        first,
+        snapshot: &snapshot,
+        rounds: &[],
+        locator: Locator::Steps(&|_| PathBuf::new()),
+    };
+    let found = outer.stream(inputs, None)?.hashes.pop();
     if found != ledger.rounds().agreed_snapshot(first).map(|agreed| agreed.state) {
         return Err(Diagnostic::new(format!(
             "{} does not have the agreed weights",

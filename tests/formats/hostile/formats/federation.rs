@@ -11,8 +11,8 @@ use neuroshard_diloco::codec;
 use neuroshard_diloco::dispute::{FraudProof, TraceProgram, Turn};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{
-    self, Bundle, History, InitialOpening, OuterOpening, OuterReader, OuterSetup, ReplayInputs,
-    RoundFiles, StepInputs, WEIGHTS_FILE,
+    self, Bundle, History, InitialOpening, Locator, OuterOpening, OuterReader, OuterSetup,
+    ReplayInputs, RoundFiles, WEIGHTS_FILE,
 };
 use neuroshard_node::node::ChainFile;
 use neuroshard_protocol::{
@@ -104,7 +104,12 @@ pub fn round(path: &Path) -> Outcome {
 }
 
 pub fn initial_weights(path: &Path) -> Outcome {
-    let inputs = ReplayInputs { first: 0, snapshot: path, rounds: &[], locate: &|_| "".into() };
+    let inputs = ReplayInputs {
+        first: 0,
+        snapshot: path,
+        rounds: &[],
+        locator: Locator::Updates(&|_| "".into()),
+    };
     let mut setup = PRETRAINED.clone();
     setup.weights_file = path.to_owned();
     Ok(setup.stream(inputs, None).map(drop)?)
@@ -163,7 +168,12 @@ pub fn genesis(path: &Path) -> Outcome {
 pub fn outer_opening(path: &Path) -> Outcome {
     static STATE: LazyLock<Hash> = LazyLock::new(|| {
         let snapshot = &HISTORY.snapshot_path(2);
-        let inputs = ReplayInputs { first: 2, snapshot, rounds: &[], locate: &|_| "".into() };
+        let inputs = ReplayInputs {
+            first: 2,
+            snapshot,
+            rounds: &[],
+            locator: Locator::Updates(&|_| "".into()),
+        };
         SETUP.stream(inputs, None).unwrap().hashes[0]
     });
     let opening: OuterOpening = borsh::from_slice(&fs::read(path)?)?;
@@ -179,7 +189,10 @@ pub fn update(path: &Path) -> Outcome {
     let locate =
         &|blob: BlobRef| if blob == own { path.to_owned() } else { HISTORY.update_path(blob.hash) };
     let snapshot = &HISTORY.snapshot_path(2);
-    SETUP.stream(ReplayInputs { first: 2, snapshot, rounds: &[round], locate }, None)?;
+    SETUP.stream(
+        ReplayInputs { first: 2, snapshot, rounds: &[round], locator: Locator::Updates(locate) },
+        None,
+    )?;
     Ok(())
 }
 
@@ -213,8 +226,9 @@ pub fn step(path: &Path) -> Outcome {
     fs::write(path, bytes)?;
     let rounds = &[coded_round()];
     let snapshot = &HISTORY.snapshot_path(2);
-    let inputs = StepInputs { first: 2, snapshot, rounds, locate: &|_| path.to_owned() };
-    let followed = SETUP.follow_steps(inputs, None);
+    let inputs =
+        ReplayInputs { first: 2, snapshot, rounds, locator: Locator::Steps(&|_| path.to_owned()) };
+    let followed = SETUP.stream(inputs, None);
     assert_eq!(SETUP.check_step(path, &rounds[0].plan).is_ok(), followed.is_ok());
     Ok(followed.map(drop)?)
 }

@@ -9,7 +9,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::NodeFootprint;
 use neuroshard_diloco::history::{
-    self, OuterSetup, ReplayInputs, RoundFiles, StepInputs, StreamedStates, verify_blob,
+    self, Locator, OuterSetup, ReplayInputs, RoundFiles, StreamedStates, verify_blob,
 };
 use neuroshard_protocol::participant::{Inventory, OuterOrder};
 use neuroshard_protocol::{BlobRef, ClosedRound, Ledger, Member, SnapshotRef};
@@ -189,13 +189,10 @@ impl OuterTask {
     ) -> Result<StreamedStates, history::Error> {
         let OuterFiles { setup, blobs, is_volunteer, .. } = &self.files;
         let snapshot = &self.state_path(first);
-        if *is_volunteer {
-            let path = |blob: &BlobRef| blobs.path_of(blob.hash);
-            let locate = &|round: u64| self.steps.get(&round).map(path).unwrap_or_default();
-            return setup.follow_steps(StepInputs { first, snapshot, rounds, locate }, out);
-        }
-        let locate = &|blob: BlobRef| blobs.path_of(blob.hash);
-        setup.stream(ReplayInputs { first, snapshot, rounds, locate }, out)
+        let update = |blob: BlobRef| blobs.path_of(blob.hash);
+        let step = |round: u64| self.steps.get(&round).copied().map(update).unwrap_or_default();
+        let locator = if *is_volunteer { Locator::Steps(&step) } else { Locator::Updates(&update) };
+        setup.stream(ReplayInputs { first, snapshot, rounds, locator }, out)
     }
 
     /// The file with the state before a round. The first round has none.
