@@ -6,7 +6,6 @@
 //! their numbers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::path::Path;
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 use std::{io, thread};
@@ -17,6 +16,7 @@ use super::addresses;
 use super::handshake::{Failure, Hello, Reply, Token};
 use super::rendezvous::{Endpoint, Rendezvous, resolve};
 use crate::collective::Error;
+use crate::collective::error::list;
 
 /// The connections of a rank: one per other rank, in rank order, and `None` for itself.
 pub type Connections = Vec<Option<TcpStream>>;
@@ -27,15 +27,20 @@ pub fn connect_ranks(
     timeout: Duration,
 ) -> Result<(Connections, Token), Error> {
     let countdown = &Countdown::new(timeout);
-    let joining =
-        |token| JoiningRank { rank: rendezvous.rank, ranks: rendezvous.ranks, token, countdown };
+    let joining = |token| JoiningRank {
+        rank: rendezvous.rank,
+        ranks: rendezvous.ranks,
+        token,
+        timeout,
+        countdown,
+    };
     if rendezvous.rank > 0 {
-        return connect_as_other_rank(rendezvous, joining, timeout);
+        return connect_as_other_rank(rendezvous, joining);
     }
     match &rendezvous.endpoint {
         Endpoint::Address(address) => {
             let joining = joining(rendezvous.address_token());
-            Ok((connect_as_rank_zero(&joining, &listen_at(address)?, timeout)?, joining.token))
+            Ok((connect_as_rank_zero(&joining, &listen_at(address)?)?, joining.token))
         }
         Endpoint::File(place) => {
             let path = rendezvous.file(place);
@@ -44,7 +49,7 @@ pub fn connect_ranks(
             let listener = listen()?;
             let port = port_of(&listener)?;
             rendezvous.publish(&path, &joining.token, addresses::local_addresses(port))?;
-            let connections = connect_as_rank_zero(&joining, &listener, timeout);
+            let connections = connect_as_rank_zero(&joining, &listener);
             // All ranks have read the file, or the start has failed.
             let _ = std::fs::remove_file(&path);
             let explain = |error| match error {
@@ -62,6 +67,8 @@ struct JoiningRank<'a> {
     rank: usize,
     ranks: usize,
     token: Token,
+    /// How long all ranks may take to connect, and what is left of that.
+    timeout: Duration,
     countdown: &'a Countdown,
 }
 
@@ -93,11 +100,7 @@ impl JoiningRank<'_> {
 
     /// Waits for all higher ranks and reads their hellos. A rejected caller gets the reason, and
     /// the wait continues.
-    fn gather(
-        &self,
-        listener: &TcpListener,
-        timeout: Duration,
-    ) -> Result<Vec<Option<(TcpStream, String)>>, Error> {
+    fn gather(&self, listener: &TcpListener) -> Result<Vec<Option<(TcpStream, String)>>, Error> {
         let mut callers: Vec<_> = (0..self.ranks).map(|_| None).collect();
         let mut missing = self.ranks - self.rank - 1;
         let mut refused = Vec::new();
@@ -107,7 +110,7 @@ impl JoiningRank<'_> {
             accept(listener, &sender)?;
             let Ok((hello, mut stream, ip)) = hellos.recv_timeout(LOOK) else {
                 if self.left().is_zero() {
-                    return Err(self.too_late(callers, &refused, timeout));
+                    return Err(self.too_late(callers, &refused));
                 }
                 continue;
             };
@@ -124,21 +127,18 @@ impl JoiningRank<'_> {
     }
 
     /// Reports the missing ranks to those that have connected.
-    fn too_late(
-        &self,
-        callers: Vec<Option<(TcpStream, String)>>,
-        refused: &[String],
-        timeout: Duration,
-    ) -> Error {
+    fn too_late(&self, callers: Vec<Option<(TcpStream, String)>>, refused: &[String]) -> Error {
         let absent = |rank: &usize| callers[*rank].is_none();
         let missing: Vec<_> = (self.rank + 1..self.ranks).filter(absent).collect();
-        let mut what =
-            format!("{} did not connect within {:.1} s", ranks(&missing), timeout.as_secs_f64());
+        let mut what = format!(
+            "{} did not connect within {:.1} s",
+            ranks(&missing),
+            self.timeout.as_secs_f64()
+        );
         if let Some(last) = refused.last() {
             what += &format!("; {} callers were rejected, the last: {last}", refused.len());
         }
-        for (stream, _) in callers.into_iter().flatten() {
-            let mut stream = stream;
+        for (mut stream, _) in callers.into_iter().flatten() {
             let _ = Reply::Refused(what.clone()).send(&mut stream);
         }
         Error::Start { what }
@@ -149,9 +149,8 @@ impl JoiningRank<'_> {
 fn connect_as_rank_zero(
     joining: &JoiningRank<'_>,
     listener: &TcpListener,
-    timeout: Duration,
 ) -> Result<Connections, Error> {
-    let callers = joining.gather(listener, timeout)?;
+    let callers = joining.gather(listener)?;
     let lines = callers.iter().map(|caller| caller.as_ref().map_or("", |(_, text)| text));
     let table = lines.collect::<Vec<_>>().join("\n");
     let welcome = |(rank, caller): (usize, Option<(TcpStream, String)>)| {
@@ -169,21 +168,20 @@ fn connect_as_rank_zero(
 fn connect_as_other_rank<'a>(
     rendezvous: &Rendezvous,
     joining: impl Fn(Token) -> JoiningRank<'a>,
-    timeout: Duration,
 ) -> Result<(Connections, Token), Error> {
     let listener = listen()?;
     let own: Vec<_> =
         addresses::local_addresses(port_of(&listener)?).iter().map(ToString::to_string).collect();
-    let (stream, table, token) = call_rank_zero(rendezvous, &joining, &own.join(" "), timeout)?;
+    let (stream, table, token) = call_rank_zero(rendezvous, &joining, &own.join(" "))?;
     let joining = joining(token);
     let mut connections: Connections = (0..joining.ranks).map(|_| None).collect();
     connections[0] = Some(stream);
     let lines: Vec<_> = table.lines().collect();
     for (rank, place) in connections.iter_mut().enumerate().take(joining.rank).skip(1) {
         let addresses = lines.get(rank).copied().unwrap_or_default();
-        *place = Some(call(&joining, rank, addresses, timeout)?);
+        *place = Some(call(&joining, rank, addresses)?);
     }
-    for (rank, caller) in joining.gather(&listener, timeout)?.into_iter().enumerate() {
+    for (rank, caller) in joining.gather(&listener)?.into_iter().enumerate() {
         if let Some((mut stream, _)) = caller {
             let welcomed = Reply::Welcome(String::new()).send(&mut stream);
             welcomed.map_err(|_| Error::Lost { rank })?;
@@ -198,7 +196,6 @@ fn call_rank_zero<'a>(
     rendezvous: &Rendezvous,
     joining: &impl Fn(Token) -> JoiningRank<'a>,
     own: &str,
-    timeout: Duration,
 ) -> Result<(TcpStream, String, Token), Error> {
     let mut tried =
         String::from("this host does not see it; is its directory shared by all hosts?");
@@ -209,17 +206,19 @@ fn call_rank_zero<'a>(
             }
             Endpoint::File(place) => {
                 let path = rendezvous.file(place);
-                match look(rendezvous, &path)? {
-                    Some((token, found, host)) => {
-                        (token, found, format!("{host}, as {} says,", path.display()))
-                    }
+                match rendezvous.look(&path)? {
+                    Some((token, file)) => (
+                        token,
+                        file.addresses,
+                        format!("{}, as {} says,", file.host, path.display()),
+                    ),
                     None => ([0; 16], Vec::new(), format!("a file {}", path.display())),
                 }
             }
         };
         let joining = joining(token);
         for address in found {
-            match send_hello(&joining, address, own, timeout) {
+            match send_hello(&joining, address, own) {
                 Ok((stream, Reply::Welcome(table))) => return Ok((stream, table, token)),
                 Ok((_, Reply::Refused(why))) => {
                     return Err(Error::Start { what: format!("rank 0 at {address} says: {why}") });
@@ -228,7 +227,7 @@ fn call_rank_zero<'a>(
             }
         }
         if joining.left().is_zero() {
-            let waited = timeout.as_secs_f64();
+            let waited = joining.timeout.as_secs_f64();
             let what =
                 format!("rank 0 is missing: {whom} did not answer within {waited:.1} s ({tried})");
             return Err(Error::Start { what });
@@ -238,23 +237,18 @@ fn call_rank_zero<'a>(
 }
 
 /// Connects to a rank between rank 0 and this one. Addresses are separated by spaces.
-fn call(
-    joining: &JoiningRank<'_>,
-    rank: usize,
-    addresses: &str,
-    timeout: Duration,
-) -> Result<TcpStream, Error> {
+fn call(joining: &JoiningRank<'_>, rank: usize, addresses: &str) -> Result<TcpStream, Error> {
     let mut tried = String::from("it sent no address");
     loop {
         for address in addresses.split(' ').filter_map(|a| a.parse::<SocketAddr>().ok()) {
-            match send_hello(joining, address, "", timeout) {
+            match send_hello(joining, address, "") {
                 Ok((stream, Reply::Welcome(_))) => return Ok(stream),
                 Ok((_, Reply::Refused(why))) => tried = format!("{address}: {why}"),
                 Err(failure) => tried = format!("{address}: {failure}"),
             }
         }
         if joining.left().is_zero() {
-            let waited = timeout.as_secs_f64();
+            let waited = joining.timeout.as_secs_f64();
             let what = format!("rank {rank} did not answer within {waited:.1} s ({tried})");
             return Err(Error::Start { what });
         }
@@ -267,14 +261,13 @@ fn send_hello(
     joining: &JoiningRank<'_>,
     address: SocketAddr,
     own: &str,
-    timeout: Duration,
 ) -> Result<(TcpStream, Reply), Failure> {
     let left = joining.left();
     let mut stream = TcpStream::connect_timeout(&address, left.clamp(RETRY, CONNECT))?;
     joining.hello(own.to_owned()).send(&mut stream)?;
     // Rank 0's timeout started a little earlier or later than ours. It knows which ranks are
     // missing.
-    let reply = within(left + timeout.min(SLACK), &mut stream, Reply::receive);
+    let reply = within(left + joining.timeout.min(SLACK), &mut stream, Reply::receive);
     if matches!(&reply, Err(Failure::Connection(it)) if it.kind() == io::ErrorKind::WouldBlock) {
         joining.countdown.expire();
     }
@@ -293,27 +286,14 @@ fn within<T>(
     Ok(message)
 }
 
-/// What the file contains now: token, addresses, and rank 0's host.
-fn look(
-    rendezvous: &Rendezvous,
-    path: &Path,
-) -> Result<Option<(Token, Vec<SocketAddr>, String)>, Error> {
-    let found = rendezvous.look(path)?;
-    Ok(found.map(|(token, contents)| (token, contents.addresses, contents.host)))
-}
-
 /// Accepts waiting callers. Each gets its own thread, so a silent caller does not delay the others.
 fn accept(
     listener: &TcpListener,
     hellos: &Sender<(Hello, TcpStream, IpAddr)>,
 ) -> Result<(), Error> {
-    loop {
-        let (mut stream, from) = match listener.accept() {
-            Ok(accepted) => accepted,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-            // The caller hung up, or too many files are open now. Others may still connect.
-            Err(_) => return Ok(()),
-        };
+    // Any error ends this pass: nobody waits, the caller hung up, or too many files are open now.
+    // Others may still connect.
+    while let Ok((mut stream, from)) = listener.accept() {
         let hellos = hellos.clone();
         let greet = move || {
             let _ = stream.set_nonblocking(false);
@@ -329,15 +309,13 @@ fn accept(
         let spawned = thread::Builder::new().name("greeting".into()).spawn(greet);
         spawned.map_err(Error::system("starting a thread"))?;
     }
+    Ok(())
 }
 
 /// Where a caller can be reached: first the address of its connection, then those that it sent.
 fn reachable(ip: IpAddr, sent: &str) -> String {
     let port = sent.split(' ').find_map(|a| a.parse::<SocketAddr>().ok()).map(|a| a.port());
-    match port {
-        Some(port) if !sent.is_empty() => format!("{} {sent}", SocketAddr::new(ip, port)),
-        _ => String::new(),
-    }
+    port.map_or_else(String::new, |port| format!("{} {sent}", SocketAddr::new(ip, port)))
 }
 
 /// Listens at `host:port`. If this is a loopback address, rank 0 listens only there, else on all
@@ -373,8 +351,7 @@ fn random_token() -> Result<Token, Error> {
 
 fn ranks(which: &[usize]) -> String {
     let word = if which.len() == 1 { "rank" } else { "ranks" };
-    let list: Vec<_> = which.iter().map(usize::to_string).collect();
-    format!("{word} {}", list.join(", "))
+    format!("{word} {}", list(which))
 }
 
 /// Time between checks of the listener.
