@@ -7,6 +7,8 @@
 
 use std::io::{self, Read, Write};
 
+use borsh::BorshSerialize;
+
 /// A value that all ranks of one job know, and no other job.
 pub type Token = [u8; 16];
 
@@ -46,12 +48,7 @@ pub enum Failure {
 
 impl Hello {
     pub fn send(&self, stream: &mut impl Write) -> Result<(), Failure> {
-        let mut bytes = start();
-        bytes.extend(self.token);
-        bytes.extend((self.rank as u32).to_le_bytes());
-        bytes.extend((self.ranks as u32).to_le_bytes());
-        put_text(&mut bytes, &self.addresses);
-        Ok(stream.write_all(&bytes)?)
+        send(stream, (self.token, self.rank as u32, self.ranks as u32, &self.addresses))
     }
 
     pub fn receive(stream: &mut impl Read) -> Result<Self, Failure> {
@@ -67,14 +64,10 @@ impl Hello {
 
 impl Reply {
     pub fn send(&self, stream: &mut impl Write) -> Result<(), Failure> {
-        let (status, text) = match self {
-            Self::Welcome(text) => (0_u32, text),
-            Self::Refused(why) => (1, why),
-        };
-        let mut bytes = start();
-        bytes.extend(status.to_le_bytes());
-        put_text(&mut bytes, text);
-        Ok(stream.write_all(&bytes)?)
+        match self {
+            Self::Welcome(text) => send(stream, (0_u32, text)),
+            Self::Refused(why) => send(stream, (1_u32, why)),
+        }
     }
 
     pub fn receive(stream: &mut impl Read) -> Result<Self, Failure> {
@@ -89,10 +82,9 @@ impl Reply {
     }
 }
 
-fn start() -> Vec<u8> {
-    let mut bytes = MAGIC.to_vec();
-    bytes.extend(VERSION.to_le_bytes());
-    bytes
+/// Writes the tag, the version and `body` at once.
+fn send(stream: &mut impl Write, body: impl BorshSerialize) -> Result<(), Failure> {
+    Ok(stream.write_all(&borsh::to_vec(&(MAGIC, VERSION, body))?)?)
 }
 
 fn check_start(stream: &mut impl Read) -> Result<(), Failure> {
@@ -111,11 +103,6 @@ fn number(stream: &mut impl Read) -> Result<u32, Failure> {
     let mut bytes = [0; 4];
     stream.read_exact(&mut bytes)?;
     Ok(u32::from_le_bytes(bytes))
-}
-
-fn put_text(bytes: &mut Vec<u8>, text: &str) {
-    bytes.extend((text.len() as u32).to_le_bytes());
-    bytes.extend(text.as_bytes());
 }
 
 fn text(stream: &mut impl Read, most: usize) -> Result<String, Failure> {
@@ -143,11 +130,11 @@ mod tests {
     fn garbage_is_rejected_without_allocating_its_claimed_size() {
         let hello = Hello { token: [7; 16], rank: 3, ranks: 4, addresses: String::new() };
         let bytes_of = |change: fn(&mut Vec<u8>)| {
-            let mut bytes = start();
+            let mut bytes = b"NSRK\x01\0\0\0".to_vec();
             bytes.extend([7; 16]);
             bytes.extend(3_u32.to_le_bytes());
             bytes.extend(4_u32.to_le_bytes());
-            put_text(&mut bytes, "");
+            bytes.extend(0_u32.to_le_bytes());
             change(&mut bytes);
             Hello::receive(&mut &bytes[..])
         };

@@ -138,16 +138,10 @@ fn write_frame(
     tag: u32,
     bytes: &[u8],
 ) -> io::Result<()> {
-    let mut header = [0; HEADER_BYTES];
-    header[0..4].copy_from_slice(MAGIC);
-    header[4..6].copy_from_slice(&VERSION.to_le_bytes());
-    header[6..8].copy_from_slice(&kind.to_le_bytes());
-    header[8..12].copy_from_slice(&seal);
-    header[12..16].copy_from_slice(&tag.to_le_bytes());
-    header[16..24].copy_from_slice(&(bytes.len() as u64).to_le_bytes());
+    let header = borsh::to_vec(&(MAGIC, VERSION, kind, seal, tag, bytes.len() as u64))?;
     if bytes.len() <= SMALL {
         // One write avoids a second packet.
-        return stream.write_all(&[&header, bytes].concat());
+        return stream.write_all(&[&header[..], bytes].concat());
     }
     stream.write_all(&header)?;
     stream.write_all(bytes)
@@ -195,15 +189,9 @@ struct Header {
 impl Header {
     /// `None` if the frame does not belong to this job.
     fn parse(bytes: &[u8; HEADER_BYTES], seal: [u8; 4]) -> Option<Self> {
-        let (magic, rest) = bytes.split_at(4);
-        let short = |at: usize| u16::from_le_bytes([rest[at], rest[at + 1]]);
-        let word =
-            |at: usize| u32::from_le_bytes([rest[at], rest[at + 1], rest[at + 2], rest[at + 3]]);
-        let version = short(0);
-        let kind = short(2);
-        let tag = word(8);
-        let len = u64::from(word(12)) | u64::from(word(16)) << 32;
-        let ours = magic == MAGIC && version == VERSION && rest[4..8] == seal;
+        let (magic, version, kind, their_seal, tag, len): ([u8; 4], u16, u16, [u8; 4], u32, u64) =
+            borsh::from_slice(bytes).ok()?;
+        let ours = magic == *MAGIC && version == VERSION && their_seal == seal;
         let known = kind == KIND_MESSAGE || kind == KIND_ABORT && len == 0;
         (ours && known && len <= MAX_BYTES).then_some(Self { kind, tag, len })
     }

@@ -95,7 +95,7 @@ impl Rendezvous {
             version: VERSION,
             job: self.job.clone(),
             ranks: self.ranks,
-            token: token.iter().map(|byte| format!("{byte:02x}")).collect(),
+            token: format!("{:032x}", u128::from_be_bytes(*token)),
             host: host_name(),
             addresses,
         };
@@ -179,14 +179,8 @@ fn file_error(path: &Path, what: &str) -> impl FnOnce(std::io::Error) -> Error {
 }
 
 fn parse_token(text: &str) -> Option<Token> {
-    let mut token = [0; 16];
-    if text.len() != 32 || !text.is_ascii() {
-        return None;
-    }
-    for (i, byte) in token.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&text[2 * i..2 * i + 2], 16).ok()?;
-    }
-    Some(token)
+    let number = u128::from_str_radix(text, 16).ok()?;
+    (text.len() == 32).then(|| number.to_be_bytes())
 }
 
 const VERSION: u32 = 1;
