@@ -23,14 +23,6 @@ struct Channels {
     mailboxes: Arc<Vec<Vec<Mailbox>>>,
 }
 
-impl Channels {
-    fn check_rank(&self, rank: usize) -> Result<(), Error> {
-        let ranks = self.mailboxes.len();
-        let what = || format!("there is no rank {rank} among {ranks}");
-        if rank < ranks { Ok(()) } else { Err(Error::Group { what: what() }) }
-    }
-}
-
 impl Link for Channels {
     fn rank(&self) -> usize {
         self.rank
@@ -45,8 +37,8 @@ impl Link for Channels {
     }
 
     fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request {
-        if let Err(error) = self.check_rank(to) {
-            return Request::completed(to, Err(error));
+        if let Some(refused) = Request::invalid(to, self.size(), tag) {
+            return refused;
         }
         // A rank that exits closes its mailbox at every other rank.
         if self.mailboxes[self.rank][to].is_closed() {
@@ -58,10 +50,8 @@ impl Link for Channels {
     }
 
     fn receive(&self, from: usize, tag: u32, len: usize) -> Request {
-        match self.check_rank(from) {
-            Ok(()) => self.mailboxes[self.rank][from].receive(tag, len),
-            Err(error) => Request::completed(from, Err(error)),
-        }
+        Request::invalid(from, self.size(), tag)
+            .unwrap_or_else(|| self.mailboxes[self.rank][from].receive(tag, len))
     }
 
     fn abort(&self, code: i32) -> ! {

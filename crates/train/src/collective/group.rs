@@ -94,16 +94,9 @@ impl Group {
         width: usize,
     ) -> Result<Vec<Range<usize>>, Error> {
         let size = self.members.len();
-        if parts.ranks() == size && parts.len() == len {
-            let bytes = |r| parts.range_of(r).start * width..parts.range_of(r).end * width;
-            return Ok((0..size).map(bytes).collect());
-        }
-        let what = format!(
-            "{} parts of {} elements do not divide {len} elements among {size} ranks",
-            parts.ranks(),
-            parts.len()
-        );
-        Err(Error::Group { what })
+        parts.check(len, size)?;
+        let bytes = parts.times(width);
+        Ok((0..size).map(|r| bytes.range_of(r)).collect())
     }
 
     /// The peer's rank and the tag, both as the link uses them.

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use super::Error;
+
 /// A division of `0..len` among ranks into consecutive ranges. Ranges may be empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partition {
@@ -52,6 +54,19 @@ impl Partition {
 
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// Fails unless it divides `len` elements among `size` ranks.
+    pub(super) fn check(&self, len: usize, size: usize) -> Result<(), Error> {
+        if self.ranks() == size && self.len() == len {
+            return Ok(());
+        }
+        let what = format!(
+            "{} parts of {} elements do not divide {len} elements among {size} ranks",
+            self.ranks(),
+            self.len()
+        );
+        Err(Error::Group { what })
     }
 
     /// The elements of rank `rank`.

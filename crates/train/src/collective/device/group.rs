@@ -118,16 +118,8 @@ impl Group {
     ) -> Result<DeviceTensor, Error> {
         let PartitionedTensor { data, parts } = share;
         let dtype = data.dtype();
-        let len = data.shape().len();
         let size = self.names.len();
-        if parts.ranks() != size || parts.len() != len {
-            let what = format!(
-                "{} parts of {} elements do not divide {len} elements among {size} ranks",
-                parts.ranks(),
-                parts.len()
-            );
-            return Err(Error::Group { what });
-        }
+        parts.check(data.shape().len(), size)?;
         if matches!(operation, Operation::ReduceScatter | Operation::AllReduce)
             && dtype != DType::F32
         {
