@@ -4,7 +4,6 @@
 //! thread as soon as it is complete, and is reduced while the backward pass continues. Every rank
 //! must submit the same tasks in the same order.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
@@ -14,6 +13,7 @@ use super::{Communicator, Error};
 type CommTask = Box<dyn FnOnce(&dyn Communicator) + Send>;
 
 /// A communicator with a thread of its own.
+#[derive(Debug)]
 pub struct CommThread {
     tasks: Option<SyncSender<CommTask>>,
     thread: Option<JoinHandle<()>>,
@@ -74,12 +74,6 @@ impl Drop for CommThread {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
-    }
-}
-
-impl fmt::Debug for CommThread {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CommThread")
     }
 }
 

@@ -9,7 +9,7 @@ use neuroshard_base::files::Storage;
 
 use super::call::{Call, Operation};
 use super::group_link::World;
-use super::transport::{GroupTransport, Tags};
+use super::transport::GroupTransport;
 use super::{Communicator, Error, Link, Partition, Request};
 
 /// Creates one group of all ranks of `link`. Collective. `hosts[r]` is the host of rank r: equal
@@ -60,9 +60,8 @@ impl Group {
             let what = format!("more than {} groups in one job", 1 << CONTEXT_BITS);
             return Err(Error::Group { what });
         }
-        let whole = tag(context, COLLECTIVES);
-        let tags = Tags { whole, across: whole + 1 };
-        let transport = GroupTransport::new(&world, &members, rank, tags, context)?;
+        let first_tag = tag(context, COLLECTIVES);
+        let transport = GroupTransport::new(&world, &members, rank, first_tag, context)?;
         let state = Mutex::new(State { sequence: FIRST_CALL, broken: None });
         Ok(Self { world, members, rank, context, transport, state })
     }

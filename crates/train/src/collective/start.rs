@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
-use std::{env, fmt, thread};
+use std::{env, thread};
 
 use neuroshard_base::files;
 
@@ -38,6 +38,7 @@ pub struct StartOptions {
 
 /// A job whose ranks are connected. It ends when `world`, and all groups split from it, are
 /// dropped.
+#[derive(Debug)]
 pub struct ConnectedRanks {
     pub world: Arc<dyn Communicator>,
     /// How the ranks are connected, for logs.
@@ -201,12 +202,6 @@ fn rank_of_ranks(
 
 fn variable(name: &str) -> Option<String> {
     env::var(name).ok()
-}
-
-impl fmt::Debug for ConnectedRanks {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ConnectedRanks({:?}, {}, {:?})", self.world, self.transport, self.hosts)
-    }
 }
 
 /// The tasks of a step usually start within this time.

@@ -30,15 +30,6 @@ enum Route {
     Hierarchical(SharedMemoryGroup, GroupLink),
 }
 
-/// The tags that a group uses.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Tags {
-    /// For messages between all ranks.
-    pub whole: u32,
-    /// For messages between ranks with the same local rank.
-    pub across: u32,
-}
-
 /// What the ranks exchange before they share memory.
 #[derive(Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
@@ -50,15 +41,16 @@ struct Offer {
 
 impl GroupTransport {
     /// The transport between `members`; this rank has index `rank`. Collective.
+    ///
+    /// Messages between all ranks have `tag`, and those between the same local ranks the next one.
     pub fn new(
         world: &Arc<World>,
         members: &[usize],
         rank: usize,
-        tags: Tags,
+        tag: u32,
         context: u64,
     ) -> Result<Self, Error> {
-        let group_link =
-            GroupLink::new(world.clone(), members.to_vec(), rank, tags.whole, context, 0);
+        let group_link = GroupLink::new(world.clone(), members.to_vec(), rank, tag, context, 0);
         let hosts: Vec<u64> = members.iter().map(|member| world.hosts[*member]).collect();
         let local = host_group_size(&hosts);
         if members.len() == 1 {
@@ -73,7 +65,7 @@ impl GroupTransport {
                 let column = members.iter().skip(place).step_by(local).copied().collect();
                 let world = world.clone();
                 let number = rank / local;
-                let across = GroupLink::new(world, column, number, tags.across, context, 1);
+                let across = GroupLink::new(world, column, number, tag + 1, context, 1);
                 (Route::Hierarchical(host, across), None)
             }
             Err(why) => (Route::Link, Some(why.to_string())),

@@ -71,13 +71,10 @@ impl MpiBinding {
 /// process that exits with an error should call [`Link::abort`] instead, so that the other ranks
 /// exit too.
 pub struct Mpi {
-    rank: usize,
-    size: usize,
-    description: String,
+    world: World,
     jobs: Option<Sender<MpiCommand>>,
     owner: Mutex<Option<JoinHandle<()>>>,
     owner_id: ThreadId,
-    aborter: Box<dyn Fn(c_int) + Send + Sync>,
 }
 
 /// What the owner thread knows after MPI has started.
@@ -106,11 +103,10 @@ impl Mpi {
         let world = world
             .recv()
             .unwrap_or_else(|_| Err(start_error("the MPI thread exited during startup")))?;
-        let World { rank, size, description, aborter } = world;
         let owner_id = owner.thread().id();
         let jobs = Some(jobs);
         let owner = Mutex::new(Some(owner));
-        let mpi = Arc::new(Self { rank, size, description, jobs, owner, owner_id, aborter });
+        let mpi = Arc::new(Self { world, jobs, owner, owner_id });
         let link: Arc<dyn Link> = mpi.clone();
         panics::abort_on_panic(&link);
         Ok(mpi)
@@ -127,15 +123,15 @@ impl Mpi {
 
 impl Link for Mpi {
     fn rank(&self) -> usize {
-        self.rank
+        self.world.rank
     }
 
     fn size(&self) -> usize {
-        self.size
+        self.world.size
     }
 
     fn describe(&self) -> String {
-        self.description.clone()
+        self.world.description.clone()
     }
 
     fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request {
@@ -160,7 +156,7 @@ impl Link for Mpi {
             thread::sleep(ABORT_TIMEOUT);
         }
         // The owner is this thread, or has exited, or hangs in the library.
-        (self.aborter)(code);
+        (self.world.aborter)(code);
         process::exit(code)
     }
 }
@@ -190,7 +186,11 @@ const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl fmt::Debug for Mpi {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Mpi(rank {} of {}, {})", self.rank, self.size, self.description)
+        write!(
+            f,
+            "Mpi(rank {} of {}, {})",
+            self.world.rank, self.world.size, self.world.description
+        )
     }
 }
 

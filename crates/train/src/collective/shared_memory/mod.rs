@@ -9,12 +9,13 @@ mod barrier;
 mod region;
 mod system;
 
+use std::fs::File;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use barrier::HostBarrier;
 pub(super) use region::Address;
-use region::{Creator, Layout, Region};
+use region::{Layout, Region};
 
 use super::call::Call;
 use super::group_link::World;
@@ -29,10 +30,6 @@ pub(super) struct SharedMemoryGroup {
     barrier: HostBarrier,
     clock: Mutex<Clock>,
 }
-
-/// The shared file. The first rank of a host holds it open until all have joined.
-#[derive(Debug)]
-pub(super) struct FileGuard(#[expect(dead_code, reason = "held until all have joined")] Creator);
 
 /// Counters that decide which buffers are used. Equal on every rank.
 #[derive(Debug, Default)]
@@ -50,13 +47,10 @@ pub(super) type Blocks = [Vec<Range<usize>>];
 
 impl SharedMemoryGroup {
     /// Creates the shared memory, as the first rank of `ranks`. These are the ranks' numbers in the
-    /// link.
-    pub fn create(
-        world: Arc<World>,
-        ranks: Vec<usize>,
-    ) -> std::io::Result<(Self, Address, FileGuard)> {
-        let (region, address, creator) = Region::create(Layout::new(ranks.len(), STEP))?;
-        Ok((Self::new(world, ranks, 0, region), address, FileGuard(creator)))
+    /// link. The file must stay open until all have joined.
+    pub fn create(world: Arc<World>, ranks: Vec<usize>) -> std::io::Result<(Self, Address, File)> {
+        let (region, address, file) = Region::create(Layout::new(ranks.len(), STEP))?;
+        Ok((Self::new(world, ranks, 0, region), address, file))
     }
 
     /// Joins the memory that the first rank has created, as number `rank`.

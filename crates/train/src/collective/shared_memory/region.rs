@@ -82,13 +82,9 @@ pub(super) const CORE_WORDS: usize = MAX_CPUS / 64;
 /// Number of words of a call.
 pub(super) const CALL_WORDS: usize = size_of::<Call>() / 8;
 
-/// The creator keeps the file open until all have mapped it.
-#[derive(Debug)]
-pub(super) struct Creator(#[expect(dead_code, reason = "held open for the others")] File);
-
 impl Region {
-    /// A new region, filled with zeros.
-    pub fn create(layout: Layout) -> io::Result<(Self, Address, Creator)> {
+    /// A new region, filled with zeros. Its file must stay open until all ranks have mapped it.
+    pub fn create(layout: Layout) -> io::Result<(Self, Address, File)> {
         let file = create_anonymous_file()?;
         file.set_len(layout.bytes() as u64)?;
         let region = Self::map(&file, layout)?;
@@ -96,7 +92,7 @@ impl Region {
         let nonce = RandomState::new().hash_one(std::process::id());
         region.shared().nonce.store(nonce, Ordering::Release);
         let fd = file.as_raw_fd() as u32;
-        Ok((region, Address { pid: std::process::id(), fd, nonce }, Creator(file)))
+        Ok((region, Address { pid: std::process::id(), fd, nonce }, file))
     }
 
     /// The region that another rank of this host has created.
