@@ -114,7 +114,8 @@ fn an_archives_host_can_neither_rename_a_cheater_unnoticed_nor_block_the_audit()
     let list = ["audit", archive, "--sample=0"];
     let listed = neuroshard(&list).shown().stdout;
     let founders = load_genesis(&GenesisFile::from_text("genesis", &text), &[]).unwrap();
-    let key = founders.key_of("david").unwrap().to_string();
+    let david = founders.members.iter().find(|member| member.name == "david").unwrap();
+    let key = david.key.to_string();
     assert!(listed.contains(&format!("doris {key:.8}")), "{listed}");
 
     let record = temp.path().join("rounds/000000000004");

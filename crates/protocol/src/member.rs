@@ -161,11 +161,6 @@ impl Members {
         self.get(place.host).is_some_and(|host| place.index < host.grant.places)
     }
 
-    /// Whether a volunteer can take this place: it is granted, and nobody holds it.
-    pub fn is_free(&self, place: PlaceId) -> bool {
-        self.is_granted(place) && self.iter().all(|member| member.place != Some(place))
-    }
-
     pub fn total_places(&self) -> u64 {
         self.iter().map(|member| u64::from(member.grant.places)).sum()
     }

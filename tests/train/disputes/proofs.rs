@@ -96,7 +96,8 @@ fn a_small_file_cannot_make_a_judge_build_a_huge_model() {
 #[test]
 fn the_golden_proof_still_holds() {
     let proof = FraudProof::from_bytes(&fs::read("tests/golden/fraud.proof").unwrap()).unwrap();
-    let key = proof.genesis.key_of("david").unwrap().to_string();
+    let david = proof.genesis.members.iter().find(|member| member.name == "david").unwrap();
+    let key = david.key.to_string();
     let sentence =
         format!("david (key {key:.8}) miscomputed the update of its receipt (the end of");
     let verdict = proof.verify(cpu()).unwrap().to_string();

@@ -80,11 +80,6 @@ impl Genesis {
         founder.map_or_else(|| format!("{:.8}", key.to_string()), |member| member.name.clone())
     }
 
-    /// The key of the founder with this name.
-    pub fn key_of(&self, name: &str) -> Option<PeerId> {
-        self.members.iter().find(|member| member.name == name).map(|member| member.key)
-    }
-
     /// The founders on their seats.
     pub fn founders(&self) -> Members {
         Members::founders(self.members.iter().map(|member| (member.key, member.grant())))

@@ -21,11 +21,6 @@ impl Ledger {
         self.members().is_granted(place) && !self.pending.places.admitted.contains_key(&place)
     }
 
-    /// Whether an applicant can be admitted to a place without displacing anybody.
-    pub fn is_place_open(&self, place: PlaceId) -> bool {
-        self.may_admit(place) && self.members().is_free(place)
-    }
-
     /// Whether a host has admitted this key for the close of the open round.
     pub fn is_admitted(&self, key: PeerId) -> bool {
         self.pending.places.admitted.values().any(|(admitted, _)| *admitted == key)

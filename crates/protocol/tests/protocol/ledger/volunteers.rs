@@ -242,7 +242,7 @@ fn a_dismissed_or_displaced_volunteer_counts_once_more() {
         assert_eq!((f.accepted(1).len(), f.is_member(4)), (5, false));
         assert_eq!(f.is_member(5), !successor.is_empty());
         let place = PlaceId { host: Seat(0), index: 0 };
-        assert_eq!(f.ledger.is_place_open(place), successor.is_empty());
+        assert_eq!(is_place_open(&f, place), successor.is_empty());
     }
 }
 
@@ -253,7 +253,7 @@ fn a_volunteer_leaves_without_a_close_and_leaves_no_record() {
     f.block([f.receipt(4), f.leave(4)]);
     assert!(!f.is_member(4) && f.ledger.pending().get(Seat(4)).is_none());
     assert_eq!((f.ledger.spans().by_author(Seat(4)).count(), f.proposal_count()), (0, 0));
-    assert!(f.ledger.is_place_open(PlaceId { host: Seat(0), index: 0 }));
+    assert!(is_place_open(&f, PlaceId { host: Seat(0), index: 0 }));
 }
 
 #[test]
@@ -364,4 +364,9 @@ fn the_reported_tolerance_assumes_that_every_volunteer_is_byzantine() {
     assert_eq!(tolerated(rules_with(&[grant(1, 1); 4])), 1);
     assert_eq!(tolerated(hosting()), 0);
     assert_eq!(tolerated(with_charter(hosting(), |it| it.volunteer_percent = 10)), 1);
+}
+
+/// Whether an applicant can be admitted to a place without displacing anybody.
+fn is_place_open(f: &Federation, place: PlaceId) -> bool {
+    f.ledger.may_admit(place) && f.ledger.members().iter().all(|it| it.place != Some(place))
 }

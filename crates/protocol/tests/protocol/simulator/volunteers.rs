@@ -242,7 +242,9 @@ impl World {
         let known = Vec::from_iter(line.iter().filter(is_known));
         let mut admit = BTreeMap::new();
         for index in 0..=host.grant.places {
-            if members.is_free(PlaceId { host: host.seat, index }) || random.chance(0.05) {
+            let place = PlaceId { host: host.seat, index };
+            let is_held = members.iter().any(|member| member.place == Some(place));
+            if (members.is_granted(place) && !is_held) || random.chance(0.05) {
                 admit.insert(
                     index,
                     (
