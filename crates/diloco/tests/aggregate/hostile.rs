@@ -112,7 +112,7 @@ proptest! {
                 Ok((_, stats)) => {
                     for update in &stats.peers {
                         prop_assert!(update.weight.unwrap_or(0.0).is_finite());
-                        prop_assert!(update.norm.is_finite() );
+                        prop_assert!(update.norm.is_finite());
                     }
                 }
                 Err(Error::Overflow { .. }) => {}

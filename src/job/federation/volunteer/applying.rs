@@ -300,12 +300,8 @@ fn check_final_weights(dir: &Path, genesis: &Genesis, ledger: &Ledger) -> Result
     let history = node_history(dir);
     let snapshot = history.snapshot_path(first);
     let outer = history.locate_weights(&OuterSetup::new(genesis, &genesis.member_plan(0)?)?);
-    let inputs = ReplayInputs {
-        first,
-        snapshot: &snapshot,
-        rounds: &[],
-        locator: Locator::Steps(&|_| PathBuf::new()),
-    };
+    let locator = Locator::Steps(&|_| PathBuf::new());
+    let inputs = ReplayInputs { first, snapshot: &snapshot, rounds: &[], locator };
     let found = outer.stream(inputs, None)?.hashes.pop();
     if found != ledger.rounds().agreed_snapshot(first).map(|agreed| agreed.state) {
         return Err(Diagnostic::new(format!(

@@ -226,8 +226,8 @@ pub fn step(path: &Path) -> Outcome {
     fs::write(path, bytes)?;
     let rounds = &[coded_round()];
     let snapshot = &HISTORY.snapshot_path(2);
-    let inputs =
-        ReplayInputs { first: 2, snapshot, rounds, locator: Locator::Steps(&|_| path.to_owned()) };
+    let locate = &|_| path.to_owned();
+    let inputs = ReplayInputs { first: 2, snapshot, rounds, locator: Locator::Steps(locate) };
     let followed = SETUP.stream(inputs, None);
     assert_eq!(SETUP.check_step(path, &rounds[0].plan).is_ok(), followed.is_ok());
     Ok(followed.map(drop)?)

@@ -186,11 +186,8 @@ const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl fmt::Debug for Mpi {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "Mpi(rank {} of {}, {})",
-            self.world.rank, self.world.size, self.world.description
-        )
+        let World { rank, size, description, .. } = &self.world;
+        write!(f, "Mpi(rank {rank} of {size}, {description})")
     }
 }
 

@@ -14,7 +14,7 @@ use neuroshard_base::timeout::Countdown;
 
 use super::addresses;
 use super::handshake::{Failure, Hello, Reply, Token};
-use super::rendezvous::{Endpoint, Rendezvous, resolve};
+use super::rendezvous::{Endpoint, Rendezvous, RendezvousFile, resolve};
 use crate::collective::Error;
 use crate::collective::error::list;
 
@@ -27,14 +27,9 @@ pub fn connect_ranks(
     timeout: Duration,
 ) -> Result<(Connections, Token), Error> {
     let countdown = &Countdown::new(timeout);
-    let joining = |token| JoiningRank {
-        rank: rendezvous.rank,
-        ranks: rendezvous.ranks,
-        token,
-        timeout,
-        countdown,
-    };
-    if rendezvous.rank > 0 {
+    let Rendezvous { rank, ranks, .. } = *rendezvous;
+    let joining = |token| JoiningRank { rank, ranks, token, timeout, countdown };
+    if rank > 0 {
         return connect_as_other_rank(rendezvous, joining);
     }
     match &rendezvous.endpoint {
@@ -67,7 +62,7 @@ struct JoiningRank<'a> {
     rank: usize,
     ranks: usize,
     token: Token,
-    /// How long all ranks may take to connect, and what is left of that.
+    /// How long all ranks may take to connect.
     timeout: Duration,
     countdown: &'a Countdown,
 }
@@ -130,11 +125,8 @@ impl JoiningRank<'_> {
     fn too_late(&self, callers: Vec<Option<(TcpStream, String)>>, refused: &[String]) -> Error {
         let absent = |rank: &usize| callers[*rank].is_none();
         let missing: Vec<_> = (self.rank + 1..self.ranks).filter(absent).collect();
-        let mut what = format!(
-            "{} did not connect within {:.1} s",
-            ranks(&missing),
-            self.timeout.as_secs_f64()
-        );
+        let waited = self.timeout.as_secs_f64();
+        let mut what = format!("{} did not connect within {waited:.1} s", ranks(&missing));
         if let Some(last) = refused.last() {
             what += &format!("; {} callers were rejected, the last: {last}", refused.len());
         }
@@ -207,11 +199,9 @@ fn call_rank_zero<'a>(
             Endpoint::File(place) => {
                 let path = rendezvous.file(place);
                 match rendezvous.look(&path)? {
-                    Some((token, file)) => (
-                        token,
-                        file.addresses,
-                        format!("{}, as {} says,", file.host, path.display()),
-                    ),
+                    Some((token, RendezvousFile { addresses, host, .. })) => {
+                        (token, addresses, format!("{host}, as {} says,", path.display()))
+                    }
                     None => ([0; 16], Vec::new(), format!("a file {}", path.display())),
                 }
             }
