@@ -13,10 +13,10 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::rng::{Address, Purpose, fill_normal};
 use neuroshard_diloco::aggregate::DriftSampler;
 use neuroshard_diloco::codec::{self, SLAB};
-use neuroshard_diloco::diloco::{Cluster, ClusterSetup, InnerTrainer, OuterState, RankPlace};
+use neuroshard_diloco::diloco::{Cluster, InnerTrainer, OuterState, RankPlace};
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint};
 use neuroshard_diloco::history::{
-    History, OuterModel, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob,
+    History, Locator, OuterModel, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob,
 };
 use neuroshard_diloco::member::JobFailure;
 use neuroshard_diloco::spool::{Spool, UpdateWork};
@@ -109,7 +109,12 @@ impl<'a> OverheadBench<'a> {
         let snapshot = &self.history.snapshot_path(1);
         costs.measure("aggregate, step and hash into the next snapshot", rounds, || {
             let locate = &|it: BlobRef| self.peers.path_of(it.hash);
-            let inputs = ReplayInputs { first: 1, snapshot, rounds: &self.rounds, locate };
+            let inputs = ReplayInputs {
+                first: 1,
+                snapshot,
+                rounds: &self.rounds,
+                locator: Locator::Updates(locate),
+            };
             pool.install(|| self.setup.stream(inputs, Some(&draft)))?;
             Ok(format.snapshot_bytes(0))
         })?;
@@ -132,10 +137,7 @@ impl<'a> OverheadBench<'a> {
         let trainer =
             NoTraining { kernels, dims: *format.dims(0), place, weights: self.noise.clone() };
         let before = train::resident_bytes().unwrap_or(0);
-        let settings = self.genesis.outer_settings()?;
-        let codec = format.codec.clone();
-        let job = format.job;
-        let mut cluster = Cluster::new(ClusterSetup { trainer, settings, codec, job });
+        let mut cluster = Cluster::new(trainer, format.codec.clone(), format.job);
         self.history.catch_up(&self.setup, &mut model, place, 1..1, &|| true)?;
         let outer = model.as_ref().ok_or("no outer state")?.slice();
         cluster.restart(SpanId { first: 1, author: PeerId::from_index(0) }, 1, outer)?;

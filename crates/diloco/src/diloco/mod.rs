@@ -22,10 +22,10 @@ mod outer;
 mod partition;
 mod settings;
 
-pub use aggregate_round::{Received, Rejection, aggregate_round};
+pub use aggregate_round::{Received, aggregate_round};
 pub use assignment::StepAssignment;
+pub use cluster::Cluster;
 pub(crate) use cluster::execution_hasher;
-pub use cluster::{Cluster, ClusterSetup};
 pub use config::Config;
 pub use error::Error;
 pub use inner::{InnerTrainer, RankPlace};

@@ -9,7 +9,7 @@ use neuroshard_base::files::Storage;
 
 use super::call::{Call, Operation};
 use super::group_link::World;
-use super::transport::{GroupTransport, Tags};
+use super::transport::GroupTransport;
 use super::{Communicator, Error, Link, Partition, Request};
 
 /// Creates one group of all ranks of `link`. Collective. `hosts[r]` is the host of rank r: equal
@@ -60,9 +60,8 @@ impl Group {
             let what = format!("more than {} groups in one job", 1 << CONTEXT_BITS);
             return Err(Error::Group { what });
         }
-        let whole = tag(context, COLLECTIVES);
-        let tags = Tags { whole, across: whole + 1 };
-        let transport = GroupTransport::new(&world, &members, rank, tags, context)?;
+        let first_tag = tag(context, COLLECTIVES);
+        let transport = GroupTransport::new(&world, &members, rank, first_tag, context)?;
         let state = Mutex::new(State { sequence: FIRST_CALL, broken: None });
         Ok(Self { world, members, rank, context, transport, state })
     }
@@ -94,16 +93,9 @@ impl Group {
         width: usize,
     ) -> Result<Vec<Range<usize>>, Error> {
         let size = self.members.len();
-        if parts.ranks() == size && parts.len() == len {
-            let bytes = |r| parts.range_of(r).start * width..parts.range_of(r).end * width;
-            return Ok((0..size).map(bytes).collect());
-        }
-        let what = format!(
-            "{} parts of {} elements do not divide {len} elements among {size} ranks",
-            parts.ranks(),
-            parts.len()
-        );
-        Err(Error::Group { what })
+        parts.check(len, size)?;
+        let bytes = parts.times(width);
+        Ok((0..size).map(|r| bytes.range_of(r)).collect())
     }
 
     /// The peer's rank and the tag, both as the link uses them.
