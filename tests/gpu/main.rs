@@ -9,6 +9,8 @@ mod datasets;
 mod devices;
 #[path = "../../crates/kernels/tests/cuda/emulator.rs"]
 mod emulator;
+#[path = "../support/flat_weights.rs"]
+mod flat_weights;
 mod standin;
 mod trace;
 mod training;

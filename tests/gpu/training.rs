@@ -19,6 +19,7 @@ use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Plan, StopReasons, Trainer};
 
 use crate::devices::each_device;
+use crate::flat_weights::FlatWeights;
 
 /// The smallest model with heads of 32 elements. No size is a multiple of a tile.
 const MICRO: &str = r#"

@@ -16,6 +16,8 @@ mod counted_gpu;
 #[path = "../support/datasets.rs"]
 mod datasets;
 mod fake_device;
+#[path = "../support/flat_weights.rs"]
+mod flat_weights;
 mod run_metrics;
 mod stages;
 #[path = "../support/sweep.rs"]

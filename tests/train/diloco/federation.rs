@@ -18,6 +18,7 @@ use neuroshard_protocol::{SchedulePosition, SpanId, UpdateScale};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Plan, StopReasons, Trainer};
 
+use crate::flat_weights::FlatWeights;
 use crate::stages::even_stages;
 
 /// A model with odd dimensions that trains in milliseconds.

@@ -17,6 +17,7 @@ use neuroshard_train::train::{PrivacySecret, PrivateBatch, StopReasons};
 
 use super::federation::{Job, averaging, codec_of, flat_weights};
 use crate::counted_gpu::{CountedGpu, Counts};
+use crate::flat_weights::FlatWeights;
 
 #[test]
 #[ignore = "needs the stand-in driver: cargo xtask check-emulator"]

@@ -10,6 +10,7 @@ use neuroshard_train::collective;
 use neuroshard_train::parallel::Mesh;
 
 use crate::diloco::federation::{Federation, Job, Work, averaging, codec_of};
+use crate::flat_weights::FlatWeights;
 
 /// The work of two spans with overlap and a changing number of batches, by rank.
 fn on_ranks(job: &Job, ranks: usize) -> Vec<Vec<Vec<Work>>> {

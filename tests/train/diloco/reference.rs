@@ -9,6 +9,7 @@ use neuroshard_protocol::UpdateScale;
 use neuroshard_train::train::{StopReasons, Trainer};
 
 use crate::diloco::federation::{Job, flat_weights};
+use crate::flat_weights::FlatWeights;
 
 /// Outer weights of the whole model after `steps` inner steps of `peers` clusters, which are
 /// replaced by new trainers every `span` steps.

@@ -10,6 +10,7 @@ use neuroshard_train::train::StopReasons;
 
 use crate::diloco::federation::{Federation, Job, averaging, codec_of, flat_weights};
 use crate::diloco::reference;
+use crate::flat_weights::FlatWeights;
 
 #[test]
 fn plain_and_overlapped_spans_match_the_reference_bitwise() {

@@ -7,6 +7,7 @@ use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{StopReasons, Trainer, WeightRange};
 
 use crate::diloco::federation::Job;
+use crate::flat_weights::FlatWeights;
 
 #[test]
 fn weights_round_trip() {

@@ -3,6 +3,8 @@
 use half::bf16;
 use neuroshard_train::checkpoint::TensorGroup;
 
+use crate::flat_weights::FlatWeights;
+
 use super::*;
 
 const LORA: &[&str] =

@@ -19,11 +19,6 @@ pub struct ZeroLayout {
 }
 
 impl ZeroLayout {
-    /// The parts of a tensor of `len` elements.
-    pub fn parts(&self, len: usize) -> Partition {
-        parts_of(len, self.ranks)
-    }
-
     /// The elements that this rank owns. It saves them and adds them to the norm.
     pub fn owned(&self, len: usize) -> Range<usize> {
         let start = |rank| Partition::even_start(len, self.ranks, BLOCK_ELEMENTS, rank);

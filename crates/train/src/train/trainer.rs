@@ -1,5 +1,5 @@
 //! The training state of this rank, and how it is initialized. `step.rs` updates it, `resume.rs`
-//! checkpoints it, and `flat.rs` exposes it to the DiLoCo outer loop.
+//! checkpoints it, and `weight_ranges.rs` exposes it to the DiLoCo outer loop.
 
 use std::ops::Range;
 use std::path::Path;
@@ -260,6 +260,26 @@ impl Trainer {
             None => self.heldout.insert(ForwardOnly::new(kernels, &self.plan, state.layout)?),
         };
         memory.losses(kernels, batch, &self.stage.context, state, &mut self.comm, inspect)
+    }
+
+    /// Skips `steps` steps: the schedule advances, and they count as skipped updates.
+    pub fn skip(&mut self, steps: u64) {
+        self.done += steps;
+        self.guard.add_skipped(steps);
+    }
+
+    /// Continues after `steps` steps with the optimizer of a new run: zero moments, no updates for
+    /// Adam's bias correction, and no history of loss spikes.
+    pub fn restart(&mut self, steps: u64) -> Result<(), Error> {
+        let State { m, v, .. } = &mut self.state;
+        for tensor in m.iter_mut().chain(v).flat_map(|bucket| bucket.as_mut().into_vec()) {
+            elementwise::fill(self.kernels.as_ref(), tensor.view_mut(), 0.0)?;
+        }
+        let train = &self.plan.train;
+        self.guard = LossSpikeDetector::new(train.guard_deviations, train.guard_after);
+        self.done = 0;
+        self.skip(steps);
+        self.reset_checksum()
     }
 
     /// Sets the timeout for waiting on other stages.

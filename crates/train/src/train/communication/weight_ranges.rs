@@ -287,16 +287,28 @@ impl Trainer {
     }
 
     fn stage_of(&self, tensor: usize) -> usize {
-        if self.stages.len() == 1 {
-            return 0;
-        }
-        let mut end = 0;
-        let contains = |layers: &Range<usize>| {
-            let buckets = Bucket::shapes(&self.plan.dims, layers.clone(), TiedHead::Shared);
-            end += buckets.into_iter().flat_map(Bucket::into_named).count();
-            tensor < end
+        (1..self.stages.len()).take_while(|&stage| self.first_tensor(stage) <= tensor).count()
+    }
+
+    /// The tensors of this rank's buckets, with their canonical indices. A tied head on another
+    /// stage is a copy of the embedding, and has its index.
+    fn numbered<T>(&self, buckets: impl Iterator<Item = Bucket<T>>) -> Vec<(usize, T)> {
+        let layout = self.state.layout;
+        let has_copy = layout.is_tied && !layout.has_embedding();
+        let named = buckets.flat_map(Bucket::into_named);
+        let first = self.first_tensor(self.mesh.stage());
+        let number = |(i, (name, tensor)): (usize, (String, T))| {
+            if has_copy && name == "lm_head" { (0, tensor) } else { (first + i, tensor) }
         };
-        self.stages.iter().position(contains).unwrap_or(0)
+        named.enumerate().map(number).collect()
+    }
+
+    /// Number of the first tensor of a stage.
+    fn first_tensor(&self, stage: usize) -> usize {
+        let buckets = self.stages[..stage]
+            .iter()
+            .flat_map(|layers| Bucket::shapes(&self.plan.dims, layers.clone(), TiedHead::Shared));
+        buckets.map(|bucket| bucket.into_named().len()).sum()
     }
 
     /// A part of a range within what this rank holds of the tensor.

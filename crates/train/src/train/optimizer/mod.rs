@@ -1,7 +1,6 @@
 //! This rank's weights and optimizer state, and how a step updates them.
 
 pub(crate) mod decision;
-pub(crate) mod flat;
 pub(crate) mod loss_spike;
 pub(crate) mod muon;
 pub(crate) mod state;
