@@ -11,6 +11,9 @@ mod devices;
 mod emulator;
 #[path = "../support/flat_weights.rs"]
 mod flat_weights;
+#[allow(dead_code, reason = "shared with other tests")]
+#[path = "../../crates/train/tests/support/gradients.rs"]
+mod gradients;
 mod standin;
 mod trace;
 mod training;

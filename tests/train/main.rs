@@ -18,6 +18,9 @@ mod datasets;
 mod fake_device;
 #[path = "../support/flat_weights.rs"]
 mod flat_weights;
+#[allow(dead_code, reason = "shared with other tests")]
+#[path = "../../crates/train/tests/support/gradients.rs"]
+mod gradients;
 mod run_metrics;
 mod stages;
 #[path = "../support/sweep.rs"]

@@ -12,6 +12,7 @@ use neuroshard_train::model::{
 };
 
 use super::recorder::{Call, CallLog, RecordingDevice};
+use crate::gradients::Backward;
 
 #[test]
 fn packed_chats_take_the_launches_of_plain_text() {

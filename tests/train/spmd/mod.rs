@@ -19,11 +19,12 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_data::{Batch, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::norm;
-use neuroshard_train::model::{ActivationMode, Activations, Gradients, NeuroLlm, Params};
+use neuroshard_train::model::{ActivationMode, Activations, NeuroLlm, Params};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Error, Plan, StepOutcome, StopReasons, Trainer};
 use neuroshard_train::{collective, model};
 
+use crate::gradients::{Backward, Gradients};
 use crate::stages::even_stages;
 
 /// A model with odd dimensions that trains in milliseconds. Its tables span several blocks of 4,096

@@ -49,7 +49,7 @@ pub use lora::{
 };
 pub(crate) use memory::page_padding;
 pub use memory::{ActivationSizes, WeightSizes};
-pub use neurollm::{Gradients, MicroBatch, NeuroLlm};
+pub use neurollm::{MicroBatch, NeuroLlm};
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_kernels::ops::OpError;
 pub use packed::{PackedModel, RowReader, UnpackedWeight, WeightOpener};
@@ -59,7 +59,7 @@ pub use params::{
     fill_initial_weight, is_block_matrix, is_table, is_vector, to_compute_dtype,
 };
 pub(crate) use pass::ModelContext;
-pub use pass::rotary_tables;
+pub use pass::{Pass, rotary_tables};
 pub use pipeline::{DecodingPipeline, DecodingStage, StageBatch, StageRing, WeightReader};
 pub use prefix_cache::CacheScope;
 pub use program::{

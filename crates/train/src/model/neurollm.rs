@@ -1,13 +1,12 @@
 //! The whole model on one device.
 
-use neuroshard_kernels::ops::matmul::AccumulatorInit;
-use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
-use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::tensor::Tensor;
 
 use super::activations::ActivationMode;
 use super::config::Dims;
-use super::params::{HeadParams, Params, is_table, to_compute_dtype};
-use super::pass::ModelContext;
+use super::params::{HeadParams, Params, to_compute_dtype};
+use super::pass::{ModelContext, Pass};
 use super::{Activations, ModelError, WithContext};
 
 /// The weights on a device, and the other data that forward needs.
@@ -16,16 +15,6 @@ pub struct NeuroLlm {
     context: ModelContext,
     /// The weights, in the types that matmuls need.
     pub params: Params<Tensor>,
-}
-
-/// The gradients of one optimizer step. Every micro-batch adds to them.
-#[derive(Debug)]
-pub struct Gradients {
-    /// One per weight. Those of the tables have only the rows that are trained.
-    pub params: Params<Tensor>,
-    /// `(V, C)`: the gradient of a tied LM head. It is separate until [`Gradients::add_tied_head`].
-    /// Otherwise the summation order would depend on the micro-batches.
-    tied_head: Option<Tensor>,
 }
 
 /// The tokens of a micro-batch and their targets.
@@ -74,50 +63,6 @@ impl NeuroLlm {
         (self.context, self.params)
     }
 
-    /// Gradients for this model, all zero.
-    pub fn gradients(&self, kernels: &dyn Kernels) -> Result<Gradients, ModelError> {
-        let dims = self.dims();
-        let table = [dims.trainable_rows(), dims.width];
-        let zeros = |name: &str, shape: Vec<usize>| {
-            kernels.zeros(DType::F32, if is_table(name) { &table } else { &shape })
-        };
-        let params = Params::shapes(dims).try_map(zeros).with_context(|| "gradients".into())?;
-        let tied = dims.tied.then(|| kernels.zeros(DType::F32, &table));
-        let tied_head = tied.transpose().with_context(|| "gradients".into())?;
-        Ok(Gradients { params, tied_head })
-    }
-
-    /// Writes the losses of one micro-batch to `acts`, and adds the gradients of `scale` times
-    /// their sum to `grads`.
-    pub fn forward_backward(
-        &self,
-        kernels: &dyn Kernels,
-        batch: MicroBatch<'_>,
-        scale: f32,
-        acts: &mut Activations,
-        grads: &mut Gradients,
-    ) -> Result<(), ModelError> {
-        self.forward(kernels, batch, acts)?;
-        let Activations { micro_batch, scratch } = acts;
-        let pass = self.context.pass(kernels, micro_batch)?;
-        let params = &mut grads.params;
-        let tied_head = &mut grads.tied_head;
-        let Some(lm_head) = params.lm_head.as_mut().or(tied_head.as_mut()) else {
-            unreachable!("a model has a head")
-        };
-        let dhead = HeadParams { final_norm: &mut params.final_norm, lm_head };
-        let start = AccumulatorInit::Existing;
-        pass.head_backward(self.head_weights(), scale, micro_batch, scratch, dhead, start)?;
-        for (layer, weights) in self.params.blocks.iter().enumerate().rev() {
-            let grads = params.blocks[layer].as_mut().into_vec();
-            pass.backward(layer, &weights.as_ref().into_vec(), micro_batch, scratch, grads, start)?;
-        }
-        if params.embedding.shape().is_empty() {
-            return Ok(());
-        }
-        pass.embed_backward(micro_batch, scratch, &mut params.embedding)
-    }
-
     /// Writes the losses of one micro-batch to `acts`, without gradients.
     pub fn losses(
         &self,
@@ -125,8 +70,7 @@ impl NeuroLlm {
         batch: MicroBatch<'_>,
         acts: &mut Activations,
     ) -> Result<(), ModelError> {
-        self.forward(kernels, batch, acts)?;
-        let pass = self.context.pass(kernels, &acts.micro_batch)?;
+        let pass = self.forward(kernels, batch, acts)?;
         pass.losses(self.head_weights(), &mut acts.micro_batch, &mut acts.scratch)
     }
 
@@ -151,65 +95,31 @@ impl NeuroLlm {
     /// Logits `(T, V)` of one sequence.
     pub fn logits(&self, kernels: &dyn Kernels, tokens: &[u32]) -> Result<Vec<f32>, ModelError> {
         let mut acts = self.forward_only(kernels, tokens.len())?;
-        self.forward(kernels, MicroBatch { tokens, targets: tokens }, &mut acts)?;
-        let pass = self.context.pass(kernels, &acts.micro_batch)?;
-        let logits = pass.logits(self.head(), &mut acts.micro_batch, &mut acts.scratch);
+        let pass = self.forward(kernels, MicroBatch { tokens, targets: tokens }, &mut acts)?;
+        let logits =
+            pass.logits(self.head_weights().lm_head, &mut acts.micro_batch, &mut acts.scratch);
         logits.with_context(|| "logits".into())
     }
 
-    /// The LM head's weight `(V, C)`.
-    pub fn head(&self) -> &Tensor {
-        self.params.lm_head.as_ref().unwrap_or(&self.params.embedding)
+    /// The final norm and the LM head, which may be the embedding table.
+    pub fn head_weights(&self) -> HeadParams<&Tensor> {
+        let lm_head = self.params.lm_head.as_ref().unwrap_or(&self.params.embedding);
+        HeadParams { final_norm: &self.params.final_norm, lm_head }
     }
 
-    fn head_weights(&self) -> HeadParams<&Tensor> {
-        HeadParams { final_norm: &self.params.final_norm, lm_head: self.head() }
-    }
-
-    /// Runs the model from the tokens up to the input of the LM head.
-    fn forward(
-        &self,
-        kernels: &dyn Kernels,
+    /// Runs the model from the tokens up to the input of the LM head, where the result continues.
+    pub fn forward<'a>(
+        &'a self,
+        kernels: &'a dyn Kernels,
         batch: MicroBatch<'_>,
         acts: &mut Activations,
-    ) -> Result<(), ModelError> {
+    ) -> Result<Pass<'a>, ModelError> {
         let Activations { micro_batch, scratch } = acts;
         let pass = self.context.pass(kernels, micro_batch)?;
         pass.load(batch, micro_batch)?;
         pass.embed(&self.params.embedding, micro_batch)?;
         let blocks: Vec<_> = self.params.blocks.iter().map(|it| it.as_ref().into_vec()).collect();
-        pass.forward(0..blocks.len(), &blocks, Some(self.head_weights()), micro_batch, scratch)
-    }
-}
-
-impl Gradients {
-    /// Sets all gradients to zero, before the first micro-batch of a step.
-    pub fn clear(&mut self, kernels: &dyn Kernels) -> Result<(), ModelError> {
-        let fill = |name: &str, grad: &mut Tensor| {
-            elementwise::fill(kernels, grad.view_mut(), 0.0)
-                .with_context(|| format!("gradient of {name}"))
-        };
-        self.params.as_mut().try_map(fill)?;
-        self.tied_head.as_mut().map_or(Ok(()), |grad| fill("tied head", grad))
-    }
-
-    /// `self = self + other` for each tensor, to sum the gradients of shards. That of a tied head
-    /// stays separate.
-    pub fn add(&mut self, kernels: &dyn Kernels, other: &Self) -> Result<(), ModelError> {
-        let add = |name: &str, (sum, x): (&mut Tensor, &Tensor)| {
-            elementwise::add(kernels, sum.view_mut(), x.view())
-                .with_context(|| format!("sum of {name}"))
-        };
-        self.params.as_mut().zip(other.params.as_ref()).try_map(add)?;
-        let heads = self.tied_head.as_mut().zip(other.tied_head.as_ref());
-        heads.map_or(Ok(()), |heads| add("tied head", heads))
-    }
-
-    /// Adds the gradient of a tied head to that of the embedding, after the last micro-batch of a
-    /// step.
-    pub fn add_tied_head(&mut self, kernels: &dyn Kernels) -> Result<(), ModelError> {
-        let Some(head) = &self.tied_head else { return Ok(()) };
-        elementwise::add(kernels, self.params.embedding.view_mut(), head.view())
-            .with_context(|| "tied head".into())
+        pass.forward(0..blocks.len(), &blocks, Some(self.head_weights()), micro_batch, scratch)?;
+        Ok(pass)
     }
 }

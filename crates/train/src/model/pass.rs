@@ -35,7 +35,7 @@ pub struct ModelContext {
 }
 
 /// Values that all parts of a pass share.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub struct Pass<'a> {
     /// The device.
     pub kernels: &'a dyn Kernels,

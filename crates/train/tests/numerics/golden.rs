@@ -12,6 +12,7 @@ use neuroshard_train::model::{
 };
 use safetensors::{Dtype, SafeTensors};
 
+use crate::gradients::Backward;
 use crate::reference::compare::{assert_close, tolerance};
 use crate::reference::neurollm;
 use crate::reference::neurollm::Matrix;

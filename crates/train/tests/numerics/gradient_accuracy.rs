@@ -12,6 +12,8 @@ use neuroshard_train::model::{
     ActivationMode, Activations, MicroBatch, NeuroLlm, Params, is_block_matrix,
 };
 
+use crate::gradients::Backward;
+
 #[test]
 #[ignore = "measurement: set MODEL to a Hugging Face folder, and TEXT to a book"]
 fn pretrained_gradients_are_within_the_limits() {

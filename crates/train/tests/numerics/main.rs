@@ -6,6 +6,9 @@ mod bench;
 mod fixtures;
 mod golden;
 mod gradient_accuracy;
+#[allow(dead_code, reason = "shared with other tests")]
+#[path = "../support/gradients.rs"]
+mod gradients;
 mod model_reference;
 mod muon;
 mod packing;

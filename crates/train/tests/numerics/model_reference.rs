@@ -12,6 +12,7 @@ use neuroshard_train::model::{
     Params, RopeScaling, TokenSet, Yarn,
 };
 
+use crate::gradients::Backward;
 use crate::reference::compare::{assert_close, tolerance};
 use crate::reference::neurollm::Matrix;
 use crate::reference::{lora, neurollm};

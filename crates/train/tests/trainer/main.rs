@@ -4,6 +4,9 @@
 mod checkpoint;
 mod checkpoint_ranks;
 mod export;
+#[allow(dead_code, reason = "shared with other tests")]
+#[path = "../support/gradients.rs"]
+mod gradients;
 mod layouts;
 mod model;
 mod pipelines;

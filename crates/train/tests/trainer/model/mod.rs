@@ -9,10 +9,12 @@ use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_kernels::tensor::Tensor;
 use neuroshard_train::model::{
-    ActivationMode, Activations, BlockParams, DecodingBatch, DecodingRequest, Dims, Gradients,
-    KvCache, MicroBatch, ModelError, NeuroLlm, NewTokens, PackedModel, Params, RopeScaling,
-    Sampling, WeightSizes, is_block_matrix, is_vector,
+    ActivationMode, Activations, BlockParams, DecodingBatch, DecodingRequest, Dims, KvCache,
+    MicroBatch, ModelError, NeuroLlm, NewTokens, PackedModel, Params, RopeScaling, Sampling,
+    WeightSizes, is_block_matrix, is_vector,
 };
+
+use crate::gradients::{Backward, Gradients};
 
 /// Coprime dimensions, three query heads per key/value head.
 fn dims(tied: bool) -> Dims {
