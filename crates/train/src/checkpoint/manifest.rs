@@ -96,15 +96,10 @@ impl Manifest {
 
     /// Reads and checks the manifest of the checkpoint in `dir`.
     pub fn read(dir: &Path) -> Result<Self, Error> {
-        Self::read_in(&Storage::Shared, dir)
+        Self::open_in(&Storage::Shared, dir).map(|(manifest, _)| manifest)
     }
 
-    /// Like [`Self::read`], for a checkpoint in `storage`.
-    pub fn read_in(storage: &Storage, dir: &Path) -> Result<Self, Error> {
-        Self::open_in(storage, dir).map(|(manifest, _)| manifest)
-    }
-
-    /// Like [`Self::read_in`], but also returns the open file.
+    /// Like [`Self::read`], for a checkpoint in `storage`. Also returns the open file.
     pub(super) fn open_in(storage: &Storage, dir: &Path) -> Result<(Self, StoredFile), Error> {
         let path = dir.join(FILE);
         let malformed = |why: String| Error::Malformed { path: path.clone(), why };

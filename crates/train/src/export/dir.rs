@@ -120,15 +120,6 @@ impl HfDir {
         &self.weights
     }
 
-    /// The element types of its tensors, and the number of tensors of each type.
-    pub fn dtypes(&self) -> Vec<(&'static str, usize)> {
-        let mut counts = BTreeMap::new();
-        for tensor in self.tensors.values() {
-            *counts.entry(float_name(tensor.entry.dtype).unwrap_or("?")).or_insert(0) += 1;
-        }
-        counts.into_iter().collect()
-    }
-
     /// Where its `tokenizer.json` is, if it has one.
     pub fn tokenizer_path(&self) -> PathBuf {
         let overlay = self.overlay.as_ref().filter(|dir| dir.join(TOKENIZER_FILE).exists());
@@ -255,7 +246,7 @@ impl HfDir {
                 let what = format!("tensor {} is {got:?}, should be {want:?}", part.name);
                 return Err(Error::rejected(&path, what, OTHER_MODEL));
             }
-            if float_name(entry.dtype).is_none() {
+            if !is_float(entry.dtype) {
                 let what = format!("tensor {} is of type {}", part.name, entry.dtype);
                 let remedy = "F32, BF16 and F16 are supported: save the model in one of them";
                 return Err(Error::rejected(&path, what, remedy));
@@ -280,7 +271,7 @@ impl HfDir {
     fn head_is_copy(&self) -> Result<bool, Error> {
         let shape = [self.model.dims.vocab, self.model.dims.width];
         let head = self.tensors.get(LM_HEAD).map(|head| &head.entry);
-        if !head.is_some_and(|head| head.shape == shape && float_name(head.dtype).is_some()) {
+        if !head.is_some_and(|head| head.shape == shape && is_float(head.dtype)) {
             return Ok(false);
         }
         let len = shape[0] * shape[1];
@@ -341,14 +332,9 @@ fn find_sharded(dir: &Path, index: &Path) -> Result<BTreeMap<String, TensorLocat
     Ok(tensors)
 }
 
-/// The name of a type that this program can read.
-pub(super) fn float_name(dtype: Dtype) -> Option<&'static str> {
-    match dtype {
-        Dtype::F32 => Some("f32"),
-        Dtype::BF16 => Some("bf16"),
-        Dtype::F16 => Some("f16"),
-        _ => None,
-    }
+/// Whether this program can read tensors of this type.
+pub(super) fn is_float(dtype: Dtype) -> bool {
+    matches!(dtype, Dtype::F32 | Dtype::BF16 | Dtype::F16)
 }
 
 /// End of the name of a tensor in old directories. Its values follow from `rope_theta`.

@@ -10,7 +10,7 @@ use safetensors::tensor::TensorView;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::dir::float_name;
+use super::dir::is_float;
 use super::header::{self, TensorEntry};
 use super::listing::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, BASE_HASH};
 use super::peft_modules::{ReplacedWeights, SavedModules};
@@ -166,7 +166,7 @@ pub(super) fn take_tensor(
     name: &str,
     shape: &[usize],
 ) -> Result<TensorEntry, Error> {
-    let fits = |it: &TensorEntry| it.shape == shape && float_name(it.dtype).is_some();
+    let fits = |it: &TensorEntry| it.shape == shape && is_float(it.dtype);
     left.remove(name).filter(fits).ok_or_else(|| {
         let what = format!("no tensor {name} of floats with the shape {shape:?}");
         Error::rejected(file, what, OWN_BASE)

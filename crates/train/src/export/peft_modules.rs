@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::Error;
-use super::dir::float_name;
+use super::dir::is_float;
 use super::header::TensorEntry;
 use super::peft::{MERGE, OWN_BASE, PREFIX, PeftTensor, ReadTensor};
 use super::tensors::{EMBEDDING, LM_HEAD, weights};
@@ -111,7 +111,7 @@ impl ReplacedWeights {
                     dims.vocab = entry.shape.first().copied().unwrap_or(0);
                     part.shape[0] = dims.vocab;
                 }
-                if entry.shape != part.shape || float_name(entry.dtype).is_none() {
+                if entry.shape != part.shape || !is_float(entry.dtype) {
                     let what = format!("tensor {name} is not floats of the shape {:?}", part.shape);
                     return Err(Error::rejected(file, what, OWN_BASE));
                 }

@@ -2,8 +2,8 @@
 //!
 //! There is a bucket for the embedding (in the first stage), one for each block, and one for final
 //! norm and LM head (in the last stage). All buckets in order give the canonical order of
-//! [`Params`]. With LoRA the buckets are the same in number, but hold only the adapter, whose
-//! tables have just the rows of the tokens that it trains.
+//! [`Params`](super::Params). With LoRA the buckets are the same in number, but hold only the
+//! adapter, whose tables have just the rows of the tokens that it trains.
 
 use std::ops::Range;
 
@@ -12,7 +12,7 @@ use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::config::Dims;
 use super::lora::LORA_FACTORS;
-use super::params::{BlockParams, HeadParams, Params, is_embedding, is_norm};
+use super::params::{BlockParams, HeadParams, is_embedding, is_norm};
 
 /// One value per weight of a bucket.
 #[derive(Clone, Debug, PartialEq)]
@@ -265,16 +265,5 @@ impl Bucket<Tensor> {
             .zip(other.as_ref())
             .try_map(|_, (sum, x)| elementwise::add(kernels, sum.view_mut(), x.view()))?;
         Ok(())
-    }
-}
-
-impl<T> From<Params<T>> for Vec<Bucket<T>> {
-    /// The buckets of a whole model.
-    fn from(params: Params<T>) -> Self {
-        let mut all = vec![Bucket::Embedding(params.embedding)];
-        let blocks = params.blocks.into_iter().enumerate();
-        all.extend(blocks.map(|(layer, weights)| Bucket::Block { layer, weights }));
-        all.push(Bucket::Head { final_norm: Some(params.final_norm), lm_head: params.lm_head });
-        all
     }
 }

@@ -8,9 +8,10 @@ use super::Error;
 /// clips each per-sequence gradient to L2 norm `C`, sums them, and adds Gaussian noise to the sum.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct DpSgd {
-    sampling_rate: f64,
-    noise: f64,
-    steps: u64,
+    /// The probability that a step draws a sequence.
+    pub(super) sampling_rate: f64,
+    pub(super) noise: f64,
+    pub(super) steps: u64,
 }
 
 impl DpSgd {
@@ -27,19 +28,6 @@ impl DpSgd {
             return Err(Error::Noise(noise));
         }
         Ok(Self { sampling_rate, noise, steps })
-    }
-
-    /// The probability that a step draws a sequence.
-    pub fn sampling_rate(&self) -> f64 {
-        self.sampling_rate
-    }
-
-    pub fn noise(&self) -> f64 {
-        self.noise
-    }
-
-    pub fn steps(&self) -> u64 {
-        self.steps
     }
 
     /// An upper bound on the probability that any step samples a given sequence.

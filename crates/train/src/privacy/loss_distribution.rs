@@ -35,7 +35,7 @@ impl LossDistribution {
         }
         let lowest = (low / spacing).floor().min(-1.0) as i64;
         let highest = (high / spacing).ceil().max(1.0) as i64;
-        let rounding = rounding(training.noise(), deviations);
+        let rounding = rounding(training.noise, deviations);
         let one_up = -libm::expm1(-spacing);
 
         let mut masses = vec![0.0; (highest - lowest + 1) as usize];

@@ -52,7 +52,7 @@ pub fn epsilon(training: &DpSgd, delta: f64) -> Result<EpsilonBound, Error> {
         return Ok(rdp(0.0));
     }
     let training = &training.in_fewest_steps();
-    if training.noise() < LEAST_NOISE {
+    if training.noise < LEAST_NOISE {
         return Ok(rdp(f64::INFINITY));
     }
     let bound = rdp(rdp::epsilon(training, delta));
@@ -66,11 +66,11 @@ pub fn epsilon(training: &DpSgd, delta: f64) -> Result<EpsilonBound, Error> {
 /// 3.16). It wins only if a sequence is hardly ever sampled: the rounding errors of the composed
 /// distribution then exceed what this bound loses.
 fn simple_composition(training: &DpSgd, delta: f64) -> Option<f64> {
-    let steps = training.steps() as f64;
-    if training.steps() < 2 || training.use_probability() > RARE {
+    let steps = training.steps as f64;
+    if training.steps < 2 || training.use_probability() > RARE {
         return None;
     }
-    let step = DpSgd::new(training.sampling_rate(), training.noise(), 1).ok()?;
+    let step = DpSgd::new(training.sampling_rate, training.noise, 1).ok()?;
     let epsilon = pld::epsilon(&step, delta / steps * (1.0 - 2.0 * f64::EPSILON))?;
     Some(steps * epsilon * (1.0 + 2.0 * f64::EPSILON))
 }

@@ -13,8 +13,8 @@ use super::dp_sgd::{DpSgd, Neighbour};
 /// of `pi s^2` from the real line (Trefethen and Weideman 2014, theorem 5.1). What remains is
 /// rounding: a relative error below 1e-13.
 pub fn log_moment(training: &DpSgd, neighbour: Neighbour, order: f64) -> f64 {
-    let rate = training.sampling_rate();
-    let noise = training.noise();
+    let rate = training.sampling_rate;
+    let noise = training.noise;
     let power = match neighbour {
         Neighbour::Remove => order + 1.0,
         Neighbour::Add => -order,

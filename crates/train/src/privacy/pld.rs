@@ -21,7 +21,7 @@ pub fn epsilon(training: &DpSgd, delta: f64) -> Option<f64> {
 
 /// The bound for one of the two neighbours.
 fn epsilon_against(training: &DpSgd, neighbour: Neighbour, delta: f64) -> Option<f64> {
-    let steps = training.steps() as f64;
+    let steps = training.steps as f64;
     let budget = NEGLIGIBLE - libm::log(delta);
     let window = Window::new(training, neighbour, delta)?;
     let deviations = libm::sqrt(2.0 * (budget + libm::log(steps)));
@@ -37,7 +37,7 @@ fn epsilon_against(training: &DpSgd, neighbour: Neighbour, delta: f64) -> Option
 
     let moment = log_moment(training, neighbour, window.tilt);
     let masses = tilt(&step, window.spacing, window.tilt, moment);
-    let mut sum = compose(&masses, step.lowest, training.steps(), window.lowest, LENGTH);
+    let mut sum = compose(&masses, step.lowest, training.steps, window.lowest, LENGTH);
     sum.log_scale += steps * moment;
     window.epsilon(&sum, delta * (1.0 - ROUNDING) - above)
 }
@@ -59,7 +59,7 @@ struct Window {
 
 impl Window {
     fn new(training: &DpSgd, neighbour: Neighbour, delta: f64) -> Option<Self> {
-        let steps = training.steps() as f64;
+        let steps = training.steps as f64;
         let budget = -libm::log(delta);
         let moment = |order| steps * log_moment(training, neighbour, order);
         let (least, most) = order_range(training, budget + NEGLIGIBLE);

@@ -12,7 +12,7 @@ use super::moments::log_moment;
 /// order, integer or not.
 pub fn epsilon(training: &DpSgd, delta: f64) -> f64 {
     let bound = |order| {
-        let moment = training.steps() as f64 * log_moment(training, Neighbour::Remove, order);
+        let moment = training.steps as f64 * log_moment(training, Neighbour::Remove, order);
         let alpha = order + 1.0;
         let budget = -libm::log(delta) - libm::log(alpha);
         (moment * (1.0 + ROUNDING) + budget) / order + libm::log(order / alpha)
@@ -27,11 +27,11 @@ pub fn epsilon(training: &DpSgd, delta: f64) -> f64 {
 
 /// The orders among which `(steps * log_moment(order) + budget) / order` has its minimum.
 pub fn order_range(training: &DpSgd, budget: f64) -> (f64, f64) {
-    let rate = training.sampling_rate();
-    let noise = training.noise();
+    let rate = training.sampling_rate;
+    let noise = training.noise;
     let deviations = noise * libm::sqrt(2.0 * budget);
     // The best order without sampling.
-    let least = deviations / libm::sqrt(training.steps() as f64);
+    let least = deviations / libm::sqrt(training.steps as f64);
     // Moments grow at least as if all losses were smaller by the factor `rate`. Above some order,
     // they grow as if there was no sampling. The last bound only saves time.
     let most = (least / rate)

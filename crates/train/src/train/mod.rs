@@ -45,7 +45,6 @@ pub use error::Error;
 pub use growth::{grow_run, settle_growth};
 pub use integrity::checksums::Checksums;
 pub use integrity::fault::{FaultKind, HardwareFault, RankLocation};
-pub use integrity::straggler::Straggler;
 pub use memory::{peak_resident_bytes, resident_bytes};
 pub use observer::{Observer, SilentObserver, TrainEvent};
 pub use optimizer::decision::{StepMeans, StepSums, StepUpdate};

@@ -8,11 +8,12 @@ use neuroshard_kernels::ops;
 
 use super::communication::step_reduction::StepTotals;
 use super::integrity::spot_check::{Execution, PassResults, Passes};
+use super::integrity::straggler::Straggler;
 use super::optimizer::decision::StepUpdate;
 use super::optimizer::loss_spike::SpikeDecision;
 use super::optimizer::update::WeightSteps;
 use super::passes::non_finite::find_non_finite;
-use super::{Error, FaultKind, StopReasons, Straggler, Trainer};
+use super::{Error, FaultKind, StopReasons, Trainer};
 
 impl Trainer {
     /// Runs the plan's next step, whose sub-batches it reads from `loader`. See [`Self::step`].
@@ -122,6 +123,7 @@ impl Trainer {
         }
 
         self.done = step;
+        self.report_straggler(&totals)?;
         Ok(StepOutcome {
             step,
             loss: means.loss,
@@ -129,7 +131,6 @@ impl Trainer {
             grad_norm: means.grad_norm.0,
             decision,
             is_spike,
-            straggler: self.find_straggler(&totals)?,
             stop: totals.stop,
             duration: started.elapsed(),
             exchange: self.comm.take_waited(),
@@ -163,7 +164,7 @@ impl Trainer {
     }
 
     /// Warns on rank 0 if a rank has become slow, and tells the communicator. Collective.
-    fn find_straggler(&mut self, totals: &StepTotals) -> Result<Option<Straggler>, Error> {
+    fn report_straggler(&mut self, totals: &StepTotals) -> Result<(), Error> {
         let busy_s: Vec<_> = totals.reports.iter().map(|it| it.busy_s).collect();
         let tokens = self.tokens_in_step();
         let found = self.checks.stragglers.add(&busy_s, self.state.division.ranks, tokens);
@@ -177,7 +178,7 @@ impl Trainer {
             );
         }
         self.mesh.world().after_step(self.done);
-        Ok(found)
+        Ok(())
     }
 }
 
@@ -195,8 +196,6 @@ pub struct StepOutcome {
     pub decision: SpikeDecision,
     /// Whether its loss or gradient norm is an outlier, which a repetition has reproduced.
     pub is_spike: bool,
-    /// A rank that has just been found to be slow.
-    pub straggler: Option<Straggler>,
     /// The stop requests of all ranks.
     pub stop: StopReasons,
     pub duration: Duration,

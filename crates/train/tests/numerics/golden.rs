@@ -194,7 +194,6 @@ fn imported_model_matches_transformers_logits() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/hf-folder");
     let opened = HfDir::open(&dir).unwrap();
     let dims = opened.model().dims;
-    assert_eq!(opened.dtypes(), [("f16", 20)]);
     assert_eq!((dims.heads, dims.kv_heads, dims.tied, dims.rope_base), (6, 2, true, 20_000.0));
     assert_eq!((opened.model().positions, opened.model().eos_token), (40, Some(3)));
     check_logits(&dir);

@@ -5,7 +5,7 @@
 
 /// A rank that has been slow for a while.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Straggler {
+pub(crate) struct Straggler {
     pub rank: usize,
     /// How many times as long as expected its forward and backward passes take.
     pub factor: f64,
