@@ -34,6 +34,15 @@ pub struct Progress {
     pub guard: Vec<u64>,
 }
 
+impl Progress {
+    /// The bytes that hashes cover, which begin with the version of their layout.
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
+        let Self { step, next_sequence, seed, guard } = self;
+        let head = [u64::from(LAYOUT), *step, *seed, *next_sequence, guard.len() as u64];
+        head.iter().chain(guard).flat_map(|word| word.to_le_bytes()).collect()
+    }
+}
+
 /// The hash of a state in memory. This rank holds `slices`, in the memory of `kernels`; together
 /// the ranks cover each element of `table` exactly once. Collective, with the same result
 /// everywhere.
@@ -68,30 +77,26 @@ pub fn hash_bytes(bytes: &[u8]) -> Hash {
 /// The state hash from the hashes of the tensors.
 pub(super) fn combine(progress: &Progress, table: &[TensorSpec], hashes: &[Hash]) -> Hash {
     let mut hasher = Hasher::new(Domain::TrainingState);
-    let mut word = |value: u64| {
-        hasher.update(&value.to_le_bytes());
-    };
-    word(u64::from(LAYOUT));
-    word(progress.step);
-    word(progress.seed);
-    word(progress.next_sequence);
-    word(progress.guard.len() as u64);
-    for &w in &progress.guard {
-        word(w);
-    }
-    word(table.len() as u64);
+    hasher.update(&progress.to_bytes());
+    hasher.update(&(table.len() as u64).to_le_bytes());
     for (row, hash) in table.iter().zip(hashes) {
         hasher.update(&[row.group as u8]);
-        hasher.update(&(row.name.len() as u64).to_le_bytes());
-        hasher.update(row.name.as_bytes());
-        let extents = &row.shape[..];
-        hasher.update(&(extents.len() as u64).to_le_bytes());
-        for &extent in extents {
-            hasher.update(&(extent as u64).to_le_bytes());
-        }
-        hasher.update(hash.as_bytes());
+        hasher.update(&tensor_record(row, hash));
     }
     hasher.finish()
+}
+
+/// A tensor as hashes cover it: its name, its shape, and the `hash` of its bytes.
+pub(super) fn tensor_record(row: &TensorSpec, hash: &Hash) -> Vec<u8> {
+    let word = |value: usize| (value as u64).to_le_bytes();
+    let mut record = word(row.name.len()).to_vec();
+    record.extend(row.name.as_bytes());
+    record.extend(word(row.shape[..].len()));
+    for &extent in &row.shape[..] {
+        record.extend(word(extent));
+    }
+    record.extend(hash.as_bytes());
+    record
 }
 
 /// [`hash_bytes`] of `len` bytes of `file` from `start`: pieces are read and hashed on all threads
@@ -120,7 +125,7 @@ impl ZeroHashes {
 pub const ARITHMETIC: u32 = 4;
 
 /// The version of the layout of a state hash, which begins with it.
-pub(super) const LAYOUT: u32 = 1;
+const LAYOUT: u32 = 1;
 
 #[cfg(test)]
 mod tests {

@@ -5,7 +5,7 @@ use neuroshard_base::crypto::{Domain, Hash, Hasher, merkle};
 use neuroshard_kernels::ops::Kernels;
 use serde::{Deserialize, Serialize};
 
-use super::digest::{LAYOUT, hash_bytes, tensor_hashes};
+use super::digest::{hash_bytes, tensor_hashes, tensor_record};
 use super::{Error, NamedShape, Progress, SavedCheckpoint, TensorGroup, TensorSlice, TensorSpec};
 use crate::collective::Communicator;
 
@@ -26,20 +26,10 @@ pub struct StateRoots {
 }
 
 impl StateRoots {
-    /// The parts with their names.
-    pub fn parts(&self) -> [(&'static str, Hash); 4] {
-        [
-            ("weights", self.weights),
-            ("first moments", self.first_moments),
-            ("second moments", self.second_moments),
-            ("progress", self.progress),
-        ]
-    }
-
     /// One hash for the whole state.
     pub fn root(&self) -> Hash {
         let mut hasher = Hasher::new(Domain::StateRoots);
-        for (_, hash) in self.parts() {
+        for hash in [self.weights, self.first_moments, self.second_moments, self.progress] {
             hasher.update(hash.as_bytes());
         }
         hasher.finish()
@@ -49,14 +39,15 @@ impl StateRoots {
     fn combine(progress: &Progress, table: &[TensorSpec], hashes: &[Hash]) -> Self {
         let of = |group| {
             let rows = table.iter().zip(hashes).filter(|(row, _)| row.group == group);
-            let leaves: Vec<_> = rows.map(|(row, hash)| leaf(row, *hash)).collect();
+            let leaves: Vec<_> =
+                rows.map(|(row, hash)| merkle::hash_leaf(&tensor_record(row, hash))).collect();
             merkle::root(&leaves).unwrap_or_else(|| merkle::hash_leaf(&[]))
         };
         Self {
             weights: of(TensorGroup::Weights),
             first_moments: of(TensorGroup::FirstMoments),
             second_moments: of(TensorGroup::SecondMoments),
-            progress: hash_progress(progress),
+            progress: Hash::digest(Domain::Progress, &progress.to_bytes()),
         }
     }
 }
@@ -98,23 +89,4 @@ pub fn weights_root<E>(
         hashes.push(hash_bytes(bytemuck::cast_slice(&values)));
     }
     Ok(StateRoots::combine(&Progress::default(), &table, &hashes).weights)
-}
-
-fn leaf(row: &TensorSpec, hash: Hash) -> Hash {
-    let word = |value: usize| (value as u64).to_le_bytes();
-    let mut record = word(row.name.len()).to_vec();
-    record.extend(row.name.as_bytes());
-    record.extend(word(row.shape[..].len()));
-    for &extent in &row.shape[..] {
-        record.extend(word(extent));
-    }
-    record.extend(hash.as_bytes());
-    merkle::hash_leaf(&record)
-}
-
-fn hash_progress(progress: &Progress) -> Hash {
-    let Progress { step, next_sequence, seed, guard } = progress;
-    let head = [u64::from(LAYOUT), *step, *seed, *next_sequence, guard.len() as u64];
-    let bytes: Vec<u8> = head.iter().chain(guard).flat_map(|word| word.to_le_bytes()).collect();
-    Hash::digest(Domain::Progress, &bytes)
 }
