@@ -1,6 +1,5 @@
 //! Asynchronous checkpointing: training pauses only while its state is copied to host memory.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
@@ -20,6 +19,7 @@ use crate::collective::{Communicator, run_on_rank_zero};
 
 /// Writes checkpoints on a background thread, from a copy of this rank's slices and over its own
 /// communicator. At most one is in flight. All ranks call the same methods in the same order.
+#[derive(Debug)]
 pub struct BackgroundWriter {
     checkpoints: PathBuf,
     retention: Retention,
@@ -153,12 +153,6 @@ impl Drop for BackgroundWriter {
     }
 }
 
-impl fmt::Debug for BackgroundWriter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "BackgroundWriter({}, idle: {})", self.checkpoints.display(), self.is_idle())
-    }
-}
-
 /// Contents whose slices lie back to back in the staging buffer.
 struct CopiedContents {
     /// All but the slices.
@@ -175,20 +169,8 @@ impl CopiedContents {
     fn new(kernels: &dyn Kernels, contents: Contents<'_>, room: &mut HostBuffer) -> Self {
         let outcome = copy(kernels, &contents.slices, room);
         let slice = |s: TensorSlice<'_>| (s.group, s.name, s.shape, s.first, s.view.shape().len());
-        let Contents { progress, table, slices, plan_hash, plan, model, config, attachments } =
-            contents;
-        let slices = slices.into_iter().map(slice).collect();
-        let contents = Contents {
-            progress,
-            table,
-            slices: Vec::new(),
-            plan_hash,
-            plan,
-            model,
-            config,
-            attachments,
-        };
-        Self { contents, slices, outcome }
+        let slices = contents.slices.into_iter().map(slice).collect();
+        Self { contents: Contents { slices: Vec::new(), ..contents }, slices, outcome }
     }
 
     /// Writes the checkpoint, and removes old ones.

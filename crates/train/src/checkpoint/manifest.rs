@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::digest::ARITHMETIC;
 use super::seal::{UNSEALED, is_seal_valid, seal};
-use super::{Error, Progress, StoredDtype, TensorGroup};
+use super::{Contents, Error, Progress, StoredDtype, TensorGroup};
 
 /// The value of the `format` field.
 pub const FORMAT: &str = "neuroshard checkpoint";
@@ -86,6 +86,29 @@ impl TensorEntry {
 }
 
 impl Manifest {
+    /// The manifest of `contents`, without its seal.
+    pub(super) fn new(
+        contents: &Contents<'_>,
+        state_hash: Hash,
+        files: Vec<FileEntry>,
+        tensors: Vec<TensorEntry>,
+    ) -> Self {
+        Self {
+            seal: String::new(),
+            format: FORMAT.into(),
+            version: VERSION,
+            arithmetic: ARITHMETIC,
+            state_hash,
+            progress: contents.progress.clone(),
+            plan_hash: contents.plan_hash,
+            plan: contents.plan.clone(),
+            model: contents.model.clone(),
+            config: contents.config.clone(),
+            files,
+            tensors,
+        }
+    }
+
     /// The text of the file, with its seal.
     pub(super) fn sealed_text(mut self) -> String {
         self.seal = UNSEALED.into();

@@ -7,8 +7,8 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::{Storage, StoredFile, check_link};
 use neuroshard_kernels::tensor::Shape;
 
-use super::manifest::{FORMAT, FileEntry, Manifest, TensorEntry, VERSION};
-use super::{ARITHMETIC, Attachment, Contents, Error, NamedShape, TensorGroup, TensorSpec, digest};
+use super::manifest::{FileEntry, Manifest, TensorEntry};
+use super::{Attachment, Contents, Error, NamedShape, TensorGroup, TensorSpec, digest};
 use crate::collective::{Communicator, agree_after_io, run_on_rank_zero};
 
 /// A checkpoint on disk whose manifest and file layout are verified, but not yet its tensors.
@@ -71,21 +71,8 @@ impl SavedCheckpoint {
     /// The settings and attachments of `contents`, in memory, for a model whose weights are in
     /// another format. It has neither tensors nor a state hash. Messages call it `path`.
     pub fn without_tensors(path: &Path, contents: Contents<'_>) -> Self {
-        let Contents { progress, plan_hash, plan, model, config, attachments, .. } = contents;
-        let manifest = Manifest {
-            seal: String::new(),
-            format: FORMAT.into(),
-            version: VERSION,
-            arithmetic: ARITHMETIC,
-            state_hash: Hash([0; 32]),
-            progress,
-            plan_hash,
-            plan,
-            model,
-            config,
-            files: attachments.iter().map(Attachment::file_entry).collect(),
-            tensors: Vec::new(),
-        };
+        let files = contents.attachments.iter().map(Attachment::file_entry).collect();
+        let manifest = Manifest::new(&contents, Hash([0; 32]), files, Vec::new());
         Self {
             path: path.to_owned(),
             manifest,
@@ -93,7 +80,7 @@ impl SavedCheckpoint {
             table: Vec::new(),
             groups: Vec::new(),
             files: BTreeMap::new(),
-            in_memory: attachments,
+            in_memory: contents.attachments,
         }
     }
 

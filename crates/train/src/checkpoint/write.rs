@@ -13,10 +13,10 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
 use super::byte_range::WriteRange;
-use super::digest::{self, ARITHMETIC};
+use super::digest;
 use super::flush::{self, Flush};
 use super::layout::{CheckpointLayout, FileLayout};
-use super::manifest::{FORMAT, FileEntry, Manifest, TensorEntry, VERSION};
+use super::manifest::{FileEntry, Manifest, TensorEntry};
 use super::subtree::{Duplicates, HashPiece, Tree};
 use super::{Error, Progress, TensorSlice, TensorSpec, dir, manifest, slice};
 use crate::collective::{Communicator, agree_after_io, run_on_rank_zero};
@@ -296,20 +296,7 @@ fn describe(
         offset: row.zeros.is_none().then_some(layout.offsets[i]),
         hash,
     });
-    let manifest = Manifest {
-        seal: String::new(),
-        format: FORMAT.into(),
-        version: VERSION,
-        arithmetic: ARITHMETIC,
-        state_hash,
-        progress: contents.progress.clone(),
-        plan_hash: contents.plan_hash,
-        plan: contents.plan.clone(),
-        model: contents.model.clone(),
-        config: contents.config.clone(),
-        files,
-        tensors: tensors.collect(),
-    };
+    let manifest = Manifest::new(contents, state_hash, files, tensors.collect());
     Ok(files::write_new(&dir.join(manifest::FILE), &[manifest.sealed_text().as_bytes()])?)
 }
 
