@@ -1,5 +1,8 @@
 //! The offset of every tensor in the two files. It depends on the tensor table, not on the ranks.
 
+use safetensors::SafeTensorError;
+use safetensors::tensor::{Metadata, TensorInfo};
+
 use super::{Error, StoredDtype, TensorGroup, TensorSpec};
 
 #[derive(Debug)]
@@ -56,15 +59,10 @@ impl CheckpointLayout {
             let shape = table[i].shape.to_vec();
             let dtype = self.dtypes[i].to_safetensors();
             let data_offsets = (start, end);
-            entries.push((key, safetensors::tensor::TensorInfo { dtype, shape, data_offsets }));
+            entries.push((key, TensorInfo { dtype, shape, data_offsets }));
         }
-        let refused = |why: String| Error::Malformed { path: name.into(), why };
-        let format = [("format".to_owned(), "pt".to_owned())].into();
-        let metadata = safetensors::tensor::Metadata::new(Some(format), entries)
-            .map_err(|e| refused(e.to_string()))?;
-        let mut text = serde_json::to_vec(&metadata).map_err(|e| refused(e.to_string()))?;
-        text.resize(text.len().next_multiple_of(8), b' ');
-        let head = [&(text.len() as u64).to_le_bytes()[..], &text].concat();
+        let head = safetensors_head(entries)
+            .map_err(|error| Error::Malformed { path: name.into(), why: error.to_string() })?;
         for (row, offset) in table.iter().zip(&mut self.offsets) {
             if row.group.file() == name {
                 *offset += head.len() as u64;
@@ -73,6 +71,17 @@ impl CheckpointLayout {
         let size_bytes = (head.len() + end) as u64;
         Ok(FileLayout { name, head, size_bytes })
     }
+}
+
+/// The bytes of a safetensors file before the first of its `tensors`, as the library writes them.
+pub(crate) fn safetensors_head(
+    tensors: Vec<(String, TensorInfo)>,
+) -> Result<Vec<u8>, SafeTensorError> {
+    // transformers rejects a file without this entry.
+    let format = [("format".to_owned(), "pt".to_owned())].into();
+    let mut text = serde_json::to_vec(&Metadata::new(Some(format), tensors)?)?;
+    text.resize(text.len().next_multiple_of(8), b' ');
+    Ok([&(text.len() as u64).to_le_bytes()[..], &text].concat())
 }
 
 #[cfg(test)]

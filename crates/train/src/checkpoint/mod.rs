@@ -38,6 +38,7 @@ pub use digest::{ARITHMETIC, Progress, ZeroHashes, hash_bytes, hash_range, state
 pub use dir::{find_latest, list_steps, path_for_step, remove_unfinished};
 pub use dtype::StoredDtype;
 pub use error::Error;
+pub(crate) use layout::safetensors_head;
 pub use manifest::{Manifest, VERSION};
 use neuroshard_base::crypto::Hash;
 use neuroshard_kernels::tensor::{Shape, View, ViewMut};

@@ -77,7 +77,8 @@ fn parse(path: &Path) -> Result<(Metadata, u64), Error> {
     file.read_exact_at(&mut text, 8).map_err(Error::io("read", path))?;
     let wrong = |e: serde_json::Error| rejected(format!("not a safetensors header: {e}"));
     // The library ignores all but the last entry of a name, so this looks for repeated names.
-    let Names(mut names) = serde_json::from_slice(&text).map_err(wrong)?;
+    let entries: Entries<IgnoredAny> = serde_json::from_slice(&text).map_err(wrong)?;
+    let mut names = Vec::from_iter(entries.0.into_iter().map(|(name, _)| name));
     names.sort_unstable();
     if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
         return Err(rejected(format!("tensor {} is in the header twice", pair[0])));
@@ -126,30 +127,17 @@ pub(super) fn read_bounded(path: &Path, max_bytes: u64) -> Result<Vec<u8>, Error
 
 #[derive(Deserialize)]
 struct Index {
-    weight_map: Pairs,
+    weight_map: Entries<String>,
 }
 
-/// The keys of an object, including repeated ones.
-struct Names(Vec<String>);
-
-/// The entries of an object of strings, including repeated ones.
-struct Pairs(Vec<(String, String)>);
-
-impl<'de> Deserialize<'de> for Names {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let entries = deserializer.deserialize_map(Entries::<IgnoredAny>(Vec::new()))?;
-        Ok(Self(entries.into_iter().map(|(name, _)| name).collect()))
-    }
-}
-
-impl<'de> Deserialize<'de> for Pairs {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Entries(Vec::new())).map(Self)
-    }
-}
-
-/// Collects the entries of an object.
+/// The entries of an object, including repeated ones.
 struct Entries<V>(Vec<(String, V)>);
+
+impl<'de, V: Deserialize<'de>> Deserialize<'de> for Entries<V> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self(Vec::new())).map(Self)
+    }
+}
 
 impl<'de, V: Deserialize<'de>> Visitor<'de> for Entries<V> {
     type Value = Vec<(String, V)>;

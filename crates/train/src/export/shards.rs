@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use safetensors::Dtype;
-use safetensors::tensor::{Metadata, TensorInfo};
+use safetensors::tensor::TensorInfo;
 use serde_json::json;
 
 use super::listing::SINGLE_FILE;
 use super::tensors::{HfTensor, Weight};
+use crate::checkpoint::safetensors_head;
 
 /// The files of a model.
 #[derive(Debug)]
@@ -35,8 +36,6 @@ pub(super) enum LayoutError {
     TooLarge(String),
     #[error(transparent)]
     Metadata(#[from] safetensors::SafeTensorError),
-    #[error(transparent)]
-    Json(#[from] serde_json::Error),
 }
 
 impl ShardLayout {
@@ -86,12 +85,7 @@ impl ShardLayout {
             entries.push((part.name.clone(), info));
             self.locations.insert(part.name.clone(), (self.files.len(), start));
         }
-        // transformers rejects a file without this entry.
-        let format = [("format".to_owned(), "pt".to_owned())].into();
-        let metadata = Metadata::new(Some(format), entries)?;
-        let mut text = serde_json::to_vec(&metadata)?;
-        text.resize(text.len().next_multiple_of(8), b' ');
-        let head = [&(text.len() as u64).to_le_bytes()[..], &text].concat();
+        let head = safetensors_head(entries)?;
         for part in &parts {
             if let Some((_, offset)) = self.locations.get_mut(&part.name) {
                 *offset += head.len() as u64;
