@@ -8,12 +8,11 @@ mod general;
 mod rope;
 mod vocabulary;
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use format::{ALIGNMENT, Metadata, TensorInfo, type_codes};
-use neuroshard_base::files;
 use neuroshard_data::{ChatTemplate, Tokenizer};
 
 use super::model_type::ModelType;
@@ -42,37 +41,18 @@ pub struct GgufContents<'a> {
 }
 
 /// Creates the file `out`, which must not exist. Calls `fill` once per weight, so only one weight
-/// is in memory at a time. An error leaves nothing behind.
+/// is in memory at a time. The caller stages the file, and removes it after an error.
 pub fn write_gguf(
     out: &Path,
     contents: &GgufContents<'_>,
     fill: WeightSource<'_>,
 ) -> Result<ExportSummary, Error> {
-    if out.symlink_metadata().is_ok() {
-        return Err(Error::rejected(out, "exists", "choose another path, or remove it"));
-    }
     let mut metadata = model_metadata(out, contents)?;
     general::add(&mut metadata, contents.kept);
     vocabulary::add(&mut metadata, out, contents)?;
-    if let Some(dir) = out.parent() {
-        fs::create_dir_all(dir).map_err(Error::io("create", dir))?;
-    }
-    let file = files::create_draft(out)?;
-    let draft = files::draft_path(out);
-    let written = write_draft(out, &file, &metadata, contents, fill)
-        .and_then(|summary| Ok(files::publish_file(&file, &draft, out).map(|()| summary)?));
-    written.inspect_err(|_| _ = fs::remove_file(&draft))
-}
-
-fn write_draft(
-    out: &Path,
-    file: &File,
-    metadata: &Metadata,
-    contents: &GgufContents<'_>,
-    fill: WeightSource<'_>,
-) -> Result<ExportSummary, Error> {
+    let file = File::create_new(out).map_err(Error::io("write", out))?;
     let dims = contents.dims;
-    let mut writer = BufWriter::with_capacity(1 << 20, file);
+    let mut writer = BufWriter::with_capacity(1 << 20, &file);
     let all = weights(dims);
     let divisors = rope::divisors(dims);
     let info = |name, shape: &[usize]| TensorInfo::new(name, shape, contents.dtype);
@@ -106,6 +86,7 @@ fn write_draft(
         write(divisors)?;
     }
     writer.flush().map_err(failed)?;
+    file.sync_all().map_err(failed)?;
     let tensor_bytes = infos.iter().map(|info| info.size_bytes() as u64).sum();
     Ok(ExportSummary { files: 1, tensors: infos.len(), tensor_bytes })
 }
