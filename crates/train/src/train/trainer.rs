@@ -16,7 +16,7 @@ use super::communication::comm::Comm;
 use super::communication::step_reduction::StepReduction;
 use super::integrity::spot_check::SelfChecks;
 use super::optimizer::loss_spike::LossSpikeDetector;
-use super::optimizer::state::{Fill, StageLayout, State};
+use super::optimizer::state::{StageLayout, State};
 use super::passes::gradients::MicroBatches;
 use super::passes::heldout::{ForwardOnly, Inspector};
 use super::passes::model_stage::ModelStage;
@@ -70,7 +70,8 @@ impl Trainer {
         mesh: &Mesh,
         layers: Range<usize>,
     ) -> Result<Self, Error> {
-        let mut trainer = Self::filled(kernels, plan, mesh, layers, Fill::Random)?;
+        let mut trainer = Self::with_zero_weights(kernels, plan, mesh, layers)?;
+        trainer.state.initialize(trainer.kernels.as_ref(), plan, &mut trainer.comm.buckets)?;
         trainer.reset_checksum()?;
         if plan.dims.lora.is_some_and(|lora| lora.base.is_none()) {
             trainer.load_base(|name, first, values| {
@@ -85,16 +86,6 @@ impl Trainer {
             })?;
         }
         Ok(trainer)
-    }
-
-    /// Like [`Self::new`] with zero weights, for a caller that overwrites them.
-    pub fn with_zero_weights(
-        kernels: Arc<dyn Kernels>,
-        plan: &Plan,
-        mesh: &Mesh,
-        layers: Range<usize>,
-    ) -> Result<Self, Error> {
-        Self::filled(kernels, plan, mesh, layers, Fill::Zeros)
     }
 
     /// Loads and fully verifies the checkpoint in `path`. Rejects one of another plan, naming what
@@ -121,7 +112,7 @@ impl Trainer {
     ) -> Result<Self, Error> {
         // Check before allocating.
         resume::check(saved, plan)?;
-        let mut trainer = Self::filled(kernels, plan, mesh, layers, Fill::Zeros)?;
+        let mut trainer = Self::with_zero_weights(kernels, plan, mesh, layers)?;
         trainer.load(saved)?;
         Ok(trainer)
     }
@@ -141,17 +132,17 @@ impl Trainer {
             return Ok(trainer);
         }
         saved.check_tensors(&TensorGroup::ALL, &resume::expected_weights(&plan.dims))?;
-        let mut trainer = Self::filled(kernels, plan, mesh, layers, Fill::Zeros)?;
+        let mut trainer = Self::with_zero_weights(kernels, plan, mesh, layers)?;
         trainer.load_parent(saved)?;
         Ok(trainer)
     }
 
-    fn filled(
+    /// Like [`Self::new`] with zero weights, for a caller that overwrites them.
+    pub fn with_zero_weights(
         kernels: Arc<dyn Kernels>,
         plan: &Plan,
         mesh: &Mesh,
         layers: Range<usize>,
-        fill: Fill,
     ) -> Result<Self, Error> {
         let dims = &plan.dims;
         let train = &plan.train;
@@ -172,19 +163,17 @@ impl Trainer {
         let under_way = schedule.micro_batches_under_way(micro_batches.count);
         let layout = StageLayout::new(dims, layers);
         let allocated = State::new(kernels.as_ref(), plan, layout, division).and_then(|state| {
-            ModelStage::new(kernels.clone(), plan, &state, micro_batches, wave, under_way)
-                .map(|stage| (state, stage))
+            let stage =
+                ModelStage::new(kernels.clone(), plan, &state, micro_batches, wave, under_way)?;
+            let checks = SelfChecks::new(kernels.as_ref(), &stage.context)?;
+            Ok((state, stage, checks))
         });
         // The others would wait in the next collective for a rank whose device has failed.
-        let (mut state, stage) = collective::agree(mesh.world().as_ref(), allocated)?;
-        let mut comm = Comm::new(kernels.clone(), mesh, division)?;
-        if fill == Fill::Random {
-            state.initialize(kernels.as_ref(), plan, &mut comm.buckets)?;
-        }
+        let (state, stage, checks) = collective::agree(mesh.world().as_ref(), allocated)?;
         Ok(Self {
-            checks: SelfChecks::new(kernels.as_ref(), &stage.context)?,
+            checks,
             stage,
-            comm,
+            comm: Comm::new(kernels.clone(), mesh, division)?,
             table: OnceLock::new(),
             step_reduction: StepReduction::new(dims, &stages, dp_size, micro_batches.shards()),
             guard: LossSpikeDetector::new(train.guard_deviations, train.guard_after),

@@ -56,15 +56,6 @@ pub(crate) struct State {
     pub checksum: StateChecksum,
 }
 
-/// How weights are initialized.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fill {
-    /// The random numbers of the plan's seed.
-    Random,
-    /// Zeros, to be filled from a checkpoint.
-    Zeros,
-}
-
 /// Which rounded copies to refresh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rounding {
