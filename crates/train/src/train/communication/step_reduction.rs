@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 
+use bytemuck::{cast_slice, pod_collect_to_vec, pod_read_unaligned};
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 
 use crate::collective::Communicator;
@@ -82,25 +83,21 @@ impl StepReduction {
         let losses_at = 16 + size_of::<RankReport>();
         let sums_at = losses_at + 8 * self.shards;
         let mut mine = vec![0u8; sums_at + 4 * most];
-        put(&mut mine, [stop.0, targets].into_iter().map(u64::to_le_bytes));
+        mine[..16].copy_from_slice(cast_slice(&[stop.0, targets]));
         mine[16..losses_at].copy_from_slice(bytemuck::bytes_of(&report));
-        put(&mut mine[losses_at..], losses.iter().map(|x| x.to_le_bytes()));
-        put(&mut mine[sums_at..], sums.iter().map(|x| x.to_le_bytes()));
+        mine[losses_at..][..size_of_val(losses)].copy_from_slice(cast_slice(losses));
+        mine[sums_at..][..size_of_val(sums)].copy_from_slice(cast_slice(sums));
         let mut all = vec![0u8; mine.len() * self.blocks.len()];
         world.all_gather(&mine, &mut all)?;
         let messages: Vec<&[u8]> = all.chunks_exact(mine.len()).collect();
-        let stop = StopReasons(messages.iter().fold(0, |all, m| all | u64::from_le_bytes(word(m))));
+        let word = |message: &[u8], at: usize| pod_read_unaligned::<u64>(&message[at..at + 8]);
+        let stop = StopReasons(messages.iter().fold(0, |all, m| all | word(m, 0)));
         let last_stage = &messages[self.last_stage.clone()];
-        let targets = last_stage.iter().map(|m| u64::from_le_bytes(word(&m[8..]))).sum();
-        let losses: Vec<f64> = last_stage
-            .iter()
-            .flat_map(|m| m[losses_at..sums_at].chunks_exact(8))
-            .map(|bytes| f64::from_le_bytes(word(bytes)))
-            .collect();
-        let sums: Vec<Vec<f32>> = messages
-            .iter()
-            .map(|m| m[sums_at..].chunks_exact(4).map(|b| f32::from_le_bytes(word(b))).collect())
-            .collect();
+        let targets = last_stage.iter().map(|m| word(m, 8)).sum();
+        let losses: Vec<f64> =
+            last_stage.iter().flat_map(|m| pod_collect_to_vec(&m[losses_at..sums_at])).collect();
+        let sums: Vec<Vec<f32>> =
+            messages.iter().map(|m| pod_collect_to_vec(&m[sums_at..])).collect();
         let mut next = vec![0; sums.len()];
         let in_order = self.order.iter().map(|&(rank, count)| {
             let first = next[rank];
@@ -109,9 +106,9 @@ impl StepReduction {
         });
         let mut hasher = Hasher::new(Domain::ExecutionKey);
         let norm = GradNorm::from_block_sums(in_order.inspect(|sums| {
-            hasher.update(bytemuck::cast_slice(sums));
+            hasher.update(cast_slice(sums));
         }));
-        let report = |message: &&[u8]| bytemuck::pod_read_unaligned(&message[16..losses_at]);
+        let report = |message: &&[u8]| pod_read_unaligned(&message[16..losses_at]);
         let reports = messages.iter().map(report).collect();
         Ok(StepTotals {
             stop,
@@ -122,17 +119,4 @@ impl StepReduction {
             loss: tree_sum(&losses),
         })
     }
-}
-
-fn put<const N: usize>(to: &mut [u8], words: impl Iterator<Item = [u8; N]>) {
-    for (to, word) in to.chunks_exact_mut(N).zip(words) {
-        to.copy_from_slice(&word);
-    }
-}
-
-/// The first `N` bytes, which must exist.
-fn word<const N: usize>(bytes: &[u8]) -> [u8; N] {
-    let mut word = [0; N];
-    word.copy_from_slice(&bytes[..N]);
-    word
 }
