@@ -62,10 +62,8 @@ fn names(dims: &Dims) -> Params<Vec<String>> {
             let full = parts.iter().map(|part| format!("model.layers.{layer}.{part}"));
             Ok::<Vec<String>, Infallible>(full.collect())
         };
-        match BlockParams::<&'static [&'static str]>::HF_NAMES.try_map(full) {
-            Ok(names) => names,
-            Err(never) => match never {},
-        }
+        let Ok(names) = BlockParams::<&'static [&'static str]>::HF_NAMES.try_map(full);
+        names
     };
     Params {
         embedding: vec![EMBEDDING.into()],

@@ -5,6 +5,7 @@
 //! only one new line here. The canonical order is: embedding, blocks ascending, final norm, LM
 //! head.
 
+use std::convert::Infallible;
 use std::ops::Range;
 
 use neuroshard_base::rng;
@@ -235,11 +236,8 @@ impl<T> Params<T> {
 
     /// Applies `f` to all names and values in canonical order.
     pub fn map<U>(self, mut f: impl FnMut(&str, T) -> U) -> Params<U> {
-        let mapped = self.try_map(|name, value| Ok::<_, std::convert::Infallible>(f(name, value)));
-        match mapped {
-            Ok(params) => params,
-            Err(never) => match never {},
-        }
+        let Ok(params) = self.try_map(|name, value| Ok::<_, Infallible>(f(name, value)));
+        params
     }
 
     /// Borrows every value.
@@ -298,13 +296,14 @@ impl Params<Tensor> {
         Params::shapes(dims).try_map(|_, shape| kernels.zeros(DType::F32, &shape))
     }
 
-    /// Random initial weights; see `initial_weight`.
+    /// Random initial weights; see [`fill_initial_weight`].
     pub fn random(kernels: &dyn Kernels, dims: &Dims, seed: u64) -> Result<Self, OpError> {
         let unscaled = Initialization { seed, embedding_scale: 1.0 };
         Params::shapes(dims).try_map(|name, shape| {
-            let count = shape.iter().product();
             let dims = if is_table(name) { &dims.without_lora() } else { dims };
-            initial_weight(kernels, dims, unscaled, name, 0..count, &shape)
+            let mut host = Tensor::zeros(DType::F32, &shape);
+            fill_initial_weight(dims, unscaled, name, 0, host.host_mut());
+            elementwise::to_device(kernels, host.view())
         })
     }
 }
@@ -352,23 +351,6 @@ pub fn fill_initial_weight(
     let is_scaled = is_embedding(name) || dims.tied && name == "lm_head";
     let std = if is_scaled { std * init.embedding_scale } else { std };
     rng::fill_normal(rng::Address { seed: init.seed, purpose, step, index }, std, values);
-}
-
-/// Elements `range` of the initial weight `name`, as a tensor of `shape`; see
-/// [`fill_initial_weight`].
-pub fn initial_weight(
-    kernels: &dyn Kernels,
-    dims: &Dims,
-    init: Initialization,
-    name: &str,
-    range: Range<usize>,
-    shape: &[usize],
-) -> Result<Tensor, OpError> {
-    let mut host = Tensor::zeros(DType::F32, shape);
-    fill_initial_weight(dims, init, name, range.start, host.host_mut());
-    let mut tensor = kernels.zeros(DType::F32, shape)?;
-    elementwise::copy(kernels, tensor.view_mut(), host.view())?;
-    Ok(tensor)
 }
 
 /// The type of the weight `name` in passes of `precision`.

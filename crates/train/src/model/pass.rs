@@ -69,11 +69,7 @@ impl ModelContext {
         positions: usize,
     ) -> Result<Self, ModelError> {
         let (cos, sin) = rotary_tables(&dims, 0..positions);
-        let load = |host: Tensor| -> Result<Tensor, OpError> {
-            let mut tensor = kernels.zeros(host.dtype(), &host.shape())?;
-            elementwise::copy(kernels, tensor.view_mut(), host.view())?;
-            Ok(tensor)
-        };
+        let load = |host: Tensor| elementwise::to_device(kernels, host.view());
         let cos = load(cos).with_context(|| "rotary tables".into())?;
         let sin = load(sin).with_context(|| "rotary tables".into())?;
         let program = ModelProgram::new(&dims, precision);

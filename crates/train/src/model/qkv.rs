@@ -143,11 +143,7 @@ impl NormScratch {
                 sort.push(place as u32);
             }
         }
-        let load = |host: &[u32]| {
-            let mut tensor = k.zeros(DType::U32, &[count])?;
-            elementwise::copy(k, tensor.view_mut(), View::from_slice(host, &[count]))?;
-            Ok(tensor)
-        };
+        let load = |host: &[u32]| elementwise::to_device(k, View::from_slice(host, &[count]));
         Ok(Self {
             sorted: k.zeros(dtype, &[count, dims.head_dim])?,
             sort: load(&sort)?,

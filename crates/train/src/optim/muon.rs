@@ -236,8 +236,7 @@ impl Factor {
         let shape = [extent, extent];
         let mut host = Tensor::zeros(DType::F32, &shape);
         host.host_mut().iter_mut().step_by(extent + 1).for_each(|x| *x = 1.0f32);
-        let mut identity = kernels.zeros(DType::F32, &shape)?;
-        elementwise::copy(kernels, identity.view_mut(), host.view())?;
+        let identity = elementwise::to_device(kernels, host.view())?;
         let square = || Square::new(kernels, precision, extent);
         let constants = [identity, kernels.zeros(DType::F32, &shape)?];
         Ok(Self { current: square()?, spare: square()?, constants })

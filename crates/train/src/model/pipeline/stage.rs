@@ -143,9 +143,8 @@ impl DecodingStage {
 
 /// The bytes of hidden states.
 pub(super) fn download(kernels: &dyn Kernels, stream: &Tensor) -> Result<Vec<u8>, ModelError> {
-    let mut host = Tensor::zeros(stream.dtype(), &stream.shape());
-    elementwise::copy(kernels, host.view_mut(), stream.view())
-        .with_context(|| "hidden states".into())?;
+    let host =
+        elementwise::to_host(kernels, stream.view()).with_context(|| "hidden states".into())?;
     Ok(host.view().host_bytes().unwrap_or_default().to_vec())
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
-use neuroshard_kernels::tensor::{DType, Tensor, ViewMut};
+use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::gradients::{GradAccumulator, MicroBatches};
 use crate::model;
@@ -305,10 +305,8 @@ impl ModelStage {
     pub fn shard_losses(&self) -> Result<Vec<f64>, Error> {
         let shards = self.micro_batches.shards();
         let Some(losses) = &self.losses else { return Ok(vec![0.0; shards]) };
-        let mut all = vec![0.0f32; losses.shape().len()];
-        let shape = losses.shape();
-        let host = ViewMut::from_slice(&mut all, &shape);
-        elementwise::copy(self.kernels.as_ref(), host, losses.view())?;
+        let losses = elementwise::to_host(self.kernels.as_ref(), losses.view())?;
+        let all: &[f32] = losses.host();
         let chain = |shard: &[f32]| shard.iter().fold(0.0, |sum, &l| sum + f64::from(l));
         Ok(all.chunks_exact(all.len() / shards).map(chain).collect())
     }

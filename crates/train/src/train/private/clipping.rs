@@ -100,7 +100,8 @@ impl Clipping {
         let args =
             embedding::Forward { out: rows.view_mut(), tokens: tokens.view(), table: head.view() };
         embedding::forward(kernels, args)?;
-        self.norms[sequence].head_rows = download(kernels, rows)?;
+        self.norms[sequence].head_rows =
+            elementwise::to_host(kernels, rows.view())?.host().to_vec();
         Ok(())
     }
 
@@ -118,7 +119,8 @@ impl Clipping {
         } else {
             gradient
         };
-        self.norms[sequence].embedding_rows = download(kernels, widened)?;
+        self.norms[sequence].embedding_rows =
+            elementwise::to_host(kernels, widened.view())?.host().to_vec();
         Ok(())
     }
 
@@ -215,13 +217,6 @@ impl SequenceNorm {
     fn add_to(&self, before: f64) -> f64 {
         self.sums.iter().map(Vec::as_slice).fold(before, norm::add_in_order)
     }
-}
-
-/// The elements of an f32 tensor, in host memory.
-fn download(kernels: &dyn Kernels, tensor: &Tensor) -> Result<Vec<f32>, Error> {
-    let mut values = vec![0.0; tensor.shape().len()];
-    elementwise::copy(kernels, ViewMut::from_slice(&mut values, &tensor.shape()), tensor.view())?;
-    Ok(values)
 }
 
 /// Accumulated sequentially in f64.
