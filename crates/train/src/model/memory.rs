@@ -9,6 +9,7 @@ use super::activations::{gpu_logit_rows, logit_rows};
 use super::buffer_plan::TrainingBuffers;
 use super::config::Dims;
 use super::lora::{LoraScratch, TokenGradients};
+use super::params::BlockParams;
 use super::program::{ModelProgram, ValueShape};
 
 /// Elements of the tensors that store a model's weights. Gradients and moments have the same sizes.
@@ -37,16 +38,11 @@ impl WeightSizes {
 
     /// All weights, without an adapter.
     pub fn new(dims: &Dims) -> Self {
-        let [c, f, v, w, hd, d] =
-            [dims.width, dims.ffn, dims.vocab, dims.qkv_width(), dims.heads_width(), dims.head_dim]
-                .map(|x| x as u128);
-        let qk_norms = if dims.qk_norm { &[d, d][..] } else { &[] };
-        let mut block = vec![c, w * c, c * hd, c, 2 * f * c, c * f];
-        if dims.qkv_bias {
-            block.push(w);
-        }
-        block.extend(qk_norms);
-        let norms_of_block = 2 * c + qk_norms.iter().sum::<u128>();
+        let elements = |shape: Vec<usize>| shape.iter().map(|&x| x as u128).product::<u128>();
+        let shapes = BlockParams::shapes(&dims.without_lora()).into_vec();
+        let block = shapes.into_iter().map(elements).collect();
+        let [c, v, d] = [dims.width, dims.vocab, dims.head_dim].map(|x| x as u128);
+        let norms_of_block = 2 * c + if dims.qk_norm { 2 * d } else { 0 };
         Self { embedding: v * c, block, norms_of_block, final_norm: c, head: v * c }
     }
 }

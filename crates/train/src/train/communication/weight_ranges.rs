@@ -15,6 +15,7 @@ use crate::collective::{DeviceCommunicator, Partition, PartitionedTensor};
 use crate::model::{Bucket, TiedHead};
 use crate::parallel::{Zero, ZeroLayout};
 use crate::train::optimizer::state::Rounding;
+use crate::train::persistence::resume;
 use crate::train::{Error, Trainer};
 
 /// Consecutive elements of a weight, and the rank that reads or writes them.
@@ -318,10 +319,7 @@ impl Trainer {
         range: &WeightRange,
         part: &Range<usize>,
     ) -> Range<usize> {
-        let held = match group {
-            TensorGroup::Weights => self.state.division.weights(range.tensor_len),
-            _ => self.state.division.updated(range.tensor_len),
-        };
+        let held = resume::held(&self.state.division, group, range.tensor_len);
         let first = range.range.start + part.start - held.start;
         first..first + part.len()
     }

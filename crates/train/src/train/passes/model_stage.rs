@@ -11,8 +11,8 @@ use neuroshard_kernels::tensor::{DType, Tensor};
 use super::gradients::{GradAccumulator, MicroBatches};
 use crate::model;
 use crate::model::{
-    ActivationMode, ActivationSpec, BlockParams, Bucket, Dims, HeadParams, MicroBatchActivations,
-    ModelContext, Scratch, WeightCache,
+    ActivationSpec, BlockParams, Bucket, Dims, HeadParams, MicroBatchActivations, ModelContext,
+    Scratch, WeightCache,
 };
 use crate::parallel::Wave;
 use crate::train::communication::pipeline_peers::StageBoundaries;
@@ -74,11 +74,7 @@ impl ModelStage {
             sequences: train.micro_batch_sequences,
             seq_len: train.seq_len,
             layers: layout.layers(),
-            activation_mode: if plan.recompute {
-                ActivationMode::Recomputed
-            } else {
-                ActivationMode::Stored
-            },
+            activation_mode: plan.job_shape().activation_mode,
             precision: plan.precision,
         };
         let activations = (0..under_way).map(|_| MicroBatchActivations::new(k, dims, &spec));

@@ -246,7 +246,7 @@ impl State {
 }
 
 /// The elements that a rank holds of a tensor of `len` elements.
-fn held(division: &ZeroLayout, group: TensorGroup, len: usize) -> Range<usize> {
+pub(crate) fn held(division: &ZeroLayout, group: TensorGroup, len: usize) -> Range<usize> {
     match group {
         TensorGroup::Weights => division.weights(len),
         TensorGroup::FirstMoments | TensorGroup::SecondMoments => division.updated(len),
