@@ -9,6 +9,11 @@ mod datasets;
 mod devices;
 #[path = "../../crates/kernels/tests/cuda/emulator.rs"]
 mod emulator;
+#[path = "../support/flat_weights.rs"]
+mod flat_weights;
+#[allow(dead_code, reason = "shared with other tests")]
+#[path = "../../crates/train/tests/support/gradients.rs"]
+mod gradients;
 mod standin;
 mod trace;
 mod training;
