@@ -1,20 +1,15 @@
 //! Measures this machine's training throughput: a few steps of a small model, in about a second.
 
 use std::sync::Arc;
-use std::time::Instant;
 
-use neuroshard_base::crypto::{Domain, Hasher};
-use neuroshard_data as data;
-use neuroshard_data::Batch;
 use neuroshard_kernels::backend::cuda::driver;
 use neuroshard_kernels::cases::Bound;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::bench::{Ceilings, Effort};
-use neuroshard_train::parallel::{Mesh, StageCosts};
-use neuroshard_train::train::{Numerics, Plan, PlanSections, PrivacyConfig, StopReasons, Trainer};
-use neuroshard_train::{collective, model, optim, parallel, train};
+use neuroshard_train::bench::{Ceilings, Effort, Timing, Training, Workload};
+use neuroshard_train::parallel::StageCosts;
+use neuroshard_train::train::{self, Numerics, Plan};
 
-use super::Error;
+use super::{Error, RunConfig, plan_without_data};
 
 /// The throughput of each rank if all of them run on this machine.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -68,42 +63,24 @@ fn measure_steps(kernels: &Arc<dyn Kernels>, numerics: &Numerics) -> Result<f64,
         }
     }
     let Some((plan, flops)) = chosen else { unreachable!("the first shape is always taken") };
-    let mesh = Mesh::new(collective::single_rank(), 1, 1)?;
-    let mut trainer = Trainer::new(kernels.clone(), &plan, &mesh, 0..plan.dims.layers)?;
-    let vocab = plan.dims.vocab;
-    let tokens: Vec<u32> =
-        (0..plan.tokens_per_step as usize).map(|i| (i * 7919 % vocab) as u32).collect();
-    let batch = Batch { inputs: tokens.clone(), targets: tokens };
+    let mut training = Training::new(kernels, &plan, 0)?;
     let mut fastest = f64::INFINITY;
     // The first step also touches the memory for the first time.
     for _ in 0..3 {
-        let start = Instant::now();
-        trainer.step(&batch, StopReasons::NONE)?;
-        kernels.synchronize().map_err(train::Error::from)?;
-        fastest = fastest.min(start.elapsed().as_secs_f64());
+        fastest = fastest.min(training.step(kernels, Timing::Step)?.seconds);
     }
     Ok(flops / fastest)
 }
 
 /// A run with one micro-batch in each step.
 fn plan(preset: &str, batch_sequences: usize, numerics: &Numerics) -> Result<Plan, Error> {
-    let sections = PlanSections {
-        run: &train::Run::default(),
-        model: &model::Config { preset: Some(preset.to_owned()), ..Default::default() },
-        data: &data::Config::default(),
-        numerics,
-        parallel: &parallel::Config { shards: 1, ..Default::default() },
-        train: &train::Config {
-            seq_len: 256,
-            batch_sequences,
-            micro_batch_sequences: batch_sequences,
-            ..Default::default()
-        },
-        optim: &optim::Config::default(),
-        privacy: &PrivacyConfig::OFF,
-    };
-    let any_data = Hasher::new(Domain::Plan).finish();
-    Ok(Plan::new(&sections, any_data)?)
+    let mut config = RunConfig { numerics: numerics.clone(), ..RunConfig::default() };
+    config.model.preset = Some(preset.to_owned());
+    config.parallel.shards = 1;
+    config.train.seq_len = 256;
+    config.train.batch_sequences = batch_sequences;
+    config.train.micro_batch_sequences = batch_sequences;
+    plan_without_data(&config)
 }
 
 /// Models and batches, by FLOPs. The largest one that the device computes in time is measured.
