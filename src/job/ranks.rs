@@ -412,7 +412,7 @@ impl Rank {
 
     /// The peak memory of every process. Collective.
     pub(super) fn gather_peak_memory(&self, placed: &Placement) -> Result<Vec<PeakMemory>, Error> {
-        let mine = peak_memory_bytes().unwrap_or(0);
+        let mine = train::peak_resident_bytes().unwrap_or(0);
         let mut all = vec![0u64; self.world.size()];
         self.world.all_gather(&mine.to_ne_bytes(), bytemuck::cast_slice_mut(&mut all))?;
         let predicted = (0..all.len()).map(|rank| placed.memory[rank / placed.dp_size].total());
@@ -422,14 +422,6 @@ impl Rank {
         let peak = |(measured, predicted)| PeakMemory { measured, predicted };
         Ok(all.into_iter().zip(predicted).map(peak).collect())
     }
-}
-
-/// The peak resident memory of this process, if the system reports it.
-fn peak_memory_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kib << 10)
 }
 
 /// How long a launcher may take to start all ranks.
