@@ -3,7 +3,6 @@
 //! The prompt never comes from the training data. So a sample reveals no more than the weights do,
 //! and costs a private run none of its privacy budget.
 
-use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -14,12 +13,12 @@ use neuroshard_kernels::backend::malloc;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_page::{Sample, SampleLog};
 use neuroshard_train::checkpoint::SavedCheckpoint;
-use neuroshard_train::model::{NeuroLlm, PackedModel};
+use neuroshard_train::model::{self, DecodingBatch, DecodingRequest, NeuroLlm, PackedModel};
 use neuroshard_train::parallel::{SaveMode, Zero};
 use neuroshard_train::train::{BaseModel, Plan, StopSignal, Trainer, saved_dims};
 
 use super::Error;
-use super::model::{GenerateOptions, ModelError, SavedWeights, free_bytes, generate_tokens};
+use super::model::{GenerateOptions, ModelError, SavedWeights, free_bytes};
 
 /// Writes the samples of a plain run into its directory. Only rank 0 has one.
 pub(super) struct SampleRecorder<'a> {
@@ -190,11 +189,8 @@ fn generate(
     }
     let max_tokens = SAMPLE_TOKENS.min(seq_len.saturating_sub(prompt.len()));
     let options = GenerateOptions { max_tokens, seed: plan.seed, ..Default::default() };
-    let model = PackedModel::new(kernels, model).map_err(ModelError::from)?;
-    let each = |_| if proceed() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
-    let tokens = generate_tokens(kernels, &model, options.request(prompt), &stop_tokens, each);
+    let tokens = decode(kernels, model, options.request(prompt), &stop_tokens, proceed);
     let tokens = tokens.map_err(ModelError::from)?;
-    drop(model);
     // The copy's pages would otherwise add to those of the next step.
     malloc::release_free_pages();
     let tokenizer = dataset.tokenizer();
@@ -203,6 +199,26 @@ fn generate(
         text.push('\n');
     }
     Ok(proceed().then(|| text.trim().to_owned()))
+}
+
+/// The tokens that `model` generates for `request`, for as long as `proceed` returns `true`.
+fn decode(
+    kernels: &dyn Kernels,
+    model: NeuroLlm,
+    request: DecodingRequest,
+    stop_tokens: &[u32],
+    proceed: &dyn Fn() -> bool,
+) -> Result<Vec<u32>, model::ModelError> {
+    let model = PackedModel::new(kernels, model)?;
+    let mut batch = DecodingBatch::new(kernels, &model, stop_tokens, free_bytes(kernels));
+    if request.max_tokens > 0 {
+        batch.add(0, request)?;
+    }
+    let mut tokens = Vec::new();
+    while !batch.is_empty() && proceed() {
+        tokens.extend(batch.step()?.into_iter().filter_map(|(_, token)| token));
+    }
+    Ok(tokens)
 }
 
 const SAMPLE_TOKENS: usize = 60;

@@ -1,7 +1,6 @@
 //! Text generation with a KV cache and continuous batching. Batching never changes a completion.
 
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use neuroshard_data::{OutputParser, ParsedOutput, TextStream, Tokenizer};
@@ -264,31 +263,6 @@ impl Iterator for Generation<'_> {
         }
         next.transpose()
     }
-}
-
-/// Decodes one request with weights that are not from a checkpoint. Calls `each` with every new
-/// token, and returns all of them.
-pub fn generate_tokens(
-    kernels: &dyn Kernels,
-    model: &PackedModel,
-    request: DecodingRequest,
-    stop_tokens: &[u32],
-    mut each: impl FnMut(u32) -> ControlFlow<()>,
-) -> Result<Vec<u32>, neuroshard_train::model::ModelError> {
-    let mut batch = DecodingBatch::new(kernels, model, stop_tokens, free_bytes(kernels));
-    if request.max_tokens > 0 {
-        batch.add(0, request)?;
-    }
-    let mut tokens = Vec::new();
-    while !batch.is_empty() {
-        for token in batch.step()?.into_iter().filter_map(|(_, token)| token) {
-            tokens.push(token);
-            if each(token).is_break() {
-                return Ok(tokens);
-            }
-        }
-    }
-    Ok(tokens)
 }
 
 /// The device's free memory, less the reserve of a GPU, in bytes.

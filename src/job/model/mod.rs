@@ -37,7 +37,7 @@ pub(crate) use converted::ConvertedRun;
 pub use error::Error as ModelError;
 pub use evaluate::{EvalObserver, EvalOptions, EvalReport};
 pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
-pub(crate) use generate::{MAX_TOKENS, free_bytes, generate_tokens};
+pub(crate) use generate::{MAX_TOKENS, free_bytes};
 pub(crate) use locate::{checkpoints_of, did_you_mean, explain, run_of, similar_run};
 pub(crate) use member::MemberModel;
 use neuroshard_base::diagnostic::Diagnostic;
