@@ -7,7 +7,7 @@ use neuroshard_base::bounded_toml::{self, InvalidToml};
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
 use toml::de::{DeTable, DeValue};
-use toml::{Spanned, Table, Value};
+use toml::{Spanned, Value};
 
 use super::{Error, SettingError};
 use neuroshard_train::model::PRESETS;
@@ -42,7 +42,7 @@ pub struct Entry {
 }
 
 /// Values by (section, key). A value outside any section has an empty key.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Document {
     place: String,
     entries: BTreeMap<(String, String), Entry>,
@@ -80,23 +80,44 @@ impl Document {
         })?;
         let lines = &LineIndex::new(text);
         let table = DeTable::parse(text).map_err(|e| syntax(place, lines, &e))?;
-        let mut entries = BTreeMap::new();
-        let mut read = Reader { place, lines, entries: &mut entries };
-        for (name, value) in table.into_inner() {
+        let mut document = Self { place: place.to_owned(), ..Self::default() };
+        for (name, value) in table.get_ref() {
             let line = lines.line_of(&name.span());
-            let name = name.into_inner();
+            let name = name.get_ref();
             match value.get_ref() {
                 DeValue::Array(all) if is_list_of_tables(all) => {
-                    let DeValue::Array(all) = value.into_inner() else { continue };
-                    for (i, one) in all.into_iter().enumerate() {
+                    for (i, one) in all.iter().enumerate() {
                         // A table inside an array has no line number of its own.
-                        read.section(format!("{name}.{i}"), line, one)?;
+                        document.add_section(&format!("{name}.{i}"), line, one, lines)?;
                     }
                 }
-                _ => read.section(name.into_owned(), line, value)?,
+                _ => document.add_section(name, line, value, lines)?,
             }
         }
-        Ok(Self { place: place.to_owned(), entries, malformed: Vec::new() })
+        Ok(document)
+    }
+
+    /// Adds the values of a section that begins on `line`.
+    fn add_section(
+        &mut self,
+        name: &str,
+        line: usize,
+        section: &Spanned<DeValue<'_>>,
+        lines: &LineIndex,
+    ) -> Result<(), Error> {
+        let mut add = |key: &str, line: usize, value: &Spanned<DeValue<'_>>| {
+            let value = plain(&self.place, lines, value.clone())?;
+            let entry = Entry { value, origin: ValueOrigin::Line(line) };
+            self.entries.insert((name.to_owned(), key.to_owned()), entry);
+            Ok(())
+        };
+        match section.get_ref() {
+            DeValue::Table(keys) if !keys.is_empty() => keys
+                .iter()
+                .try_for_each(|(key, value)| add(key.get_ref(), lines.line_of(&key.span()), value)),
+            // A value outside any section, or an empty section, whose name must still be checked.
+            _ => add("", line, section),
+        }
     }
 
     /// As [`Self::parse`], overlaid by `overrides` (`section.key=value`).
@@ -202,43 +223,6 @@ impl Document {
             None => (self.place.clone(), None),
         };
         SettingError { place, line, key: key.to_owned(), why }
-    }
-}
-
-/// Collects the values of a file.
-struct Reader<'a> {
-    place: &'a str,
-    lines: &'a LineIndex,
-    entries: &'a mut BTreeMap<(String, String), Entry>,
-}
-
-impl Reader<'_> {
-    /// The values of a section that begins on `line`.
-    fn section(
-        &mut self,
-        name: String,
-        line: usize,
-        value: Spanned<DeValue<'_>>,
-    ) -> Result<(), Error> {
-        if !matches!(value.get_ref(), DeValue::Table(_)) {
-            let value = plain(self.place, self.lines, value)?;
-            let entry = Entry { value, origin: ValueOrigin::Line(line) };
-            self.entries.insert((name, String::new()), entry);
-            return Ok(());
-        }
-        let DeValue::Table(keys) = value.into_inner() else { return Ok(()) };
-        if keys.is_empty() {
-            // An empty section is fine if it exists; recorded so that its name is checked.
-            let entry =
-                Entry { value: Value::Table(Table::new()), origin: ValueOrigin::Line(line) };
-            self.entries.insert((name.clone(), String::new()), entry);
-        }
-        for (key, value) in keys {
-            let origin = ValueOrigin::Line(self.lines.line_of(&key.span()));
-            let entry = Entry { value: plain(self.place, self.lines, value)?, origin };
-            self.entries.insert((name.clone(), key.into_inner().into_owned()), entry);
-        }
-        Ok(())
     }
 }
 
