@@ -33,7 +33,7 @@ pub(super) const GENESIS_SECTIONS: &[Section] = &[
 
 /// Loads and validates a genesis file with `overrides` (`section.key=value`).
 pub fn load_genesis(file: &GenesisFile, overrides: &[String]) -> Result<Genesis, Error> {
-    file.load(overrides, GENESIS_SECTIONS, |_, _| {}, Genesis::validate)
+    file.load(overrides, |_, _| {})
 }
 
 #[cfg(test)]

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use neuroshard_base::validation::ValidationErrors;
-use serde::de::DeserializeOwned;
+use neuroshard_diloco::genesis::Genesis;
+use serde::Deserialize;
 
 use super::document::Document;
-use super::sections::{Section, validate};
+use super::genesis::GENESIS_SECTIONS;
+use super::sections::validate;
 use super::{Error, read};
 
 /// A genesis file, read once and loaded with any number of different overrides.
@@ -41,26 +42,23 @@ impl GenesisFile {
         self
     }
 
-    /// The settings in this file overlaid by `overrides`, or all mistakes at once: those about
-    /// single values, and those that `check` finds. Before validation, `fit` may change the keys
-    /// that are not set.
-    pub(super) fn load<T: DeserializeOwned>(
+    /// The settings in this file overlaid by `overrides`, or all mistakes at once. Before
+    /// validation, `fit` may change the keys that are not set.
+    pub(super) fn load(
         &self,
         overrides: &[String],
-        sections: &[Section],
-        fit: impl Fn(&mut T, &BTreeSet<String>),
-        check: impl Fn(&T) -> Result<(), ValidationErrors>,
-    ) -> Result<T, Error> {
+        fit: impl Fn(&mut Genesis, &BTreeSet<String>),
+    ) -> Result<Genesis, Error> {
         let mut document = Document::with_overrides(&self.name, &self.text, overrides)?;
         for text in &self.defaults {
             document.fill_from(Document::parse("the built-in defaults", text)?, |_| true);
         }
         let mut mistakes = Vec::new();
-        let table = validate(&document, sections, &mut mistakes);
-        let mut settings = T::deserialize(toml::Value::Table(table))
+        let table = validate(&document, GENESIS_SECTIONS, &mut mistakes);
+        let mut settings = Genesis::deserialize(toml::Value::Table(table))
             .map_err(|e| Error::invalid_file(&self.name, e.message().to_owned()))?;
         fit(&mut settings, &document.keys());
-        let errors = check(&settings).err().unwrap_or_default();
+        let errors = settings.validate().err().unwrap_or_default();
         mistakes.extend(errors.iter().map(|e| document.locate(&e.key, e.reason.clone())));
         if mistakes.is_empty() { Ok(settings) } else { Err(Error::Invalid(mistakes)) }
     }

@@ -12,7 +12,6 @@ use neuroshard_train::defaults::OuterLoop;
 use neuroshard_train::train;
 
 use super::defaults::{Context, Federation, derive};
-use super::genesis::GENESIS_SECTIONS;
 use super::genesis_file::GenesisFile;
 use super::{Error, RunConfig};
 
@@ -43,9 +42,7 @@ pub fn load_new_genesis_for(
     overrides: &[String],
     founding: Founding,
 ) -> Result<Genesis, Error> {
-    let complete =
-        |genesis: &mut Genesis, given: &BTreeSet<String>| complete(genesis, given, founding);
-    file.load(overrides, GENESIS_SECTIONS, complete, Genesis::validate)
+    file.load(overrides, |genesis, given| complete(genesis, given, founding))
 }
 
 /// Derives the tables that a genesis file shares with a run, and its rounds.
