@@ -14,8 +14,6 @@ mod privacy;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
-
 pub(crate) use arithmetic::Devices;
 pub(super) use batch::{steps_for_tokens, token_budget};
 pub(crate) use fit::Fit;
@@ -32,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use super::RunConfig;
 
 /// What the defaults depend on, besides the settings.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct Context<'a> {
     pub origin: Origin<'a>,
     pub hardware: Hardware,
@@ -320,11 +318,5 @@ impl ParentRun {
 impl Default for Hardware {
     fn default() -> Self {
         Self { ranks: 1, is_pool: false, devices: Devices::Cpus, gpu_free_bytes: None }
-    }
-}
-
-impl fmt::Debug for Federation<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Federation").field("batches", &self.batches).finish_non_exhaustive()
     }
 }
