@@ -10,6 +10,7 @@ use serde_json::json;
 use super::model_args::describe_source;
 use super::next::next_commands;
 use super::output::{Stdout, printable};
+use super::terminal::count;
 use super::{CommandStatus, Failure};
 use crate::job::{
     ExportAudit, ExportDtype, ExportFormat, ExportSummary, ExportedWeights, Model, TOKENIZER_FILE,
@@ -163,10 +164,8 @@ fn print_summary(
         }
     };
     let parameters = model.dims().parameters();
-    let plural = if files == 1 { "" } else { "s" };
-    out.line(format_args!(
-        "weights     {parameters} parameters in {size} in {files} file{plural}"
-    ))?;
+    let files = count(files as u64, "file");
+    out.line(format_args!("weights     {parameters} parameters in {size} in {files}"))?;
     out.line(format_args!("wrote       {}", path.display()))?;
     match command {
         Some(command) => next_commands(out, &[("try it", command)]),

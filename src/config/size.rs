@@ -64,7 +64,7 @@ pub(crate) fn preset_name(dims: &Dims) -> Option<&'static str> {
     names.find(|name| preset_dims(name).is_some_and(|preset| shape(&preset) == shape(dims)))
 }
 
-fn preset_dims(name: &str) -> Option<Dims> {
+pub(super) fn preset_dims(name: &str) -> Option<Dims> {
     model::Config { preset: Some(name.to_owned()), ..model::Config::default() }.dims().ok()
 }
 

@@ -110,11 +110,3 @@ pub(crate) fn steps_before_receipts(
     };
     Some(format!("{origin}, which these receipts do not prove; its state was {state}"))
 }
-
-/// The number of segments in `receipts`, with its noun.
-pub(crate) fn count_segments(receipts: &SegmentReceiptLog) -> String {
-    match receipts.segments.len() {
-        1 => "1 segment".to_owned(),
-        count => format!("{count} segments"),
-    }
-}

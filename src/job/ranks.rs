@@ -346,8 +346,7 @@ impl Rank {
             );
             return Err(Error::invalid("--ranks", reason));
         }
-        let plural = if threads == 1 { "" } else { "s" };
-        let line = format!("rank {me}: {threads} thread{plural} of one process");
+        let line = format!("rank {me}: {} of one process", count(threads as u64, "thread"));
         Ok(CpuAssignment { line, threads })
     }
 

@@ -25,7 +25,7 @@ use neuroshard_train::train::{
 };
 use neuroshard_train::{collective, parallel, run_audit};
 
-use super::claimed_job::{ClaimedJob, count_segments, steps_before_receipts};
+use super::claimed_job::{ClaimedJob, steps_before_receipts};
 use super::inspect::checkpoints_directory;
 use super::model::StoredModel;
 use super::{
@@ -186,7 +186,7 @@ impl RunAudit {
         let all = receipts.segments.len();
         let path = self.run.receipts();
         let end = receipts.before(all).0;
-        let segments = count_segments(receipts);
+        let segments = neuroshard_page::count(all as u64, "segment");
         report.fact("receipts", format!("{}: {segments} up to step {end}", path.display()));
         if let Some(before) = steps_before_receipts(receipts, self.config.run.parent.as_deref()) {
             report.fact("before", before);

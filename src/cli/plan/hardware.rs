@@ -8,6 +8,7 @@ use neuroshard_train::collective::DeviceTransport;
 use neuroshard_train::parallel::{self, MachineSpeeds, MemoryBudget};
 
 use crate::cli::Failure;
+use crate::cli::terminal::count;
 use crate::cli::values::{parse_size, positive};
 use crate::config::{Devices, Hardware};
 use crate::job::{RunPreview, measure_rank_speed, ranks_on_a_device, select_device, verify_device};
@@ -100,14 +101,11 @@ impl<'a> PlannedMachine<'a> {
     }
 
     pub fn describe(&self) -> String {
-        let Self { ranks, has_gpus, .. } = *self;
-        let kind = if has_gpus { "GPU" } else { "CPU" };
-        let plural = if ranks == 1 { "" } else { "s" };
+        let devices = count(self.ranks as u64, if self.has_gpus { "GPU" } else { "CPU" });
         match &self.kernels {
             Some(kernels) => format!("this one: {}", kernels.describe()),
             None => format!(
-                "{ranks} {kind}{plural} elsewhere; an H200 is assumed where --memory and \
-                 --hardware say nothing"
+                "{devices} elsewhere; an H200 is assumed where --memory and --hardware say nothing"
             ),
         }
     }

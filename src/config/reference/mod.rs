@@ -9,11 +9,12 @@ mod federation;
 mod key;
 
 use key::{Key, described};
-use neuroshard_train::model;
+use neuroshard_page::format_count;
 use neuroshard_train::model::PRESETS;
 use neuroshard_train::train::is_part_of_job;
 
 use super::sections::{RUN_SECTIONS, Section};
+use super::size::preset_dims;
 
 /// The whole reference, in Markdown.
 pub fn reference() -> String {
@@ -112,9 +113,7 @@ fn presets(text: &mut String) {
          parameters |\n|---|--:|--:|--:|--:|--:|--:|--:|--:|\n",
     );
     for preset in PRESETS {
-        let config =
-            model::Config { preset: Some(preset.name.to_owned()), ..model::Config::default() };
-        let Ok(dims) = config.dims() else { continue };
+        let Some(dims) = preset_dims(preset.name) else { continue };
         let extents = [
             dims.width,
             dims.layers,
@@ -126,22 +125,9 @@ fn presets(text: &mut String) {
         ];
         let extents: Vec<_> = extents.iter().map(usize::to_string).collect();
         let name = preset.name;
-        let parameters = grouped(dims.parameters());
+        let parameters = format_count(dims.parameters());
         text.push_str(&format!("| `{name}` | {} | {parameters} |\n", extents.join(" | ")));
     }
-}
-
-/// Formats a number with thousands separators.
-fn grouped(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::new();
-    for (i, digit) in digits.chars().enumerate() {
-        if i > 0 && (digits.len() - i).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
 }
 
 const BEFORE: &str = r#"# Configuration
@@ -325,10 +311,4 @@ mod tests {
         "tiny",
         "avx2",
     ];
-
-    #[test]
-    fn numbers_are_grouped_by_thousands() {
-        let of = [0, 999, 1000, 123_456, 1_234_567].map(grouped);
-        assert_eq!(of, ["0", "999", "1,000", "123,456", "1,234,567"]);
-    }
 }

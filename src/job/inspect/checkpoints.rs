@@ -6,6 +6,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::{ScratchDir, Storage};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Dataset;
+use neuroshard_page::count;
 use neuroshard_train::checkpoint::{self, SavedCheckpoint};
 use neuroshard_train::collective;
 use neuroshard_train::run_audit::Mismatch;
@@ -16,7 +17,7 @@ use super::kind::checkpoints_directory;
 use super::run_status::read_config;
 use super::{Verification, VerifyOutcome};
 use crate::config::RunConfig;
-use crate::job::claimed_job::{ClaimedJob, count_segments, steps_before_receipts};
+use crate::job::claimed_job::{ClaimedJob, steps_before_receipts};
 use crate::job::data::restore_stories;
 use crate::job::{Error, command_line};
 
@@ -188,7 +189,7 @@ fn read_receipts(
     let all = receipts.head.plan.get("train.steps").map_or("?", String::as_str);
     let extent = match segments {
         0 => "no segment is complete yet".to_owned(),
-        _ => format!("{}, steps {first} to {last} of {all}", count_segments(&receipts)),
+        _ => format!("{}, steps {first} to {last} of {all}", count(segments as u64, "segment")),
     };
     found.add(Verified, format!("the receipts are intact: {extent}"));
     if let Some(before) = steps_before_receipts(&receipts, parent) {
