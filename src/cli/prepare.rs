@@ -169,51 +169,30 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 
 /// Shows the progress of a preparation until it is dropped.
 pub struct PrepareDisplay {
-    printer: Arc<Printer>,
-    /// Dropping it ends the thread that prints lines.
+    /// Without a terminal, a thread prints `phase` periodically instead.
+    bar: Option<StatusLine>,
+    phase: Arc<Mutex<Phase>>,
+    /// Dropping it ends that thread.
     _running: mpsc::Sender<()>,
 }
 
+/// The name of a phase, and its bytes done and in all.
+type Phase = (&'static str, Option<(u64, u64)>);
+
 impl PrepareDisplay {
     pub fn start() -> Self {
-        let current = Mutex::new(("starting", None));
-        let printer = Arc::new(Printer {
-            bar: terminal::has_status_line().then(StatusLine::new),
-            begun: Instant::now(),
-            current,
-        });
+        let bar = terminal::has_status_line().then(StatusLine::new);
+        let phase = Arc::new(Mutex::new(("starting", None)));
         let (running, ended) = mpsc::channel();
-        if printer.bar.is_none() {
+        if bar.is_none() {
             // Also while a step reports nothing for minutes.
-            let printer = printer.clone();
-            thread::spawn(move || printer.print_lines(ended));
+            let phase = phase.clone();
+            thread::spawn(move || print_lines(&phase, ended));
         }
-        Self { printer, _running: running }
+        Self { bar, phase, _running: running }
     }
 
     pub fn show(&self, progress: PrepareProgress) {
-        self.printer.show(progress);
-    }
-}
-
-impl Drop for PrepareDisplay {
-    fn drop(&mut self) {
-        if let Some(bar) = &self.printer.bar {
-            bar.clear();
-        }
-    }
-}
-
-/// Shows progress: a bar on a terminal, otherwise periodic lines.
-struct Printer {
-    bar: Option<StatusLine>,
-    begun: Instant,
-    /// The current phase and its progress.
-    current: Mutex<(&'static str, Option<(u64, u64)>)>,
-}
-
-impl Printer {
-    fn show(&self, progress: PrepareProgress) {
         let done = progress.done_bytes;
         let total = progress.total_bytes;
         let current = match progress.stage {
@@ -243,26 +222,27 @@ impl Printer {
                 (what, Some((done, total))) => StatusPart::bytes(what, done, total),
                 (what, None) => vec![StatusPart::new(0, format!("{what} …"))],
             });
-        } else if let Ok(mut shown) = self.current.lock() {
+        } else if let Ok(mut shown) = self.phase.lock() {
             *shown = current;
         }
     }
+}
 
-    /// Prints a line periodically until the sender of `ended` is dropped.
-    fn print_lines(&self, ended: Receiver<()>) {
-        while ended.recv_timeout(TIME_PER_LINE) == Err(RecvTimeoutError::Timeout) {
-            let Ok((name, bytes)) = self.current.lock().map(|current| *current) else { return };
-            let seconds = self.begun.elapsed().as_secs();
-            match bytes {
-                Some((done, total)) => {
-                    let done = megabytes(done);
-                    let total = megabytes(total);
-                    print_to_stderr(format_args!(
-                        "{name}: {done:.1} of {total:.1} MB, {seconds} s since the start\n"
-                    ));
-                }
-                None => print_to_stderr(format_args!("{name}, {seconds} s since the start\n")),
+/// Prints a line periodically until the sender of `ended` is dropped.
+fn print_lines(phase: &Mutex<Phase>, ended: Receiver<()>) {
+    let begun = Instant::now();
+    while ended.recv_timeout(TIME_PER_LINE) == Err(RecvTimeoutError::Timeout) {
+        let Ok((name, bytes)) = phase.lock().map(|current| *current) else { return };
+        let seconds = begun.elapsed().as_secs();
+        match bytes {
+            Some((done, total)) => {
+                let done = megabytes(done);
+                let total = megabytes(total);
+                print_to_stderr(format_args!(
+                    "{name}: {done:.1} of {total:.1} MB, {seconds} s since the start\n"
+                ));
             }
+            None => print_to_stderr(format_args!("{name}, {seconds} s since the start\n")),
         }
     }
 }
