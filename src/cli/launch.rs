@@ -154,7 +154,7 @@ fn slurm_job(args: &Args, workload: &Workload) -> Result<SlurmJob, Failure> {
 }
 
 fn training(args: &Args, run: &RunArgs) -> Result<Workload, Failure> {
-    if run.ranks().is_some() {
+    if run.ranks.is_some() {
         return Err(NO_THREADS.into());
     }
     let job = run.job_config()?;

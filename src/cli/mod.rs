@@ -10,7 +10,6 @@ mod chat;
 mod completions;
 mod dataset_report;
 mod dataset_summary;
-mod device;
 mod doctor;
 mod eval;
 mod events;

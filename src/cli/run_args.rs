@@ -130,11 +130,6 @@ impl RunArgs {
         Ok(config)
     }
 
-    /// The number of ranks that run as threads, if it is given.
-    pub fn ranks(&self) -> Option<usize> {
-        self.ranks
-    }
-
     /// The flags that are given for settings, each with the setting's key.
     fn flags_of_keys(&self) -> Result<Vec<(&'static str, String)>, Failure> {
         let with_key = |(flag, set): (_, String)| (flag, key_of(&set).to_owned());

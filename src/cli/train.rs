@@ -47,12 +47,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     // Even a rank with invalid settings must meet the others; `Job::open` reports the error once.
     let dir = config.run_dir().unwrap_or_else(|_| PathBuf::from("."));
-    ranks::run(args.run.ranks(), &dir, out, |rank, out| {
+    ranks::run(args.run.ranks, &dir, out, |rank, out| {
         let options = JobOptions { rank: rank.clone(), stop: stop.clone(), started: Some(begun) };
         // Downloads and the preparation of data report their own progress.
         let is_silent = config.data.is_empty() && config.from.is_none();
         let opening = (rank.is_rank_zero() && is_silent).then(|| SlowNotice::new(OPENING));
-        let is_first_thread = args.run.ranks().is_none() || rank.is_rank_zero();
+        let is_first_thread = args.run.ranks.is_none() || rank.is_rank_zero();
         let interruptible = is_first_thread.then(|| ExitOnSignal::new(&stop));
         let job = Job::open(&config, options)?;
         drop((opening, interruptible));
@@ -86,7 +86,7 @@ pub fn lead_pool(
     pool: &super::federation::LeaderArgs,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
-    if args.run.ranks().is_some() {
+    if args.run.ranks.is_some() {
         return Err("--ranks: a pool has one rank per machine; omit it".into());
     }
     let stop = &StopSignal::with_signal_handlers()?;

@@ -18,9 +18,9 @@ use serde_json::json;
 
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
-use super::{CommandStatus, Failure, device};
+use super::{CommandStatus, Failure};
 use crate::config::RunConfig;
-use crate::job::{Rank, describe_driver, describe_gpu, plan_without_data};
+use crate::job::{Rank, describe_driver, describe_gpu, open_device, plan_without_data};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -114,7 +114,7 @@ fn components() -> Vec<MachineComponent> {
 
 /// The device that trains by default. An error if it cannot train the smallest preset.
 fn find_device() -> Result<String, Failure> {
-    let kernels = device::open(&backend::Config { self_test: Some(false), ..Default::default() })?;
+    let kernels = open_device(&backend::Config { self_test: Some(false), ..Default::default() })?;
     let job = plan_without_data(&RunConfig::load(None, &[])?)?.job_shape();
     let memory = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
     let (needed, free_bytes) = match kernels.memory() {

@@ -12,9 +12,9 @@ use serde_json::json;
 
 use crate::cli::output::Stdout;
 use crate::cli::settings::split_device_settings;
-use crate::cli::{CommandStatus, Failure, device};
+use crate::cli::{CommandStatus, Failure};
 use crate::config::{GenesisFile, load_genesis};
-use crate::job::prepare_stories;
+use crate::job::{open_device, prepare_stories};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -73,7 +73,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (device, overrides) = split_device_settings(&args.overrides)?;
     let scratch = ScratchDir::create()?;
     let mut runs = args.runs(&overrides, scratch.path())?;
-    let kernels = device::open(&backend::Config { kind: backend::DeviceKind::Cpu, ..device })?;
+    let kernels = open_device(&backend::Config { kind: backend::DeviceKind::Cpu, ..device })?;
     choose_evaluations(&mut runs, args.json);
     let mut failed = 0;
     for scenario in &runs {

@@ -73,8 +73,9 @@ impl<'a> PlannedMachine<'a> {
     pub fn open(
         args: &'a MachineArgs,
         device: &backend::Config,
-        ranks: usize,
+        ranks: Option<usize>,
     ) -> Result<Self, Failure> {
+        let ranks = ranks.unwrap_or(1);
         if !(1..=MAX_RANKS).contains(&ranks) {
             return Err(format!("--ranks {ranks}: not within 1..={MAX_RANKS}").into());
         }

@@ -78,7 +78,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     let preparation = PreparationLevel::Forecast { sequences: args.sequences };
     let inputs = job.find_inputs(preparation)?;
-    let mut machine = args.open_machine(&inputs.config.device)?;
+    let mut machine = PlannedMachine::open(&args.machine, &inputs.config.device, args.run.ranks)?;
     let resolved = inputs.resolve(machine.hardware())?;
     dataset_report::print_warnings(resolved.dataset_reports())?;
     let is_new = resolved.is_new();
@@ -122,7 +122,7 @@ fn run_for_federation(
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
     let (config, forecast) = args.federation.forecast(job)?;
-    let mut machine = args.open_machine(&config.device)?;
+    let mut machine = PlannedMachine::open(&args.machine, &config.device, args.run.ranks)?;
     let preview = RunPreview::from_settings(job, config, machine.hardware(), args.sequences)?;
     let speeds = machine.speeds(&preview)?;
     let planned = PlannedRun::new(preview, false, &machine, speeds, auto)?;
@@ -143,15 +143,6 @@ fn run_for_federation(
         }
     }
     Ok(CommandStatus::Done)
-}
-
-impl Args {
-    fn open_machine(
-        &self,
-        device: &crate::job::DeviceConfig,
-    ) -> Result<PlannedMachine<'_>, Failure> {
-        PlannedMachine::open(&self.machine, device, self.run.ranks().unwrap_or(1))
-    }
 }
 
 impl PlannedRun {
