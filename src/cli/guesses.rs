@@ -184,7 +184,6 @@ const FLAGS: &[(&[&str], &str, &str)] = &[
     ),
     (TRAINING, "--preset", "use --size"),
     (TRAINING, "--output --output-dir --name -o", "use --out DIR"),
-    (TRAINING, "--epochs", "use --tokens or --steps; `plan` tells how many epochs that is"),
     (TRAINING, "--batch-size", "use --batch"),
     (TRAINING, "--learning-rate", "use --lr"),
     (TRAINING, "--receipts", "every run keeps receipts"),
