@@ -23,17 +23,8 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_page::Page;
 use training::TrainingRun;
 
-/// Renders the page for all runs in `paths`, with this `title`.
-pub fn render_html(paths: &[PathBuf], title: &str) -> Result<String, Diagnostic> {
-    Ok(read_page(paths, title)?.render())
-}
-
-/// Renders the loss chart of that page as an SVG file.
-pub fn render_loss_svg(paths: &[PathBuf], title: &str) -> Result<String, Diagnostic> {
-    Ok(read_page(paths, title)?.render_svg())
-}
-
-fn read_page(paths: &[PathBuf], title: &str) -> Result<Page, Diagnostic> {
+/// The page for all runs in `paths`, with this `title`.
+pub fn read_page(paths: &[PathBuf], title: &str) -> Result<Page, Diagnostic> {
     Ok(match &read_runs(paths)?[..] {
         [run] if !run.is_member => page::of_run(run, &RunCondition::read(run), title),
         runs => page::of_comparison(runs, title),

@@ -79,7 +79,7 @@ fn a_continued_run_is_not_credited_with_the_tokens_of_its_parent() {
         format!("{{\"kind\":\"step\",{numbers},\"step_ms\":1000,\"tokens_per_s\":777}}\n")
     };
     fs::write(temp.path().join("metrics.jsonl"), String::from_iter((101..=110).map(step))).unwrap();
-    let page = neuroshard::report::render_html(&[temp.path().to_owned()], "title").unwrap();
+    let page = neuroshard::report::read_page(&[temp.path().to_owned()], "title").unwrap().render();
     assert!(page.contains(">777</td>"), "{page}");
 }
 

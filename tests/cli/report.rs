@@ -41,7 +41,7 @@ fn training(dir: &Path, name: &str, steps: usize) {
 }
 
 fn page(paths: &[PathBuf]) -> String {
-    report::render_html(paths, "title").expect("a page")
+    report::read_page(paths, "title").expect("a page").render()
 }
 
 /// The diagnosis of a 200-step run whose loss, learning rate and `"key":value,` are functions of
@@ -137,7 +137,7 @@ fn training_runs_are_compared() {
 fn losses_can_be_written_as_a_standalone_chart() {
     let dir = tempfile::tempdir().unwrap();
     training(dir.path(), "a", 3000);
-    let svg = report::render_loss_svg(&[dir.path().to_owned()], "a <b>").unwrap();
+    let svg = report::read_page(&[dir.path().to_owned()], "a <b>").unwrap().render_svg();
     assert!(svg.starts_with("<svg xmlns=") && svg.ends_with("</svg>\n"));
     assert!(svg.contains("a &lt;b&gt;") && svg.contains("held-out loss") && svg.len() < 60_000);
 }
@@ -178,7 +178,7 @@ fn file_contents_are_escaped() {
     fs::write(trained.join("metrics.jsonl"), format!("{{\"kind\":{quoted},\"loss\":1}}\n"))
         .unwrap();
     fs::write(trained.join("config.toml"), EVIL).unwrap();
-    let html = report::render_html(&[dir.path().to_owned()], EVIL).unwrap();
+    let html = report::read_page(&[dir.path().to_owned()], EVIL).unwrap().render();
     assert!(
         !html.contains("<script") && !html.contains("<b>&") && !html.contains("alert(1)</script>")
     );
@@ -201,7 +201,7 @@ fn empty_and_incomplete_dirs_are_reported() {
     let html = page(&[at("point", "metrics.jsonl", "{\"kind\":\"step\",\"step\":1,\"loss\":2}\n")]);
     assert!(html.contains("<circle") && !html.contains("NaN"));
     fs::create_dir(dir.path().join("none")).unwrap();
-    let refused = report::render_html(&[dir.path().join("none")], "t").unwrap_err().to_string();
+    let refused = report::read_page(&[dir.path().join("none")], "t").unwrap_err().to_string();
     assert!(refused.contains("has no run"), "{refused}");
 }
 
@@ -363,7 +363,7 @@ fn a_browser_shows_and_refreshes_each_kind_of_page() {
 fn pictures_keep_their_colors_outside_a_browser() {
     let dir = tempfile::tempdir().unwrap();
     training(dir.path(), "run", 3000);
-    let run = report::render_loss_svg(&[dir.path().join("run")], "run").unwrap();
+    let run = report::read_page(&[dir.path().join("run")], "run").unwrap().render_svg();
     fs::write(dir.path().join("run.svg"), run).unwrap();
     fs::write(dir.path().join("member.svg"), page_fixtures::federation(4, 22).render_svg())
         .unwrap();

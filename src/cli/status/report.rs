@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
 use neuroshard_base::shell::quote;
+use neuroshard_page::Page;
 use serde_json::json;
 
 use crate::cli::next::next_commands;
@@ -28,27 +29,24 @@ pub fn write(
         }
     }
     let name = file.display();
-    let title = title(dirs);
     let member_page = match dirs {
         [dir] => federation::status::page(dir, PathKind::detect(dir)?)?,
         _ => None,
     };
-    let text = match file.extension().and_then(|extension| extension.to_str()) {
+    let render = match file.extension().and_then(|extension| extension.to_str()) {
         _ if file.is_dir() => {
             let example = quote(file.join("report.html"));
             return Err(
                 format!("--out: {name} is a directory; name a file, such as {example}").into()
             );
         }
-        Some("html") => match &member_page {
-            Some(page) => page.render(),
-            None => report::render_html(dirs, &title)?,
-        },
-        Some("svg") => match &member_page {
-            Some(page) => page.render_svg(),
-            None => report::render_loss_svg(dirs, &title)?,
-        },
+        Some("html") => Page::render,
+        Some("svg") => Page::render_svg,
         _ => return Err(format!("--out: {name} must end in .html or .svg").into()),
+    };
+    let text = match &member_page {
+        Some(page) => render(page),
+        None => render(&report::read_page(dirs, &title(dirs))?),
     };
     files::replace(file, text.as_bytes())?;
     // A member gets no diagnosis, and may not have logged a round yet.

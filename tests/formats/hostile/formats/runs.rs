@@ -7,7 +7,7 @@ use neuroshard::job::{
     ExportAudit, ExportAuditOptions, ExportFormat, Job, JobConfig, JobOptions, Model, RunAudit,
     RunAuditOptions, Segments,
 };
-use neuroshard::report::{diagnose, render_html};
+use neuroshard::report::{diagnose, read_page};
 use neuroshard_train::train::{
     SegmentReceipt, SegmentReceiptHead, SegmentReceiptLog, hash_settings,
 };
@@ -16,7 +16,7 @@ use super::{Outcome, dir_of, ensure};
 
 pub fn report(path: &Path) -> Outcome {
     let runs = [dir_of(path).to_owned()];
-    render_html(&runs, "run")?;
+    read_page(&runs, "run")?.render();
     Ok(diagnose(&runs).map(drop)?)
 }
 
