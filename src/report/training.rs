@@ -16,7 +16,7 @@ use super::steps::{Curves, Steps};
 use super::{diagnosis, difference};
 
 /// A run directory.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct TrainingRun {
     pub dir: PathBuf,
     /// Its name on the page.
@@ -39,17 +39,7 @@ pub(super) struct TrainingRun {
 impl TrainingRun {
     /// A run whose settings have not been read yet; `name` is its display name.
     pub fn new(dir: &Path, name: String, steps: Steps) -> Self {
-        Self {
-            dir: dir.to_owned(),
-            name,
-            steps,
-            device: String::new(),
-            is_member: false,
-            file: String::new(),
-            text: None,
-            settings: FlatSettings::new(),
-            settings_problem: None,
-        }
+        Self { dir: dir.to_owned(), name, steps, ..Self::default() }
     }
 
     /// Reads the whole directory.
