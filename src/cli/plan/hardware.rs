@@ -8,6 +8,7 @@ use neuroshard_train::collective::DeviceTransport;
 use neuroshard_train::parallel::{self, MachineSpeeds, MemoryBudget};
 
 use crate::cli::Failure;
+use crate::cli::terminal::count;
 use crate::cli::values::{parse_size, positive};
 use crate::config::{Devices, Hardware};
 use crate::job::{RunPreview, measure_rank_speed, ranks_on_a_device, select_device, verify_device};
@@ -72,8 +73,9 @@ impl<'a> PlannedMachine<'a> {
     pub fn open(
         args: &'a MachineArgs,
         device: &backend::Config,
-        ranks: usize,
+        ranks: Option<usize>,
     ) -> Result<Self, Failure> {
+        let ranks = ranks.unwrap_or(1);
         if !(1..=MAX_RANKS).contains(&ranks) {
             return Err(format!("--ranks {ranks}: not within 1..={MAX_RANKS}").into());
         }
@@ -100,14 +102,11 @@ impl<'a> PlannedMachine<'a> {
     }
 
     pub fn describe(&self) -> String {
-        let Self { ranks, has_gpus, .. } = *self;
-        let kind = if has_gpus { "GPU" } else { "CPU" };
-        let plural = if ranks == 1 { "" } else { "s" };
+        let devices = count(self.ranks as u64, if self.has_gpus { "GPU" } else { "CPU" });
         match &self.kernels {
             Some(kernels) => format!("this one: {}", kernels.describe()),
             None => format!(
-                "{ranks} {kind}{plural} elsewhere; an H200 is assumed where --memory and \
-                 --hardware say nothing"
+                "{devices} elsewhere; an H200 is assumed where --memory and --hardware say nothing"
             ),
         }
     }
