@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::event::Notice;
 use neuroshard_base::files;
-
-use super::event::DemoEvent;
+use neuroshard_base::units::format_bytes;
 
 /// Watches the free space on the disk of the demo's directory.
 pub struct DiskWatch {
@@ -19,10 +19,14 @@ impl DiskWatch {
     }
 
     /// Says why the demo must stop, if it must.
-    pub fn find_shortage(&self) -> Option<DemoEvent> {
+    pub fn find_shortage(&self) -> Option<Notice> {
         let free_bytes = files::free_bytes(&self.dir).ok()?;
-        (free_bytes < self.reserve_bytes)
-            .then(|| DemoEvent::DiskShortage { dir: self.dir.clone(), free_bytes })
+        let text = format!(
+            "stopping: the disk of {} has lost half of its free space, and {} are left",
+            self.dir.display(),
+            format_bytes(free_bytes)
+        );
+        (free_bytes < self.reserve_bytes).then(|| Notice::warning(text))
     }
 }
 
@@ -36,6 +40,6 @@ mod tests {
         let watch = DiskWatch::new(temp.path());
         assert!(watch.find_shortage().is_none());
         let watch = DiskWatch { reserve_bytes: 4 * watch.reserve_bytes, ..watch };
-        assert!(matches!(watch.find_shortage(), Some(DemoEvent::DiskShortage { .. })));
+        assert!(watch.find_shortage().is_some());
     }
 }

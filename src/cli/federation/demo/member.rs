@@ -8,11 +8,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::event::Notice;
 use neuroshard_diloco::genesis::GenesisMember;
 use neuroshard_node::node::{NodePhase, NodeStatus};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::event::DemoEvent;
 use crate::cli::events::report;
 use crate::cli::{Failure, STOPPED};
 
@@ -83,7 +83,7 @@ impl LocalMember {
             match (process.restart_at, process.child.try_wait()?) {
                 (Some(at), _) if at <= Instant::now() => {
                     *process = Process::start(process.log.clone(), process.arguments.clone())?;
-                    report(&DemoEvent::ProcessRestarted { process: format!("{name}'s {role}") });
+                    report(&Notice::success(format!("{name}'s {role} is restarted")));
                 }
                 (None, Some(_)) if shows(&|node| node.is_removed(self.id)) => {}
                 // A trainer exits normally at the end of the run, a node after SIGTERM.
@@ -93,7 +93,8 @@ impl LocalMember {
                         return Err(format!("{name}'s {role} failed ({status}); {why}").into());
                     }
                     process.restart_at = Some(Instant::now() + RESTART_DELAY);
-                    report(&DemoEvent::ProcessLost { process: format!("{name}'s {role}"), status });
+                    let text = format!("{name}'s {role} has ended ({status}); the others carry on");
+                    report(&Notice::warning(text));
                 }
                 (None, Some(_)) if shows(&has_work) => {
                     *process = Process::start(process.log.clone(), process.arguments.clone())?;

@@ -2,7 +2,6 @@
 
 mod arguments;
 mod disk;
-mod event;
 mod member;
 mod operators;
 mod outcome;
@@ -17,15 +16,16 @@ use std::time::{Duration, Instant};
 
 pub use arguments::Args;
 use disk::DiskWatch;
-use event::DemoEvent;
 use member::LocalMember;
+use neuroshard_base::event::Notice;
+use neuroshard_base::units::format_duration;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::node::{NodePhase, NodeStatus, Standing, unix_time};
 use neuroshard_train::train::StopSignal;
 use operators::Operators;
 use outcome::Outcome;
-use schedule::DemoSchedule;
+use schedule::{DemoSchedule, PATIENCE};
 use view::DemoView;
 use volunteers::Volunteers;
 
@@ -179,7 +179,9 @@ impl Demo {
         }
         let is_overdue = self.schedule.is_overdue(Instant::now());
         if is_overdue && !self.schedule.is_timed() {
-            report(&DemoEvent::Stuck);
+            let time = format_duration(PATIENCE.as_secs_f64());
+            let text = format!("stopping: the demo has come no closer to its end for {time}");
+            report(&Notice::warning(text));
         }
         is_overdue
     }

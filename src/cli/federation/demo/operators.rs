@@ -4,13 +4,14 @@
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::event::Notice;
+use neuroshard_base::shell::quote;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
 use neuroshard_node::node::{NodeStatus, Standing};
 use neuroshard_protocol::Offence;
 use neuroshard_train::train::StopSignal;
 
-use super::event::DemoEvent;
 use super::member::LocalMember;
 use crate::cli::Failure;
 use crate::cli::events::report;
@@ -76,13 +77,15 @@ impl Operators {
         }
         let changes = match self.cheaters.iter().find(|key| has_timed_out(status, key)) {
             Some(staller) => {
-                report(&DemoEvent::VotingForRemoval { staller: status.name(staller) });
+                let flags = format!("--remove {}", quote(status.name(staller)));
+                announce_vote("a timeout proves nothing, so people decide", &flags);
                 Changes { remove: vec![staller.to_string()], ..Changes::default() }
             }
             None => {
                 let Some(round) = self.find_rollback(status)? else { return Ok(()) };
                 let cheaters = join_names(self.to_undo.iter().map(|key| status.name(key)));
-                report(&DemoEvent::VotingForRollback { cheaters, round });
+                let why = format!("the work of {cheaters} is still in the model");
+                announce_vote(&why, &format!("--rollback {round}"));
                 Changes { rollback: Some(round), ..Changes::default() }
             }
         };
@@ -117,6 +120,12 @@ impl Operators {
     }
 }
 
+/// Says `why` the demo votes, and the `flags` with which people would.
+fn announce_vote(why: &str, flags: &str) {
+    let how = format!("the demo runs `federation propose {flags}` for each honest member");
+    report(&Notice::info(why).detail(how));
+}
+
 /// Has the members back an amendment. Returns whether it was accepted.
 pub fn vote<'a>(
     members: impl Iterator<Item = &'a LocalMember>,
@@ -129,8 +138,7 @@ pub fn vote<'a>(
             Ok(outcome) if outcome.is_accepted() => return true,
             Ok(_) => {}
             Err(error) => {
-                let cause = error.to_string();
-                report(&DemoEvent::VoteFailed { member: member.name.clone(), cause });
+                report(&Notice::warning(format!("{} could not vote: {error}", member.name)));
             }
         }
     }

@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::event::Notice;
+use neuroshard_base::shell::quote;
 use neuroshard_node::node::NodeStatus;
 use neuroshard_protocol::Amount;
 use neuroshard_train::train::StopSignal;
 use rustix::process::Signal;
 use serde::Serialize;
 
-use super::event::DemoEvent;
 use super::member::{LocalMember, Process};
 use super::operators::vote;
 use crate::cli::Failure;
@@ -98,7 +99,7 @@ impl Volunteers {
             let was_online = std::mem::replace(&mut volunteer.is_online, is_online);
             if let Some(ended) = volunteer.process.take_if(|it| was_online && !it.is_running()) {
                 let last_words = ended.last_lines(1).join("\n");
-                report(&DemoEvent::VolunteerEnded { name: volunteer.name.clone(), last_words });
+                report(&Notice::warning(format!("{} has ended: {last_words}", volunteer.name)));
             }
             match (was_online, is_online, &mut volunteer.process) {
                 (false, true, _) => volunteer.start()?,
@@ -126,13 +127,12 @@ impl Volunteers {
             let code = if volunteer.has_personal_code { &volunteer.name } else { PUBLIC_CODE };
             volunteer.address = self.host.join_address(code)?;
         }
-        report(&DemoEvent::PlacesOpened {
-            host: name.clone(),
-            places,
-            volunteers: self.all.len(),
-            cheaters,
-            address: self.host.join_address(PUBLIC_CODE)?,
-        });
+        let count = self.all.len();
+        let text = format!(
+            "{name} has {places} places for {count} volunteers, of which {cheaters} will cheat"
+        );
+        let join = format!("neuroshard join {}", quote(self.host.join_address(PUBLIC_CODE)?));
+        report(&Notice::info(text).suggest("to join them", join));
         Ok(())
     }
 
