@@ -222,7 +222,7 @@ fn member_job(args: &Args, start: &ArgMatches) -> Result<Workload, Failure> {
         return Err("--array starts several runs, so it goes only with `train`".into());
     }
     let dir = PathBuf::from(values("dir").pop().unwrap_or_else(|| "member".into()));
-    let config = super::member_config(&dir, None, &values("overrides"))?;
+    let config = super::member_config(&dir, &values("overrides"))?;
     check_member(args, &config)?;
     let command = args.command.clone();
     Ok(Workload { name, dir, is_member: true, command, config, job_array: None })

@@ -7,11 +7,7 @@ use neuroshard_base::crypto::{KEY_FILE, PeerId, SigningKey};
 use super::Failure;
 use crate::config::RunConfig;
 
-pub fn member_config(
-    _dir: &Path,
-    _file: Option<&Path>,
-    _overrides: &[String],
-) -> Result<RunConfig, Failure> {
+pub fn member_config(_dir: &Path, _overrides: &[String]) -> Result<RunConfig, Failure> {
     Err("this program was built without the feature `federation`".into())
 }
 

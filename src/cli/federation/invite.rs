@@ -107,7 +107,7 @@ fn invite_member(
         let lines = change_lines(change, "once the invitee has joined");
         print_to_stderr(printable(&lines.join("\n")) + "\n");
     }
-    args.consent.confirm(change.as_ref())?;
+    args.consent.confirm(change.as_ref(), &[])?;
     let invitation = dir.invite(&config)?;
     if let Err(error) = make_stdout_private() {
         tracing::warn!("other users may be able to read the invitation: {error}");

@@ -229,7 +229,7 @@ pub fn cast(
 ) -> Result<VoteOutcome, Failure> {
     // The vote is cast even if nobody reads the output.
     _ = print_amendment(&ballot.id, &ballot.changes, ballot.tolerance.as_ref(), out);
-    consent.confirm_with_risks(ballot.tolerance.as_ref(), risks)?;
+    consent.confirm(ballot.tolerance.as_ref(), risks)?;
     let outcome = ballot.cast()?;
     if let Some(height) = outcome.height {
         print_committed(height, out)?;

@@ -16,19 +16,11 @@ pub struct ConsentArgs {
 }
 
 impl ConsentArgs {
-    /// Fails if `change` is for the worse, unless the operator accepts that.
-    pub fn confirm(&self, change: Option<&ToleranceChange>) -> Result<(), Failure> {
-        self.confirm_with_risks(change, &[])
-    }
-
-    /// Like [`Self::confirm`], but also asks if the amendment has [`risks`][risks].
+    /// Fails if `change` is for the worse or the amendment has [`risks`][risks], unless the
+    /// operator accepts that.
     ///
     /// [risks]: crate::job::federation::Ballot::risks
-    pub fn confirm_with_risks(
-        &self,
-        change: Option<&ToleranceChange>,
-        risks: &[&str],
-    ) -> Result<(), Failure> {
+    pub fn confirm(&self, change: Option<&ToleranceChange>, risks: &[&str]) -> Result<(), Failure> {
         let mut reasons = Vec::new();
         if !risks.is_empty() {
             reasons.push(format!("this amendment {}", risks.join(" and ")));

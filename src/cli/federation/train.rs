@@ -228,16 +228,9 @@ pub fn print_stop(dir: &NodeDir, reasons: StopReasons, start: String, out: &mut 
 }
 
 /// The settings with which a trainer would start for the node in `dir`.
-pub fn member_config(
-    dir: &Path,
-    file: Option<&Path>,
-    overrides: &[String],
-) -> Result<RunConfig, Failure> {
-    let config = TrainerConfig {
-        file: file.map(Path::to_owned),
-        overrides: overrides.to_vec(),
-        ..TrainerConfig::new(&NodeDir::new(dir))
-    };
+pub fn member_config(dir: &Path, overrides: &[String]) -> Result<RunConfig, Failure> {
+    let dir = NodeDir::new(dir);
+    let config = TrainerConfig { overrides: overrides.to_vec(), ..TrainerConfig::new(&dir) };
     Ok(config.checked_settings()?)
 }
 
