@@ -1,21 +1,25 @@
 //! `neuroshard plan --members`: the traffic and storage of federations of different sizes.
 
+use std::path::Path;
+
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::aggregate::MAX_PEERS;
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast, UpdateFormat};
 use neuroshard_diloco::history::frozen_file_bytes;
 use neuroshard_protocol::{Rules, StorageBounds};
+use neuroshard_train::train::Run;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::cli::settings::split_device_settings;
+use crate::cli::terminal::count;
 use crate::cli::values::positive;
 use crate::config::RunConfig;
 use crate::job::JobConfig;
-use crate::job::federation::preview_genesis;
+use crate::job::federation::{federation_settings, preview_genesis};
 
 /// The flags of `plan` that ask about a federation.
 #[derive(Debug, clap::Args)]
@@ -51,18 +55,12 @@ impl ForecastArgs {
     pub fn forecast(&self, job: &JobConfig) -> Result<(RunConfig, FederationForecast), Failure> {
         let (device, overrides) = split_device_settings(&job.overrides)?;
         let genesis = preview_genesis(&JobConfig { overrides, ..job.clone() })?;
-        let Genesis { model, data, numerics, parallel, train, optim, privacy, .. } =
-            genesis.clone();
         let config = RunConfig {
-            model: model.with_all_keys(),
-            data,
-            numerics,
+            run: Run::default(),
+            model: genesis.model.clone().with_all_keys(),
             device,
-            parallel,
-            train,
-            optim,
-            privacy,
-            ..RunConfig::default()
+            privacy: genesis.privacy,
+            ..federation_settings(&genesis, Path::new("federation"))
         };
         let members = if self.members.is_empty() { &USUAL_MEMBERS[..] } else { &self.members };
         let mbit = if self.mbit.is_empty() { USUAL_MBIT.to_vec() } else { self.mbit.clone() };
@@ -187,11 +185,10 @@ fn print_audits(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         return out.line("audits      none");
     }
     out.line(format_args!(
-        "audits      replays add {:.1}% to the compute of {} span{}; a member's audit rate falls \
-         from {:.1}% to {percent}%",
+        "audits      replays add {:.1}% to the compute of {}; a member's audit rate falls from \
+         {:.1}% to {percent}%",
         100.0 * genesis.audit_overhead(),
-        genesis.spans(),
-        if genesis.spans() == 1 { "" } else { "s" },
+        count(genesis.spans(), "span"),
         100.0 * genesis.audit_rate(0)
     ))
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
+use neuroshard_page::count;
 use neuroshard_protocol::{Amendment, Charter, FaultMargin, Ledger, Member, RulesError, Seat};
 
 use crate::job::Error;
@@ -82,10 +83,8 @@ impl ToleratedFaults {
         if *members == 0 {
             return format!("no member is a {role}, so they halt");
         }
-        let plural = if *members == 1 { "" } else { "s" };
-        let mut text = format!(
-            "of {members} {role}{plural}, {offline} may be offline and {byzantine} may cheat"
-        );
+        let members = count(*members as u64, role);
+        let mut text = format!("of {members}, {offline} may be offline and {byzantine} may cheat");
         if !essential.is_empty() {
             text.push_str(&format!("; they halt if {} is offline", essential.join(" or ")));
         }

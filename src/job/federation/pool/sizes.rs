@@ -4,6 +4,7 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::units::format_si;
 use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
 use neuroshard_node::pool::{Candidate, NETWORK_BYTES};
+use neuroshard_page::count;
 use neuroshard_train::parallel::{HostState, JobShape, MachineProfile, Pipeline};
 
 /// The job at each size that the model may have, from the initial one on.
@@ -119,13 +120,9 @@ pub(super) fn describe(status: &PoolStatus) -> String {
         None => "more memory on these machines, especially on the leader".to_owned(),
     };
     if let (None, Some(next)) = (status.largest_parameters, &status.next) {
-        let count = status.machines.len();
+        let machines = count(status.machines.len() as u64, "machine");
         let model = model(status.parameters);
-        let machines = if count == 1 { "machine" } else { "machines" };
-        return format!(
-            "waiting: {model} do not fit on {count} {machines}; they need {}",
-            missing(next)
-        );
+        return format!("waiting: {model} do not fit on {machines}; they need {}", missing(next));
     }
     let machine = |PoolMachine { name, layers, .. }: &PoolMachine| match layers.len() {
         0 => format!("{name} is spare"),
