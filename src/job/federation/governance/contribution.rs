@@ -147,12 +147,7 @@ impl MixtureFiles<'_> {
             federation.data_bundle.ok_or(FederationError::NoSharedDataset)?;
             // The node has these without having checked them as datasets.
             if [federation.initial_weights, federation.model_files].contains(&Some(bundle)) {
-                let reason = "the proposal names the initial model as a dataset".to_owned();
-                return Err(Diagnostic::new(format!(
-                    "this member cannot use dataset {:.16}: {reason}",
-                    bundle.hash.to_string()
-                ))
-                .into());
+                return Err(unusable(bundle, "the proposal names the initial model as a dataset"));
             }
             self.fetch(bundle)?;
         }
@@ -170,11 +165,7 @@ impl MixtureFiles<'_> {
         while !history.has_bundle(bundle) {
             let state = history.bundle_state(bundle);
             if let BundleState::Failed(reason) = state {
-                return Err(Diagnostic::new(format!(
-                    "this member cannot use dataset {:.16}: {reason}",
-                    bundle.hash.to_string()
-                ))
-                .into());
+                return Err(unusable(bundle, &reason));
             }
             if self.stop.is_requested() {
                 return Err(FederationError::Stopped.into());
@@ -192,6 +183,11 @@ impl MixtureFiles<'_> {
         (self.observer)(DatasetEvent::Fetched(bundle.hash, &history.bundle_dir(bundle)));
         Ok(())
     }
+}
+
+fn unusable(dataset: BlobRef, reason: &str) -> Error {
+    let hash = dataset.hash.to_string();
+    Diagnostic::new(format!("this member cannot use dataset {hash:.16}: {reason}")).into()
 }
 
 const POLL_PERIOD: Duration = Duration::from_millis(100);

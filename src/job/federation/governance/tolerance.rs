@@ -1,14 +1,9 @@
 //! The faults that a federation survives, with the names of its members.
 
-use std::path::Path;
-
 use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_page::count;
 use neuroshard_protocol::{Amendment, Charter, FaultMargin, Ledger, Member, RulesError, Seat};
-
-use crate::job::Error;
-use crate::job::federation::node_dir::read_genesis;
 
 /// How many members may fail, whichever they are.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,13 +40,6 @@ pub struct ToleranceChange {
 
 impl FaultTolerance {
     /// The tolerance of the founders in a genesis file.
-    ///
-    /// # Errors
-    /// [`Error::Config`] if the file cannot be read, or is invalid.
-    pub fn of_genesis_file(path: &Path) -> Result<Self, Error> {
-        Ok(Self::of_genesis(&read_genesis(path)?))
-    }
-
     pub(crate) fn of_genesis(genesis: &Genesis) -> Self {
         Self::new(&genesis.first_charter(), &|member| genesis.member_name(&member.key))
     }
@@ -104,20 +92,12 @@ impl ToleranceChange {
         let after = ledger.charter_after(amendment)?;
         let is_affected = before.members != after.members
             || before.byzantine_fraction != after.byzantine_fraction;
-        Ok(is_affected.then(|| Self::between(before, &after, name)))
-    }
-
-    pub(super) fn between(
-        before: &Charter,
-        after: &Charter,
-        name: &dyn Fn(&PeerId) -> String,
-    ) -> Self {
         // A replaced key has no name yet.
         let name = |member: &Member| name(&before.members.get(member.seat).unwrap_or(member).key);
-        Self {
+        Ok(is_affected.then(|| Self {
             before: FaultTolerance::new(before, &name),
-            after: FaultTolerance::new(after, &name),
+            after: FaultTolerance::new(&after, &name),
             is_worse: after.tolerance().is_worse_than(&before.tolerance()),
-        }
+        }))
     }
 }
