@@ -8,7 +8,7 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::diagnostic::{Blame, Diagnostic};
 use neuroshard_base::units::format_duration;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole};
-use neuroshard_node::node::{self, NodeStatus, unix_time};
+use neuroshard_node::node::{self, NodeStatus};
 use neuroshard_train::train::StopSignal;
 
 use crate::job::federation::error::FederationError;
@@ -158,7 +158,7 @@ fn keep_working<E: From<Error> + Into<Diagnostic>>(
     let mut trainer = RetryPause::new();
     let mut auditor = RetryPause::new();
     while !stop.is_requested() {
-        let status = dir.status().ok().filter(|status| status.is_alive(unix_time()));
+        let status = dir.live_status();
         // After a failure, the operator may have started a trainer elsewhere.
         let is_replaced = |status: &NodeStatus| status.has_trainer && !trainer.length.is_zero();
         let status = status.filter(|status| status.needs_trainer() && !is_replaced(status));
@@ -225,37 +225,6 @@ fn retry_notice(role: TrainerRole, pause: Duration) -> String {
     };
     let pause = format_duration(pause.as_secs_f64());
     format!("the {part} has failed and is tried again in {pause}; the node keeps running")
-}
-
-/// Calls `train`, and again whenever a finished trainer is needed: a challenge can come after the
-/// last round, and an amendment can lengthen the run.
-pub(super) fn keep_training<E>(
-    dir: &NodeDir,
-    stop: &StopSignal,
-    mut train: impl FnMut(&StopSignal) -> Result<MemberEnding, E>,
-) -> Result<MemberEnding, E> {
-    loop {
-        let ending = train(stop)?;
-        if ending != MemberEnding::Finished {
-            return Ok(ending);
-        }
-        // The status may still show the work that has just been done.
-        sleep(STATUS_PERIOD, stop);
-        if !wait_for_work(dir, stop) {
-            return Ok(ending);
-        }
-    }
-}
-
-/// Waits until the node in `dir` needs a trainer. Returns `false` after a stop request.
-fn wait_for_work(dir: &NodeDir, stop: &StopSignal) -> bool {
-    while !stop.is_requested() {
-        if dir.status().is_ok_and(|status| status.is_alive(unix_time()) && status.needs_trainer()) {
-            return true;
-        }
-        sleep(STATUS_PERIOD, stop);
-    }
-    false
 }
 
 /// Returns early after a stop request.

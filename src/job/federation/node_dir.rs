@@ -70,6 +70,11 @@ impl NodeDir {
             .into())
     }
 
+    /// The node's status, if the node is running.
+    pub(super) fn live_status(&self) -> Option<NodeStatus> {
+        NodeStatus::read(&self.path).filter(|status| status.is_alive(node::unix_time()))
+    }
+
     /// Writes the federation's current model to the directory `run`, which
     /// [`Model::open`](crate::job::Model::open) reads. Returns how many rounds the model includes.
     ///

@@ -9,7 +9,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_data::{self as data, Manifest, Options, PrepareProgress, Report};
 use neuroshard_diloco::history::BundleState;
-use neuroshard_node::node::{self, NodeStatus, unix_time};
+use neuroshard_node::node;
 use neuroshard_protocol::{BlobRef, DataSource, Seat};
 use neuroshard_train::train::StopSignal;
 
@@ -171,8 +171,7 @@ impl MixtureFiles<'_> {
                 return Err(FederationError::Stopped.into());
             }
             if reported.elapsed() >= PROGRESS_INTERVAL {
-                let status = NodeStatus::read(self.dir.path());
-                if !status.is_some_and(|status| status.is_alive(unix_time())) {
+                if self.dir.live_status().is_none() {
                     return Err(node::Error::NotRunning.into());
                 }
                 (self.observer)(DatasetEvent::FetchProgress(&state.to_string()));

@@ -161,7 +161,7 @@ impl VolunteerDir {
 
     /// Whether its node is running, and so has the current ledger.
     pub fn is_seated(&self) -> bool {
-        self.node.status().is_ok_and(|status| status.is_alive(node::unix_time()))
+        self.node.live_status().is_some()
     }
 
     /// The address and the limits with which it last ran.

@@ -23,7 +23,7 @@ use super::{Activity, Backoff, Volunteer, VolunteerConfig};
 use crate::job::federation::agreed::node_history;
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::Ballot;
-use crate::job::federation::member::keep_training;
+use crate::job::federation::member::sleep;
 use crate::job::federation::node::{Dashboard, Node, NodeConfig, NodeNetwork};
 use crate::job::federation::trainer::{FederatedTrainer, IdleLimit, TrainerConfig};
 use crate::job::{Error, JobOptions};
@@ -73,7 +73,7 @@ impl Volunteer<'_> {
         // The node outlasts a stop request, to send the request to leave.
         let node = Node::start(&node_config, &StopSignal::new(), |_| ())?;
         let worked = node.supervise(
-            |stop| keep_training(node.dir(), stop, |stop| train(config, run, stop)),
+            |stop| keep_training(config, run, stop),
             |is_running| self.watch(run, is_running),
         );
         if node.is_running() && !matches!(worked, Ok(MemberEnding::NoMember)) {
@@ -226,6 +226,29 @@ fn own_memory_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let kib: u64 = status.split_once("RssAnon:")?.1.split_whitespace().next()?.parse().ok()?;
     kib.checked_mul(1024)
+}
+
+/// Trains, and again whenever a finished trainer is needed: an amendment can lengthen the run.
+fn keep_training(
+    config: &VolunteerConfig,
+    run: &Run,
+    stop: &StopSignal,
+) -> Result<MemberEnding, Error> {
+    let has_work = || config.dir.node().live_status().is_some_and(|status| status.needs_trainer());
+    loop {
+        let ending = train(config, run, stop)?;
+        if ending != MemberEnding::Finished {
+            return Ok(ending);
+        }
+        // The status may still show the work that has just been done.
+        sleep(POLL_PERIOD, stop);
+        while !stop.is_requested() && !has_work() {
+            sleep(POLL_PERIOD, stop);
+        }
+        if stop.is_requested() {
+            return Ok(ending);
+        }
+    }
 }
 
 fn train(config: &VolunteerConfig, run: &Run, stop: &StopSignal) -> Result<MemberEnding, Error> {
