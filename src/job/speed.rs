@@ -12,7 +12,7 @@ use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::bench::{Ceilings, Effort};
 use neuroshard_train::parallel::{Mesh, StageCosts};
 use neuroshard_train::train::{Numerics, Plan, PlanSections, PrivacyConfig, StopReasons, Trainer};
-use neuroshard_train::{collective, model, optim, parallel, train};
+use neuroshard_train::{model, optim, parallel, train};
 
 use super::Error;
 
@@ -59,7 +59,8 @@ fn measure_steps(kernels: &Arc<dyn Kernels>, numerics: &Numerics) -> Result<f64,
     let most = STEP_S * peak.map_err(train::Error::from)?;
     let mut chosen = None;
     for (preset, batch_sequences) in SHAPES {
-        let plan = plan(preset, batch_sequences, numerics)?;
+        let model = model::Config { preset: Some(preset.to_owned()), ..Default::default() };
+        let plan = trial_plan(&train::Run::default(), &model, numerics, 256, batch_sequences)?;
         let flops =
             StageCosts::from_job_shape(&plan.job_shape()).stage(0, 1, plan.dims.layers) as f64;
         let flops = flops * plan.tokens_per_step as f64;
@@ -68,33 +69,49 @@ fn measure_steps(kernels: &Arc<dyn Kernels>, numerics: &Numerics) -> Result<f64,
         }
     }
     let Some((plan, flops)) = chosen else { unreachable!("the first shape is always taken") };
-    let mesh = Mesh::new(collective::single_rank(), 1, 1)?;
-    let mut trainer = Trainer::new(kernels.clone(), &plan, &mesh, 0..plan.dims.layers)?;
+    let (_, step_s) = time_steps(kernels, &plan, 3)?;
+    Ok(flops / step_s)
+}
+
+/// Trains on fixed tokens. Returns the trainer, and the seconds of its fastest step.
+pub(super) fn time_steps(
+    kernels: &Arc<dyn Kernels>,
+    plan: &Plan,
+    steps: usize,
+) -> Result<(Trainer, f64), Error> {
+    let mesh = Mesh::single(plan.parallel.shards);
+    let mut trainer = Trainer::new(kernels.clone(), plan, &mesh, 0..plan.dims.layers)?;
     let vocab = plan.dims.vocab;
     let tokens: Vec<u32> =
         (0..plan.tokens_per_step as usize).map(|i| (i * 7919 % vocab) as u32).collect();
     let batch = Batch { inputs: tokens.clone(), targets: tokens };
     let mut fastest = f64::INFINITY;
     // The first step also touches the memory for the first time.
-    for _ in 0..3 {
+    for _ in 0..steps {
         let start = Instant::now();
         trainer.step(&batch, StopReasons::NONE)?;
         kernels.synchronize().map_err(train::Error::from)?;
         fastest = fastest.min(start.elapsed().as_secs_f64());
     }
-    Ok(flops / fastest)
+    Ok((trainer, fastest))
 }
 
-/// A run with one micro-batch in each step.
-fn plan(preset: &str, batch_sequences: usize, numerics: &Numerics) -> Result<Plan, Error> {
+/// A run without data, with one micro-batch in each step.
+pub(super) fn trial_plan(
+    run: &train::Run,
+    model: &model::Config,
+    numerics: &Numerics,
+    seq_len: usize,
+    batch_sequences: usize,
+) -> Result<Plan, Error> {
     let sections = PlanSections {
-        run: &train::Run::default(),
-        model: &model::Config { preset: Some(preset.to_owned()), ..Default::default() },
+        run,
+        model,
         data: &data::Config::default(),
         numerics,
         parallel: &parallel::Config { shards: 1, ..Default::default() },
         train: &train::Config {
-            seq_len: 256,
+            seq_len,
             batch_sequences,
             micro_batch_sequences: batch_sequences,
             ..Default::default()

@@ -2,20 +2,19 @@
 
 use std::sync::Arc;
 
-use neuroshard_base::crypto::{Domain, Hash, Hasher, random_bytes};
+use neuroshard_base::crypto::{Hash, random_bytes};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_data::Batch;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_node::pool::{self, KnownAnswer, ProbeFn};
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{
-    Numerics, Plan, PlanSections, PrivacyConfig, Profile, StopReasons, Trainer,
-};
-use neuroshard_train::{collective, model, optim, parallel, train};
+use neuroshard_train::train::{Numerics, Plan, Profile, StopReasons, Trainer};
+use neuroshard_train::{collective, model, train};
 
 use crate::job::Error;
 use crate::job::federation::error::FederationError;
+use crate::job::speed::trial_plan;
 
 /// Draws a seed, and computes its answer both with the leader's `kernels` and with the portable
 /// CPU kernels, so that a faulty leader does not condemn the others.
@@ -60,31 +59,18 @@ fn train_step(kernels: &Arc<dyn Kernels>, seed: u32) -> Result<Option<Hash>, Err
 }
 
 fn plan(seed: u32) -> Result<Plan, Error> {
-    let sections = PlanSections {
-        run: &train::Run { seed: seed.into(), ..Default::default() },
-        model: &model::Config {
-            layers: Some(1),
-            width: Some(64),
-            heads: Some(1),
-            kv_heads: Some(1),
-            head_dim: Some(64),
-            ffn: Some(64),
-            vocab: Some(VOCAB),
-            ..Default::default()
-        },
-        data: &neuroshard_data::Config::default(),
-        numerics: &Numerics { profile: Profile::Grid },
-        parallel: &parallel::Config { shards: 1, ..Default::default() },
-        train: &train::Config {
-            seq_len: TOKENS,
-            batch_sequences: 1,
-            micro_batch_sequences: 1,
-            ..Default::default()
-        },
-        optim: &optim::Config::default(),
-        privacy: &PrivacyConfig::OFF,
+    let run = train::Run { seed: seed.into(), ..Default::default() };
+    let model = model::Config {
+        layers: Some(1),
+        width: Some(64),
+        heads: Some(1),
+        kv_heads: Some(1),
+        head_dim: Some(64),
+        ffn: Some(64),
+        vocab: Some(VOCAB),
+        ..Default::default()
     };
-    Ok(Plan::new(&sections, Hasher::new(Domain::Plan).finish())?)
+    trial_plan(&run, &model, &Numerics { profile: Profile::Grid }, TOKENS, 1)
 }
 
 const TOKENS: usize = 32;

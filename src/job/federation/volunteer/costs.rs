@@ -1,21 +1,20 @@
 //! What a run costs a volunteer, and whether its machine is large, fast and exact enough.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_base::units::{format_duration, format_si};
-use neuroshard_data::Batch;
 use neuroshard_diloco::genesis::{Genesis, VolunteerForecast};
 use neuroshard_kernels::backend::{self, malloc};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_node::node::{HostReply, JoinError, Readiness, VolunteerOffer, Welcome};
 use neuroshard_protocol::{CodeKind, MAX_MEMBERS, MAX_ROUND_STEPS};
-use neuroshard_train::parallel::{Mesh, available_bytes, total_bytes};
-use neuroshard_train::train::{self, Plan, StopReasons, Trainer};
+use neuroshard_train::parallel::{available_bytes, total_bytes};
+use neuroshard_train::train::Plan;
 
 use super::{VolunteerConfig, VolunteerDir, VolunteerLimits};
+use crate::job::speed::time_steps;
 use crate::job::{Error, check_gpu_heads, open_device};
 
 /// What the genesis file and the host's offer mean for a volunteer.
@@ -144,23 +143,7 @@ impl Costs {
 
     /// Trains on fixed tokens. Returns a digest of the last gradients, and the seconds per step.
     fn train(&self, kernels: &Arc<dyn Kernels>) -> Result<(Hash, f64), Error> {
-        let plan = &self.plan;
-        let mut trainer = Trainer::new(
-            kernels.clone(),
-            plan,
-            &Mesh::single(plan.parallel.shards),
-            0..plan.dims.layers,
-        )?;
-        let tokens =
-            (0..plan.tokens_per_step as usize).map(|i| (i * 7919 % plan.dims.vocab) as u32);
-        let batch = Batch { inputs: tokens.clone().collect(), targets: tokens.collect() };
-        let mut fastest = f64::INFINITY;
-        for _ in 0..TRIAL_STEPS {
-            let begun = Instant::now();
-            trainer.step(&batch, StopReasons::NONE)?;
-            kernels.synchronize().map_err(train::Error::from)?;
-            fastest = fastest.min(begun.elapsed().as_secs_f64());
-        }
+        let (trainer, fastest) = time_steps(kernels, &self.plan, TRIAL_STEPS)?;
         Ok((trainer.gradient_digest(), fastest))
     }
 
