@@ -9,19 +9,21 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_diloco::history::{OuterSetup, StepInputs};
+use neuroshard_kernels::backend;
 use neuroshard_node::node::{
     self, HostLink, HostReply, JoinError, LineProgress, Readiness, Welcome,
 };
 use neuroshard_protocol::{Ledger, Rules};
 use neuroshard_train::train::StopSignal;
 
-use super::costs::{Checks, Device};
-use super::presence::{POLL_PERIOD, about_duration};
+use super::costs::Checks;
+use super::limits::about;
+use super::presence::POLL_PERIOD;
 use super::{Backoff, Costs, Volunteer, VolunteerEvent};
-use crate::job::Error;
 use crate::job::federation::agreed::node_history;
 use crate::job::federation::error::FederationError;
 use crate::job::federation::node::received_genesis;
+use crate::job::{Error, open_device};
 
 /// A host's run at one size of its model.
 pub(super) struct Run {
@@ -193,7 +195,7 @@ impl Volunteer<'_> {
             // Trial steps are too expensive to repeat every few seconds.
             let is_trial = run.failed.iter().flatten().any(|it| ["exact", "speed"].contains(it));
             let interval = if is_trial { UNFIT_INTERVAL } else { RECHECK_INTERVAL };
-            let again = about_duration(interval);
+            let again = about(interval);
             self.presence.show_waiting(format!("{why}; checking again in {again}"));
             if !self.presence.wait(interval) || begun.elapsed() >= UNFIT_INTERVAL {
                 return Ok(false);
@@ -206,15 +208,16 @@ impl Volunteer<'_> {
     /// Measures this machine, and says why it cannot work now, if it cannot.
     fn find_obstacle(&mut self, run: &mut Run) -> Result<Option<String>, Error> {
         let config = self.config;
-        let device = Device::open(&config.limits)?;
-        run.has_gpu = device.is_gpu();
-        let mut checks = run.costs.check_room(config, &device);
+        let threads = config.limits.threads.map_or(0, usize::from);
+        let kernels = open_device(&backend::Config { threads, ..Default::default() })?;
+        run.has_gpu = kernels.is_gpu();
+        let mut checks = run.costs.check_room(config, kernels.as_ref());
         if checks.failed().is_empty() {
             let trial = match run.trial.take() {
                 Some(passed) => passed,
                 None => {
                     self.presence.show_waiting("testing this machine with a few training steps");
-                    run.costs.try_steps(&config.limits, &device)?
+                    run.costs.try_steps(&config.limits, &kernels)?
                 }
             };
             checks.extend(&trial);

@@ -6,7 +6,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::genesis::{Genesis, VolunteerForecast};
-use neuroshard_kernels::backend::{self, malloc};
+use neuroshard_kernels::backend::malloc;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_node::node::{HostReply, JoinError, Readiness, VolunteerOffer, Welcome};
 use neuroshard_protocol::{CodeKind, MAX_MEMBERS, MAX_ROUND_STEPS};
@@ -15,7 +15,7 @@ use neuroshard_train::train::Plan;
 
 use super::{VolunteerConfig, VolunteerDir, VolunteerLimits};
 use crate::job::speed::time_steps;
-use crate::job::{Error, check_gpu_heads, open_device};
+use crate::job::{Error, check_gpu_heads};
 
 /// What the genesis file and the host's offer mean for a volunteer.
 pub struct Costs {
@@ -41,9 +41,6 @@ pub(super) struct Checks {
     /// Whether one of them would also fail if no other program were running.
     pub is_hopeless: bool,
 }
-
-/// The device on which the trainer would compute.
-pub(super) struct Device(Arc<dyn Kernels>);
 
 impl Costs {
     /// Allocates nothing that grows with the model, which a hostile host chooses.
@@ -87,13 +84,13 @@ impl Costs {
     }
 
     /// Checks the disk and the memory that are free now, and the data volume.
-    pub(super) fn check_room(&self, config: &VolunteerConfig, device: &Device) -> Checks {
+    pub(super) fn check_room(&self, config: &VolunteerConfig, kernels: &dyn Kernels) -> Checks {
         let limits = &config.limits;
         let mut checks = Checks::default();
         let disk = Room { free: disk_bytes(config), at_best: limits.disk_bytes };
         checks.fit("disk", self.disk_bytes, disk, "free some, raise --disk, or use another --dir");
         let mut host_bytes = self.forecast.cpu_bytes();
-        if let Some(gpu) = device.0.memory() {
+        if let Some(gpu) = kernels.memory() {
             let room = Room { free: gpu.free_bytes, at_best: None };
             checks.fit("GPU", self.forecast.trainer.on_device(), room, "close other programs");
             host_bytes = self.forecast.host_bytes();
@@ -113,9 +110,8 @@ impl Costs {
     pub(super) fn try_steps(
         &self,
         limits: &VolunteerLimits,
-        device: &Device,
+        kernels: &Arc<dyn Kernels>,
     ) -> Result<Checks, Error> {
-        let kernels = &device.0;
         let name = kernels.describe();
         let head_dim = self.plan.dims.head_dim;
         let mut results = Vec::new();
@@ -203,17 +199,6 @@ impl Checks {
         self.results
             .push((name, if fits { Readiness::Good(what) } else { Readiness::Bad(what, remedy) }));
         self.is_hopeless |= room.at_best.is_some_and(|most| needed > most);
-    }
-}
-
-impl Device {
-    pub fn open(limits: &VolunteerLimits) -> Result<Self, Error> {
-        let threads = limits.threads.map_or(0, usize::from);
-        Ok(Self(open_device(&backend::Config { threads, ..Default::default() })?))
-    }
-
-    pub fn is_gpu(&self) -> bool {
-        self.0.is_gpu()
     }
 }
 

@@ -126,7 +126,7 @@ impl Volunteer<'_> {
             listen: Some(BindAddress::ANY_PORT),
             bytes_per_second: self.config.limits.bytes_per_second,
             max_store_bytes: Some(costs::usable_disk_bytes(self.config)),
-            meter: Some(self.presence.meter()),
+            meter: Some(self.presence.limiter.meter.clone()),
             ..NodeNetwork::default()
         }
     }

@@ -7,14 +7,12 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use std::{panic, thread};
 
-use chrono::TimeDelta;
 use neuroshard_base::event::{Event, Level, Notice};
 use neuroshard_base::files;
 use neuroshard_base::units::format_si;
 use neuroshard_node::node::{
     Readiness, VolunteerPageServer, VolunteerView, round_amount, unix_time,
 };
-use neuroshard_node::p2p::TrafficMeter;
 use neuroshard_protocol::Amount;
 use neuroshard_train::train::StopSignal;
 
@@ -122,10 +120,6 @@ impl<'a> Presence<'a> {
         view.month_bytes = Some(self.limiter.month_bytes());
         view.is_paused = self.dir.is_paused();
         page.show(view.clone());
-    }
-
-    pub fn meter(&self) -> TrafficMeter {
-        self.limiter.meter().clone()
     }
 
     pub fn report(&self, event: VolunteerEvent<'_>) {
@@ -247,11 +241,6 @@ impl<'a> Presence<'a> {
     }
 }
 
-/// A wait, rounded as people would say it.
-pub(super) fn about_duration(wait: Duration) -> String {
-    about(TimeDelta::from_std(wait).unwrap_or(TimeDelta::MAX))
-}
-
 impl Event for Activity {
     fn notice(&self) -> Notice {
         // A status line may have no room for the end of a reason, which often has the remedy.
@@ -267,7 +256,7 @@ impl fmt::Display for Activity {
             Self::Downloading { bytes, total_bytes, time_left } => {
                 let [bytes, total] = [bytes, total_bytes].map(|it| format_si(*it as f64, "B"));
                 write!(f, "downloading: {bytes} of {total}")?;
-                time_left.map_or(Ok(()), |left| write!(f, ", {} left", about_duration(left)))
+                time_left.map_or(Ok(()), |left| write!(f, ", {} left", about(left)))
             }
             Self::Training { round, counted: 0, .. } => {
                 write!(f, "round {round}, training for the first update")

@@ -10,7 +10,7 @@ use neuroshard_base::files;
 use neuroshard_node::node::{self, JoinError};
 
 use super::Volunteer;
-use super::presence::about_duration;
+use super::limits::about;
 use crate::job::Error;
 use crate::job::federation::error::FederationError;
 
@@ -51,7 +51,7 @@ impl Volunteer<'_> {
                 self.failures.next(MAX_DOWNLOAD_PAUSE)
             }
         };
-        self.presence.show_waiting(format!("{why}; retrying in {}", about_duration(pause)));
+        self.presence.show_waiting(format!("{why}; retrying in {}", about(pause)));
         self.presence.wait(pause);
         Ok(())
     }

@@ -7,9 +7,9 @@ use std::fmt;
 use std::num::NonZeroU64;
 use std::path::Path;
 use std::str::FromStr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use chrono::{Local, NaiveDateTime, NaiveTime, TimeDelta, Timelike};
+use chrono::{Local, NaiveDateTime, NaiveTime, Timelike};
 use data_volume::DataVolume;
 use neuroshard_base::units::format_si;
 use neuroshard_node::p2p::TrafficMeter;
@@ -56,7 +56,8 @@ pub(super) struct Limiter {
     monthly_bytes: Option<u64>,
     idle: IdleWatch,
     volume: DataVolume,
-    meter: TrafficMeter,
+    /// What every connection of the volunteer must be counted with.
+    pub meter: TrafficMeter,
 }
 
 /// The state of the machine at one moment.
@@ -79,11 +80,6 @@ impl Limiter {
             volume: DataVolume::open(volume_file),
             meter: TrafficMeter::default(),
         }
-    }
-
-    /// What every connection of the volunteer must be counted with.
-    pub fn meter(&self) -> &TrafficMeter {
-        &self.meter
     }
 
     /// Why the volunteer must pause now, and until when. Call this about once a second.
@@ -132,7 +128,7 @@ fn reason_to_pause(when: &[Condition], readings: Readings) -> Option<String> {
     let waits = when.iter().filter_map(|condition| condition.minutes_until_start(now));
     if let Some(minutes) = waits.min().filter(|minutes| *minutes > 0) {
         let start = clock_time((now + minutes) % DAY_MINUTES);
-        let wait = about(TimeDelta::minutes(minutes.into()));
+        let wait = about(Duration::from_secs(60 * u64::from(minutes)));
         return Some(format!("until {start}, in {wait} (--when)"));
     }
     if readings.is_on_battery {
@@ -146,16 +142,17 @@ fn reason_to_pause(when: &[Condition], readings: Readings) -> Option<String> {
 
 fn until_next_month(now: NaiveDateTime) -> String {
     let first = data_volume::next_month(now.date());
-    format!("until {first}, in {}", about(first.and_time(NaiveTime::MIN) - now))
+    let wait = (first.and_time(NaiveTime::MIN) - now).to_std().unwrap_or_default();
+    format!("until {first}, in {}", about(wait))
 }
 
 /// A wait, rounded as people would say it.
-pub(super) fn about(wait: TimeDelta) -> String {
-    match wait.num_seconds() {
+pub(super) fn about(wait: Duration) -> String {
+    match wait.as_secs() {
         ..45 => "less than a minute".into(),
         seconds @ 45..5400 => format!("about {} min", (seconds + 30) / 60),
         seconds @ 5400..172_800 => format!("about {} h", (seconds + 1800) / 3600),
-        seconds => format!("about {} days", (seconds + 43_200) / 86_400),
+        seconds => format!("about {} days", seconds.saturating_add(43_200) / 86_400),
     }
 }
 
