@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_node::p2p;
 use neuroshard_node::pool::{
-    Candidate, FailureOrigin, FileAccess, Leader, PoolInvitation, PoolObserver,
+    Candidate, FailureOrigin, FileAccess, Formation, Leader, PoolInvitation, PoolObserver,
 };
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_train::train::{Plan, StopSignal};
@@ -102,10 +102,9 @@ impl PoolLeader {
             if let Some(order) = detour {
                 detours.record(order);
             }
-            Ok(if result.is_some() {
-                ControlFlow::Break(result)
-            } else {
-                ControlFlow::Continue(())
+            Ok(match result {
+                Some(_) => ControlFlow::Break(result),
+                None => ControlFlow::Continue(()),
             })
         };
         loop {
@@ -169,6 +168,12 @@ impl PoolLeader {
         self.leader.machines(&ids(placed))
     }
 
+    /// Starts a formation of `placed`, and sends its machines the `task`.
+    pub(super) fn begin(&self, placed: &[Candidate], task: &Task) -> Result<Formation, Error> {
+        let task = serde_json::to_value(task).map_err(|why| Error::invalid("pool start", why))?;
+        Ok(self.leader.begin(placed, task).map_err(FederationError::from)?)
+    }
+
     /// Runs one formation. `None` if another should follow. Without `detours` it is a detour
     /// itself, and ends after its audits.
     fn attempt<T>(
@@ -178,10 +183,8 @@ impl PoolLeader {
         detours: Option<&Detours>,
         run: impl FnOnce(Rank) -> Result<Option<T>, Error>,
     ) -> Result<Option<T>, Error> {
-        let task =
-            serde_json::to_value(&demand.task).map_err(|why| Error::invalid("pool start", why))?;
         self.stop.set_replacement(detours.is_none());
-        let formation = self.leader.begin(placed, task).map_err(FederationError::from)?;
+        let formation = self.begin(placed, &demand.task)?;
         let outcome = thread::scope(|scope| {
             let (_running, ended) = mpsc::channel();
             if let Some(detours) = detours {

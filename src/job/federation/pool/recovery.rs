@@ -1,16 +1,16 @@
 //! What follows the failure of a formation: who is to blame, and whether to try again.
 
 use std::sync::atomic::Ordering;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use neuroshard_base::diagnostic::{Blame, Diagnose};
 use neuroshard_node::pool::{Candidate, FailureOrigin, Formation, StageFailure};
 use neuroshard_train::train::{self, FaultKind, HardwareFault};
 
-use super::leader::{POLL_PERIOD, PoolLeader};
+use super::leader::PoolLeader;
 use super::sizes::ids;
 use crate::job::Error;
+use crate::job::federation::member::sleep;
 
 impl PoolLeader {
     /// Assigns the blame for a formation of `placed`, in which the leader had `error`. Its own is
@@ -47,7 +47,7 @@ impl PoolLeader {
             self.leader.announce(&format!("interrupted {role} {name}: {message}; recovering"));
         }
         if gone.is_none() {
-            self.pause(FIRST_PAUSE);
+            sleep(FIRST_PAUSE, &self.stop);
         }
         Ok(())
     }
@@ -80,7 +80,7 @@ impl PoolLeader {
         // Without the advice to resume by hand, since a pool does that by itself.
         let message = failure.summary();
         self.leader.announce(&format!("warning: {message}; the leader tries again in {pause:?}"));
-        self.pause(pause);
+        sleep(pause, &self.stop);
         Ok(())
     }
 
@@ -88,13 +88,6 @@ impl PoolLeader {
     pub(super) fn note_progress(&self) {
         self.retries.store(0, Ordering::Relaxed);
         self.leader.note_progress();
-    }
-
-    fn pause(&self, duration: Duration) {
-        let begun = Instant::now();
-        while begun.elapsed() < duration && !self.stop.is_requested() {
-            thread::sleep(POLL_PERIOD);
-        }
     }
 }
 

@@ -29,7 +29,6 @@ use super::leader::POLL_PERIOD;
 use super::sizes::ids;
 use super::workloads::checkpoint_files;
 use super::{PoolLeader, Task, TaskKind};
-use crate::job::federation::error::FederationError;
 use crate::job::{Error, Model};
 
 /// What the machines of a formation serve.
@@ -101,7 +100,7 @@ impl<'a> ServingPool<'a> {
         let mut placed = Vec::new();
         let mut announced = String::new();
         while !self.pool.stop.is_requested() {
-            let machines = self.machines(&[]);
+            let machines = self.pool.machines(&[]);
             let placement = self.costs.place(&machines, &ids(&placed));
             let text = self.costs.describe(&machines, placement.as_deref());
             if text != announced {
@@ -121,17 +120,11 @@ impl<'a> ServingPool<'a> {
         Ok(())
     }
 
-    fn machines(&self, placed: &[Candidate]) -> Vec<Candidate> {
-        self.pool.machines(placed)
-    }
-
     /// Runs one formation, until it fails or one of its machines leaves.
     fn attempt(&self, placed: &[Candidate], task: ServingTask) -> Result<(), Error> {
         let leader = &self.pool.leader;
-        let sent =
-            serde_json::to_value(Task::new(&self.model.config, TaskKind::Serve(task.clone())));
-        let sent = sent.map_err(|why| Error::invalid("pool start", why))?;
-        let formation = leader.begin(placed, sent).map_err(FederationError::from)?;
+        let sent = Task::new(&self.model.config, TaskKind::Serve(task.clone()));
+        let formation = self.pool.begin(placed, &sent)?;
         let is_over = AtomicBool::new(false);
         let (failures, led) = thread::scope(|scope| {
             let leading = scope.spawn(|| self.lead(&formation, &task, &is_over));
