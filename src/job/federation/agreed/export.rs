@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::ops::Range;
 use std::path::Path;
 
-use neuroshard_diloco::codec::{Layout, SLAB};
+use neuroshard_diloco::codec::SLAB;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, InitialWeights, OuterReader, OuterSetup};
 use neuroshard_kernels::ops::Precision;
@@ -132,10 +132,6 @@ impl<'a> StreamedModel<'a> {
         self.setup.format().dims(self.size)
     }
 
-    fn layout(&self) -> &Layout {
-        self.setup.format().layout(self.size)
-    }
-
     fn read_merged(
         &self,
         precision: Precision,
@@ -151,7 +147,8 @@ impl<'a> StreamedModel<'a> {
 
     /// Reads slab by slab, so that the largest tensor is not in memory twice.
     fn read_trained(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
-        let Some(tensor) = self.layout().tensors().iter().position(|it| it.name == name) else {
+        let tensors = self.setup.format().layout(self.size).tensors();
+        let Some(tensor) = tensors.iter().position(|it| it.name == name) else {
             unreachable!("the model has {name}")
         };
         let mut reader = self.reader.borrow_mut();

@@ -48,17 +48,6 @@ pub(crate) struct JobCatalog<'a> {
     pub begun_rounds: Option<BegunRounds>,
 }
 
-/// A private member for which a catalog trains.
-#[derive(Clone, Copy)]
-pub(super) struct PrivateMember<'a> {
-    /// The directory of its dataset.
-    pub text: &'a Path,
-    /// The directory of its trainer, which holds its secret.
-    pub dir: &'a Path,
-    /// Whether the last update that it has handed its node was a private one.
-    pub has_published: bool,
-}
-
 impl<'a> JobCatalog<'a> {
     /// Opens the device and the public dataset, and connects the ranks. Collective.
     pub fn new(
@@ -99,19 +88,26 @@ impl<'a> JobCatalog<'a> {
         })
     }
 
-    /// Opens a private member's dataset and, with differential privacy, its secret. Collective.
-    pub(super) fn add_private_text(&mut self, member: PrivateMember<'_>) -> Result<(), Error> {
+    /// Opens a private member's dataset `text` and, with differential privacy, the secret in its
+    /// trainer's `dir`. It `has_published` if the last update that it has handed its node was a
+    /// private one. Collective.
+    pub(super) fn add_private_text(
+        &mut self,
+        text: &Path,
+        dir: &Path,
+        has_published: bool,
+    ) -> Result<(), Error> {
         let genesis = self.genesis;
         let rank = self.rank;
-        let mut job = rank.agree(self.public.on_private_text(genesis, member.text))?;
+        let mut job = rank.agree(self.public.on_private_text(genesis, text))?;
         if genesis.privacy.is_on() {
-            let file = RunDir::new(member.dir).privacy_secret();
+            let file = RunDir::new(dir).privacy_secret();
             let needs_secret = rank.is_rank_zero() && !files::exists(&file);
-            rank.agree(needs_secret.then(|| make_secret(member, &file)).transpose())?;
+            rank.agree(needs_secret.then(|| make_secret(dir, &file, has_published)).transpose())?;
             let secret = PrivacySecret::share(rank.world.as_ref(), || PrivacySecret::read(&file))?;
             let units = job.loader.dataset().num_privacy_units(job.loader.seq_len())?;
             let training = PrivateTraining::new(secret, job.plan(), units);
-            self.begun_rounds = Some(rank.agree(BegunRounds::open(member.dir, training.name()))?);
+            self.begun_rounds = Some(rank.agree(BegunRounds::open(dir, training.name()))?);
             job.private = Some(training);
         }
         self.private = Some(job);
@@ -281,9 +277,9 @@ impl JobSource for JobCatalog<'_> {
 }
 
 /// Creates a private member's secret, unless it once had one.
-fn make_secret(member: PrivateMember<'_>, file: &Path) -> Result<(), Error> {
+fn make_secret(dir: &Path, file: &Path, has_published: bool) -> Result<(), Error> {
     // With other noise, a second update for the same round would exceed the privacy budget.
-    if member.has_published {
+    if has_published {
         return Err(Diagnostic::new(format!("{} is lost", file.display()))
             .with_remedy(format!(
                 "restore it from a backup, but no other file privacy-*, since those copies are \
@@ -293,7 +289,7 @@ fn make_secret(member: PrivateMember<'_>, file: &Path) -> Result<(), Error> {
             ))
             .into());
     }
-    files::create_dir(member.dir, OWNER_ONLY)?;
+    files::create_dir(dir, OWNER_ONLY)?;
     PrivacySecret::read_or_make(file)?;
     Ok(())
 }

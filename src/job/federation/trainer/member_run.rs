@@ -18,7 +18,7 @@ use neuroshard_node::node::{BLOBS, SPOOL};
 use neuroshard_protocol::{Grant, MAX_BATCHES};
 use neuroshard_train::train::{StopSignal, Timeouts};
 
-use super::catalog::{JobCatalog, PrivateMember};
+use super::catalog::JobCatalog;
 use crate::config::RunConfig;
 use crate::job::federation::agreed::missing_dataset;
 use crate::job::{Error, Rank, RankMesh, deadline};
@@ -236,7 +236,7 @@ impl MemberRun {
         };
         let receipt = rank.agree(rank.is_rank_zero().then(|| spool.receipt()).transpose())?;
         let has_published = receipt.flatten().is_some_and(|it| it.result.execution_key.is_none());
-        catalog.add_private_text(PrivateMember { text, dir: &self.config.run.dir, has_published })
+        catalog.add_private_text(text, &self.config.run.dir, has_published)
     }
 
     /// The member's grant according to its node, or else the one with which it has probably begun.
