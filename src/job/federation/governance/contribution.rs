@@ -9,7 +9,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_data::{self as data, Manifest, Options, PrepareProgress, Report};
 use neuroshard_diloco::history::BundleState;
-use neuroshard_node::node::{self, NodeStatus, unix_time};
+use neuroshard_node::node;
 use neuroshard_protocol::{BlobRef, DataSource, Seat};
 use neuroshard_train::train::StopSignal;
 
@@ -147,12 +147,7 @@ impl MixtureFiles<'_> {
             federation.data_bundle.ok_or(FederationError::NoSharedDataset)?;
             // The node has these without having checked them as datasets.
             if [federation.initial_weights, federation.model_files].contains(&Some(bundle)) {
-                let reason = "the proposal names the initial model as a dataset".to_owned();
-                return Err(Diagnostic::new(format!(
-                    "this member cannot use dataset {:.16}: {reason}",
-                    bundle.hash.to_string()
-                ))
-                .into());
+                return Err(unusable(bundle, "the proposal names the initial model as a dataset"));
             }
             self.fetch(bundle)?;
         }
@@ -170,18 +165,13 @@ impl MixtureFiles<'_> {
         while !history.has_bundle(bundle) {
             let state = history.bundle_state(bundle);
             if let BundleState::Failed(reason) = state {
-                return Err(Diagnostic::new(format!(
-                    "this member cannot use dataset {:.16}: {reason}",
-                    bundle.hash.to_string()
-                ))
-                .into());
+                return Err(unusable(bundle, &reason));
             }
             if self.stop.is_requested() {
                 return Err(FederationError::Stopped.into());
             }
             if reported.elapsed() >= PROGRESS_INTERVAL {
-                let status = NodeStatus::read(self.dir.path());
-                if !status.is_some_and(|status| status.is_alive(unix_time())) {
+                if self.dir.live_status().is_none() {
                     return Err(node::Error::NotRunning.into());
                 }
                 (self.observer)(DatasetEvent::FetchProgress(&state.to_string()));
@@ -192,6 +182,11 @@ impl MixtureFiles<'_> {
         (self.observer)(DatasetEvent::Fetched(bundle.hash, &history.bundle_dir(bundle)));
         Ok(())
     }
+}
+
+fn unusable(dataset: BlobRef, reason: &str) -> Error {
+    let hash = dataset.hash.to_string();
+    Diagnostic::new(format!("this member cannot use dataset {hash:.16}: {reason}")).into()
 }
 
 const POLL_PERIOD: Duration = Duration::from_millis(100);
