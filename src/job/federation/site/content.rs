@@ -38,6 +38,7 @@ impl PublicPage<'_> {
         Page {
             title: status.federation_name.clone(),
             summary: self.summary(),
+            reader: String::new(),
             time: status.time,
             refresh: refresh(status),
             frauds: record.frauds(),
