@@ -26,8 +26,12 @@ fn a_step_is_broken_down_and_compared_with_an_earlier_one() {
     let table = bench(&format!("--quick {SMALL} --against {json}")).ok().stdout;
     assert!(table.contains("time / earlier") && !table.contains("SLOWER"), "{table}");
 
-    let error = bench(&format!("--quick {SMALL} --decode --against {json}")).exited(2).stderr;
-    assert!(error.contains("of other work"), "{error}");
+    // A failed comparison keeps the earlier result.
+    for other in ["--decode", "--set model.vocab=301"] {
+        let line = format!("--quick {SMALL} {other} --against {json} --json {json}");
+        let error = bench(&line).exited(2).stderr;
+        assert!(error.contains("of other work"), "{error}");
+    }
     report["is_busy"] = true.into();
     fs::write(&json, report.to_string()).unwrap();
     let warning = bench(&format!("--quick {SMALL} --against {json}")).exited(2).stderr;
@@ -52,16 +56,20 @@ fn single_calls_have_the_given_shapes_or_those_of_a_micro_batch() {
 #[test]
 fn invalid_arguments_are_rejected_with_the_valid_choices() {
     let _transcript = Transcript::start();
-    let refused = |args: &[&str]| neuroshard(&[&["bench", "--quick"], args].concat()).refused(1);
+    let refused = |args: &[&str]| neuroshard(&[&["bench", "--quick"], args].concat()).refused(2);
     refused(&["--op", "matmull"]);
     refused(&["--shape", "8by8"]);
     refused(&["--shape", "0x8"]);
     refused(&["--set", "numerics.profile=f8"]);
     refused(&["--set", "numerics.profile=bf16"]);
     refused(&["--sweep", "--op", "rope"]);
-    bench("--quick --against /dev/null").refused(2);
+    refused(&["--against", "/dev/null"]);
     refused(&["--json", "/nowhere/at/all"]);
     refused(&["--set", "device.tuning=some.toml"]);
+    refused(&["--set", "device.tuning=/dev/zero"]);
+    refused(&["--sweep", "/nowhere/at/all"]);
+    refused(&["--op", "adamw", "--shape", "1000000000000000"]);
+    refused(&["--decode", "--batch", "100000000"]);
 }
 
 #[test]
@@ -78,7 +86,7 @@ fn a_sweep_writes_a_file_that_only_its_device_accepts() {
     let swept = bench(&format!("{tuned} --sweep {file} --set device.threads=2")).ok();
     assert!(swept.stdout.contains("decode_block_rows"), "{}", swept.stdout);
     assert!(edited.contains("tasks = 4") && fs::read_to_string(&file).unwrap() == edited);
-    let error = bench(&format!("{tuned} --set device.threads=1")).exited(1).stderr;
+    let error = bench(&format!("{tuned} --set device.threads=1")).exited(2).stderr;
     assert!(error.contains("it was measured on cpu"), "{error}");
 }
 
@@ -86,6 +94,10 @@ fn a_sweep_writes_a_file_that_only_its_device_accepts() {
 fn levels_agree() {
     let ran = bench("--check 3 --op rope,cross_entropy").ok();
     assert!(ran.stdout.contains(" 0 of them wrong"), "{}", ran.stdout);
+    let ran = bench("--check 1 --op matmul,attention --set numerics.profile=grid").ok();
+    for pass in ["forward_packed", "linear", "decode", "documents"] {
+        assert!(ran.stdout.contains(pass), "{pass}: {}", ran.stdout);
+    }
     let checked = bench("--check --op norm --json").ok().stdout;
     assert!(checked.contains(r#""verdict":"equal""#), "{checked}");
 }

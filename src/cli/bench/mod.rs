@@ -7,14 +7,16 @@ mod sweep;
 mod table;
 mod timing;
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use neuroshard_kernels::cases::equal::further_cases;
 use neuroshard_kernels::cases::{Case, Selection};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::bench::{Effort, model_shapes};
+use neuroshard_train::parallel;
 use neuroshard_train::train::Plan;
 use serde::Serialize;
 use subject::Subject;
@@ -52,7 +54,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = STANDARD_OUTPUT)]
     json: Option<PathBuf>,
     /// Compare each operation with the result that --json wrote to FILE. The exit code is 1 if one
-    /// is slower, and 2 after an error, or if the machine was busy or has changed.
+    /// is slower, and 2 if the machine was busy or has changed.
     #[arg(long, value_name = "FILE", conflicts_with = "check")]
     against: Option<PathBuf>,
     /// Find the fastest launch parameters, and write them to FILE, for the setting device.tuning.
@@ -104,15 +106,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let is_single = !args.op.is_empty() || !args.shape.is_empty();
     let mut quiet = Stdout::quiet();
     let (mut json, out) = match &args.json {
-        None => (JsonLines(Box::new(io::sink())), out),
         Some(path) if path.as_os_str() == STANDARD_OUTPUT => {
-            (JsonLines(Box::new(io::stdout())), &mut quiet)
+            (JsonLines::Open(Box::new(io::stdout())), &mut quiet)
         }
-        Some(path) => {
-            let file = File::create(path).map_err(|e| Failure::from(e).at(path.display()))?;
-            (JsonLines(Box::new(file)), out)
-        }
+        Some(path) => (JsonLines::Unopened(path.clone()), out),
+        None => (JsonLines::Open(Box::new(io::sink())), out),
     };
+    let files = [&args.json, &args.sweep].into_iter().flatten();
+    files.filter(|it| it.as_os_str() != STANDARD_OUTPUT).try_for_each(|it| check_writable(it))?;
     let kernels = subject.kernels.as_ref();
     if let Some(runs) = args.check {
         return equal::run(kernels, &cases(args, &subject)?, runs, &mut json, out);
@@ -135,11 +136,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 impl Args {
-    /// Whether the exit code 1 means that a kernel has become slower.
-    pub fn has_verdict(&self) -> bool {
-        self.against.is_some()
-    }
-
     fn effort(&self) -> Effort {
         match self.seconds.or(self.sweep.as_ref().map(|_| SWEEP_SECONDS)) {
             _ if self.quick => Effort::QUICK,
@@ -150,13 +146,34 @@ impl Args {
 }
 
 /// Where `--json` writes.
-struct JsonLines(Box<dyn Write>);
+enum JsonLines {
+    /// A file keeps its earlier result until there is a new one.
+    Unopened(PathBuf),
+    Open(Box<dyn Write>),
+}
 
 impl JsonLines {
     fn append(&mut self, row: &impl Serialize) -> Result<(), Failure> {
-        let line = serde_json::to_string(row)? + "\n";
-        Ok(self.0.write_all(line.as_bytes())?)
+        match self {
+            Self::Unopened(path) => {
+                let file = File::create(&path).map_err(|e| Failure::from(e).at(path.display()))?;
+                *self = Self::Open(Box::new(file));
+                self.append(row)
+            }
+            Self::Open(file) => Ok(writeln!(file, "{}", serde_json::to_string(row)?)?),
+        }
     }
+}
+
+/// Fails now, and not after minutes of measuring, if the result could not be written to `path`.
+fn check_writable(path: &Path) -> Result<(), Failure> {
+    let is_new = path.symlink_metadata().is_err();
+    let opened = File::options().append(true).create(true).open(path);
+    opened.map_err(|error| Failure::from(error).at(path.display()))?;
+    if is_new {
+        fs::remove_file(path)?;
+    }
+    Ok(())
 }
 
 /// The cases of `--op` and `--shape`. Without shapes, they have those of a micro-batch, or ragged
@@ -173,7 +190,20 @@ fn cases(args: &Args, subject: &Subject) -> Result<Vec<Case>, Failure> {
         selection.seq_len = train.seq_len;
         selection.shapes = shapes(&args.shape)?;
     }
-    Ok(selection.cases()?)
+    let mut cases = selection.cases()?;
+    if args.check.is_some() && args.shape.is_empty() {
+        let is_chosen = |new: &Case| {
+            cases.iter().any(|case| (case.op, case.precision) == (new.op, new.precision))
+        };
+        let further = Vec::from_iter(further_cases().into_iter().filter(is_chosen));
+        cases.extend(further);
+    }
+    // The inputs are made in host memory.
+    let free_bytes = parallel::available_bytes().unwrap_or(u64::MAX);
+    match cases.iter().find(|case| case.bytes() > free_bytes) {
+        Some(case) => Err(format!("{case:?} does not fit in memory; use a smaller shape").into()),
+        None => Ok(cases),
+    }
 }
 
 /// Parses shapes such as `8192x768`.

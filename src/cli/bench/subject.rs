@@ -55,6 +55,9 @@ impl Subject {
         config.privacy = PrivacyConfig::OFF;
         let plan = plan_without_data(&config)?;
         let decoded_sequences = args.decode.then(|| args.batch.unwrap_or(1));
+        if decoded_sequences > Some(MAX_DECODED_SEQUENCES) {
+            return Err(format!("--batch: at most {MAX_DECODED_SEQUENCES} with --decode").into());
+        }
         Ok(Self { kernels_with, launches, kernels, config, has_profile, plan, decoded_sequences })
     }
 
@@ -90,3 +93,5 @@ impl Subject {
 }
 
 const SHORT_LAYERS: usize = 4;
+/// Each has a KV cache of its own.
+const MAX_DECODED_SEQUENCES: usize = 1024;

@@ -11,11 +11,12 @@ use neuroshard_kernels::backend::tuning::{
 };
 use neuroshard_kernels::cases::Selection;
 use neuroshard_train::bench::{
-    Effort, Timing, Variant, check_variants, fastest_variant, time_variants,
+    Effort, SchedulerTimes, Timing, Variant, check_variants, fastest_variant, time_variants,
 };
 
 use super::subject::Subject;
 use super::table::format_ratio;
+use super::timing::warn_of_busy_machine;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 
@@ -41,6 +42,7 @@ pub fn run(
     let is_chosen = |param: &&LaunchParam| ops.is_empty() || ops.iter().any(|op| op == param.op);
     let params = Vec::from_iter(params.filter(is_chosen));
     out.line("\neach operation's time with other values, divided by that with the first:")?;
+    let before = SchedulerTimes::now();
     let winners = screen(subject, &params, effort.divided(2 * params.len()), out)?;
 
     let mut launch = subject.launches;
@@ -64,11 +66,22 @@ pub fn run(
             }
         }
     }
+    if before.has_been_busy(effort) {
+        warn_of_busy_machine();
+    }
+    save(subject, launch, file, out)
+}
+
+fn save(subject: &Subject, launch: Launches, file: &Path, out: &mut Stdout) -> Result<(), Failure> {
     let version = env!("CARGO_PKG_VERSION").into();
     let tuning = Tuning { device: subject.kernels.describe(), version, launch };
     std::fs::write(file, tuning.to_toml()?).map_err(|e| Failure::from(e).at(file.display()))?;
     let file = file.display();
-    out.line(format_args!("\nAll values gave the same bits. Use --set device.tuning={file}"))
+    let result = match launch == subject.launches {
+        true => format!("None was faster, so {file} has those that the sweep began with"),
+        false => format!("Use --set device.tuning={file}"),
+    };
+    out.line(format_args!("\nAll values gave the same bits. {result}"))
 }
 
 /// The parameters that have a value with which their operation is faster, with that value. Each is

@@ -44,6 +44,7 @@ pub fn lines(report: &Report, earlier: Option<&Report>, columns: usize) -> Vec<S
     if let Some(step) = report.step {
         table.push(time("between the calls".into(), total_s - calls_s));
         let mut cells = time("whole step".into(), step.seconds.value);
+        cells[SHARE] = "100.0%".into();
         let comparison = earlier.and_then(|earlier| earlier.compare_steps(report));
         cells[RATIO] = comparison.map(describe).unwrap_or_default();
         table.push(cells);

@@ -1,9 +1,9 @@
 //! `neuroshard bench`: measures where the time goes, and compares it with an earlier result.
 
-use std::fs;
 use std::io::{self, IsTerminal};
 use std::path::Path;
 
+use neuroshard_base::files;
 use neuroshard_base::units::format_si;
 use neuroshard_kernels::cases::Case;
 use neuroshard_train::bench::{Ceilings, Change, Effort, Report};
@@ -31,7 +31,9 @@ pub fn measure(
         && (earlier.workload != report.workload
             || report.rows.iter().all(|row| earlier.compare(row).is_none()))
     {
-        let message = format!("--against: that result is of other work ({})", earlier.workload);
+        let profile = earlier.rows.first().map_or("", |row| &row.dtype);
+        let work = format!("{}, profile {profile}", earlier.workload);
+        let message = format!("--against: that result is of other work ({work})");
         return Err(
             Failure::from(message).with_remedy("repeat the arguments that it was made with")
         );
@@ -61,18 +63,26 @@ pub fn show(
         out.print(&(line + "\n"))?;
     }
     if report.is_busy {
-        tracing::warn!(
-            "the machine was busy, so these times are unreliable. Stop other programs, or use \
-             fewer threads with --set device.threads=N"
-        );
+        warn_of_busy_machine();
     }
     let Some(earlier) = earlier else { return Ok(CommandStatus::Done) };
     Ok(verdict(report, earlier))
 }
 
+pub fn warn_of_busy_machine() {
+    tracing::warn!(
+        "the machine was busy, so these times are unreliable. Stop other programs, or use fewer \
+         threads with --set device.threads=N"
+    );
+}
+
 fn verdict(report: &Report, earlier: &Report) -> CommandStatus {
     if report.is_busy || earlier.is_busy {
         tracing::warn!("no verdict, because the machine was busy during a measurement; repeat it");
+        return CommandStatus::Unusable;
+    }
+    if earlier.is_quick && !report.is_quick {
+        tracing::warn!("no verdict, because the earlier result is of --quick; repeat it without");
         return CommandStatus::Unusable;
     }
     if !report.is_quick && !earlier.has_same_bandwidth(report) {
@@ -89,12 +99,15 @@ fn verdict(report: &Report, earlier: &Report) -> CommandStatus {
 
 /// Reads what `--json` has written.
 pub fn read_report(path: &Path) -> Result<Report, Failure> {
-    let text = fs::read_to_string(path).map_err(|e| Failure::from(e).at(path.display()))?;
-    serde_json::from_str(&text).map_err(|error| {
+    let text = files::read_bounded(path, MAX_REPORT_BYTES);
+    let text = text.map_err(|e| Failure::from(e).at(path.display()))?;
+    serde_json::from_slice(&text).map_err(|error| {
         Failure::from(format!("{} is not a result of `bench`: {error}", path.display()))
             .with_remedy("`neuroshard bench --json FILE` writes one")
     })
 }
+
+const MAX_REPORT_BYTES: u64 = 1 << 24;
 
 #[cfg(test)]
 mod tests {
@@ -158,6 +171,8 @@ mod tests {
         let before = report(0.008);
         let busy = Report { is_busy: true, ..report(0.009) };
         assert!(matches!(verdict(&busy, &before), CommandStatus::Unusable));
+        let quick = Report { is_quick: true, ..report(0.008) };
+        assert!(matches!(verdict(&before, &quick), CommandStatus::Unusable));
         let mut moved = report(0.009);
         for row in &mut moved.rows {
             row.memory_s *= 1.5;

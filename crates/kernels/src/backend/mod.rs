@@ -186,7 +186,9 @@ pub fn open_tunable(config: &Config) -> Result<(KernelFactory, Launches), Unavai
 
 /// Loads the tuning file of `config`.
 pub fn load_tuning(config: &Config) -> Result<Option<Tuning>, Unavailable> {
-    let Some(path) = &config.tuning else { return Ok(None) };
+    // An empty path takes the file away from a resumed run.
+    let path = config.tuning.as_ref().filter(|path| !path.as_os_str().is_empty());
+    let Some(path) = path else { return Ok(None) };
     Tuning::load(path).map(Some).map_err(|error| {
         let remedy = "`neuroshard bench --sweep FILE` writes one";
         Unavailable::new("device.tuning", format!("{}: {error}; {remedy}", path.display()))

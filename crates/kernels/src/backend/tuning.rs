@@ -3,11 +3,11 @@
 //! `neuroshard bench --sweep` measures which are fastest on a device and writes such a file.
 //! `device.tuning` names the file to use.
 
-use std::fs;
 use std::path::Path;
 
 use neuroshard_base::bounded_toml;
 use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_base::files::read_bounded;
 use serde::{Deserialize, Serialize};
 
 /// The content of a tuning file.
@@ -148,9 +148,6 @@ impl Launches {
 pub enum TuningError {
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// It has this many bytes.
-    #[error("{0} bytes; the maximum is {MAX_BYTES}")]
-    TooLarge(u64),
     /// It is not valid TOML, or has unknown keys.
     #[error("{}", .0.message().replace('\n', "; "))]
     Syntax(toml::de::Error),
@@ -162,10 +159,7 @@ pub enum TuningError {
 impl Tuning {
     /// Reads the file at `path`. Unknown keys and invalid values are errors.
     pub fn load(path: &Path) -> Result<Self, TuningError> {
-        match fs::metadata(path)?.len() {
-            size_bytes if size_bytes > MAX_BYTES => Err(TuningError::TooLarge(size_bytes)),
-            _ => Self::from_toml(&fs::read_to_string(path)?),
-        }
+        Self::from_toml(&String::from_utf8_lossy(&read_bounded(path, MAX_BYTES)?))
     }
 
     /// Parses the text of a file.

@@ -3,10 +3,12 @@
 //! The matmuls and attention of `bf16` depend on the tensor core. So they must repeat bit for bit,
 //! but only be close to the same operation in f32.
 
-use crate::ops::{Kernels, OpError};
 use neuroshard_base::crypto::Hash;
 
-use super::Case;
+use super::{Case, attention, matmul};
+use crate::ops::attention::Extents;
+use crate::ops::matmul::SavedInput;
+use crate::ops::{Kernels, OpError, Precision};
 
 /// The result for one case.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +22,20 @@ pub enum BitComparison {
     },
     /// All runs were bitwise identical, but the other device differed.
     Differs,
+}
+
+/// The kernels of `grid` that no shape selects: those of whole linear layers, of packed documents
+/// and of decoding, with one new token and with several.
+pub fn further_cases() -> Vec<Case> {
+    let extents = Extents { sequences: 1, seq_len: 140, heads: 2, kv_heads: 1, head_dim: 64 };
+    let steps = [0..136, 136..137, 137..140].map(|positions| [positions]);
+    vec![
+        matmul::linear_case([264, 264, 72], SavedInput::ForBackward, false),
+        matmul::packed_case([1, 270, 149]),
+        matmul::packed_case([19, 270, 149]),
+        attention::documents_case(extents, Precision::Grid, &[5, 135]),
+        attention::decode_case(extents, Precision::Grid, &steps),
+    ]
 }
 
 /// Runs `case` several times on `kernels` with the same inputs, and once on the CPU `other`.

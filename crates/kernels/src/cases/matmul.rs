@@ -1,6 +1,9 @@
 //! Matmuls in their three layouts, at the shapes of a model's layers.
 
+use std::sync::Arc;
+
 use crate::ops::matmul::*;
+use crate::ops::packing::{MatrixSource, MatrixSpec, MatrixUsage, WeightPacker};
 use crate::ops::{Precision, elementwise};
 use crate::tensor::DType;
 
@@ -49,6 +52,23 @@ pub fn forward_case(shape: [usize; 3], precision: Precision) -> Case {
         forward(k, Forward { out, inp, weight, precision })
     });
     case.flops(flops(shape)).compute_bound()
+}
+
+/// The same in `grid` with a packed weight, as in decoding.
+pub(super) fn packed_case(shape: [usize; 3]) -> Case {
+    let [n, i, o] = shape;
+    let (x, precision) = (DType::Bf16, Precision::Grid);
+    let tensors = [written(x, &[n, o]), read(x, &[n, i]), read(x, &[o, i])];
+    Case::new("matmul", "forward_packed", precision, &shape, tensors, move |k, t| {
+        let [out, inp, weight] = t;
+        let specs = [MatrixSpec { shape: [o, i], usage: MatrixUsage::Matmul }];
+        let mut packer = WeightPacker::new(k, &specs, precision)?;
+        let mut copy = k.zeros(x, &[o, i])?;
+        elementwise::copy(k, copy.view_mut(), weight.view())?;
+        packer.pack(0, MatrixSource::Tensor(Arc::new(copy)))?;
+        let weight = &packer.finish()[0];
+        forward_packed(k, ForwardPacked { out: out.view_mut(), inp: inp.view(), weight })
+    })
 }
 
 /// The gradient of the input, at the shape `N, I, O`.

@@ -81,7 +81,7 @@ fn operation_names() -> String {
 impl Selection {
     /// Small irregular shapes. No size is a multiple of a tile or a warp, or equal to another size.
     pub fn ragged(precisions: Vec<Precision>) -> Self {
-        let shapes: [&[usize]; 13] = [
+        let shapes: [&[usize]; 14] = [
             &[1],
             &[4097],
             &[70_001],
@@ -92,6 +92,8 @@ impl Selection {
             &[1, 1, 1],
             &[67, 136, 200],
             &[131, 51, 149],
+            // Every sum has two groups of the grid.
+            &[261, 270, 290],
             &[2, 70, 6, 2, 32],
             &[1, 197, 3, 1, 64],
             &[1, 140, 2, 1, 128],

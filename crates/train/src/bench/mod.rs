@@ -16,7 +16,7 @@ pub use ceilings::Ceilings;
 pub use exact_sums::ExactSums;
 use neuroshard_kernels::cases::ModelShapes;
 pub use profiler::{StepTimes, Timing};
-pub use report::{CallKind, Change, Comparison, MeasuredOn, Report, Row, Work};
+pub use report::{CallKind, Change, Comparison, MeasuredOn, Report, Row, SchedulerTimes, Work};
 pub use statistics::{Effort, Estimate, alternate};
 pub use sweep::{Variant, check_variants, fastest_variant, time_variants};
 pub use workload::{Decoding, Training, Workload};

@@ -169,11 +169,8 @@ impl Report {
         before: SchedulerTimes,
         effort: Effort,
     ) -> Self {
-        let now = SchedulerTimes::now();
-        let waited_ns = now.waiting_ns.saturating_sub(before.waiting_ns);
-        let ran_ns = now.running_ns.saturating_sub(before.running_ns);
         let is_quick = effort.min_rounds == 1;
-        let is_busy = !is_quick && 100 * waited_ns > BUSY_PCT * ran_ns;
+        let is_busy = before.has_been_busy(effort);
         let origin = MeasuredOn::new(kernels.describe());
         Self { origin, workload, is_quick, is_busy, step: None, rows: Vec::new() }
     }
@@ -246,14 +243,23 @@ impl Roofline {
 }
 
 /// How long the threads of this process have run, and have waited for a core. Only Linux tells.
-#[derive(Clone, Copy, Default)]
-struct SchedulerTimes {
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SchedulerTimes {
     running_ns: u64,
     waiting_ns: u64,
 }
 
 impl SchedulerTimes {
-    fn now() -> Self {
+    /// Whether other programs have since disturbed a measurement that is more than a smoke test.
+    pub fn has_been_busy(self, effort: Effort) -> bool {
+        let now = Self::now();
+        let waited_ns = now.waiting_ns.saturating_sub(self.waiting_ns);
+        let ran_ns = now.running_ns.saturating_sub(self.running_ns);
+        effort.min_rounds > 1 && 100 * waited_ns > BUSY_PCT * ran_ns
+    }
+
+    /// The times so far.
+    pub fn now() -> Self {
         let mut times = Self::default();
         for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
             let text = fs::read_to_string(thread.path().join("schedstat")).unwrap_or_default();

@@ -213,7 +213,9 @@ fn random_tokens(dims: &Dims, step: u64, len: usize) -> Vec<u32> {
 
 fn describe_model(dims: &Dims) -> String {
     let adapter = dims.lora.map_or(String::new(), |lora| format!(", LoRA of rank {}", lora.rank));
-    format!("{} layers of width {}{adapter}", dims.layers, dims.width)
+    let Dims { layers, width, heads, kv_heads, ffn, vocab, .. } = dims;
+    let sizes = format!("{heads}/{kv_heads} heads, ffn {ffn}, vocabulary {vocab}");
+    format!("{layers} layers of width {width}, {sizes}{adapter}")
 }
 
 /// Of each sequence, in a step. A single token of a small model is too short to time.
