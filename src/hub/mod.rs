@@ -24,5 +24,5 @@ pub use download::matches_checksum;
 pub use error::HubError;
 pub use history::is_in_history;
 pub use model::HubSnapshot;
-pub use name::{HubName, RepositoryKind, is_like_path};
+pub use name::{HubName, RepositoryKind, as_path, is_like_path};
 pub use splits::{DataFile, DatasetSplit};

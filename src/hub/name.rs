@@ -97,6 +97,12 @@ pub fn is_like_path(text: &str) -> bool {
     !text.contains('@') && (is_data_file(text) || text.starts_with("runs/"))
 }
 
+/// `path` in a form that nobody can take for a name on the Hub.
+pub fn as_path(path: &str) -> String {
+    let is_ambiguous = !is_like_path(path) && HubName::parse(path).is_some();
+    if is_ambiguous { format!("./{path}") } else { path.to_owned() }
+}
+
 /// Whether `name` is one component of a path or a URL that needs no escaping.
 pub(super) fn is_plain_name(name: &str) -> bool {
     (1..=MAX_NAME_BYTES).contains(&name.len())

@@ -137,6 +137,25 @@ fn the_card_never_affects_a_verdict() {
     }
 }
 
+/// The author can ship an honest export under the name that the auditor will type.
+#[test]
+fn an_audit_refuses_a_name_that_a_loader_could_resolve_differently() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run(dir, "train text.txt --from r --out raw --steps 1 --batch 1").ok();
+    run(dir, "export raw acme/model").ok();
+    symlink("/proc/self/cwd/acme/model", dir.join("moving")).unwrap();
+    symlink("acme/model", dir.join("fixed")).unwrap();
+    let inputs = "--data text.txt --from r";
+    for (name, why) in [("acme/model", "name on the Hub"), ("moving/", "real path")] {
+        let error = run(dir, &format!("audit {name} {inputs}")).exited(2).stderr;
+        assert!(error.contains(why), "{error}");
+    }
+    for name in ["./acme/model", "fixed"] {
+        run(dir, &format!("audit {name} {inputs}")).ok();
+    }
+}
+
 /// llama.cpp's server would take the linked directory for a model, with the name of the link.
 #[test]
 fn no_name_makes_a_symlink_to_a_directory_harmless() {

@@ -33,5 +33,5 @@ fn a_federation_convicts_a_cheater_and_undoes_its_work() {
         assert!(page.contains(words), "no `{words}` in {page}");
     }
     dir.run("export federation/anna federation/export");
-    dir.run("audit federation/export --data federation/anna --trust federation/genesis.toml");
+    dir.run("audit ./federation/export --data federation/anna --trust federation/genesis.toml");
 }

@@ -13,7 +13,7 @@ use super::output::Stdout;
 use super::settings::key_of;
 use super::verify::parse_trust;
 use super::{CommandStatus, Failure, ranks};
-use crate::job::{Error, FoundExport, NamedInputs, PathKind, Rank, TrustAnchor};
+use crate::job::{Error, ExportAudit, NamedInputs, PathKind, Rank, TrustAnchor};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
@@ -97,7 +97,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 fn audit(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    if let Some(found) = FoundExport::find(&args.path)? {
+    if let Some(found) = ExportAudit::find(&args.path)? {
         return export::run(args, found, out);
     }
     let kind = args.kind()?;

@@ -11,7 +11,7 @@ use crate::job::Error;
 
 /// Refuses a value of `flag` that may mean a repository, but is also a path here. Other commands
 /// take the path, but an author can ship files under the name that an auditor will type.
-pub(super) fn check_is_unambiguous(flag: &str, name: &Path) -> Result<(), Error> {
+pub(crate) fn check_is_unambiguous(flag: &str, name: &Path) -> Result<(), Error> {
     let text = name.to_string_lossy();
     let repositories = text.split('+').filter(|part| !hub::is_like_path(part));
     for repository in repositories.filter_map(HubName::parse) {

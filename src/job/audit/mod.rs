@@ -15,6 +15,7 @@ use std::path::PathBuf;
 
 pub(crate) use choices::changed_values;
 pub(crate) use datasets::{ClaimedDataset, check_datasets, report_reading};
+pub(crate) use hub::check_is_unambiguous;
 pub(crate) use parent::find_parent;
 pub use report::{
     AuditClaim, AuditFact, AuditInput, AuditReport, AuditSubject, AuditVerdict, ClaimResult,

@@ -17,11 +17,11 @@ use neuroshard_base::files;
 use neuroshard_train::checkpoint::ARITHMETIC;
 use neuroshard_train::export::DEFAULT_FILE_BYTES;
 use neuroshard_train::train::provenance::{
-    ExportLocation, ExportManifest, Lineage, ModelOrigin, RunOrigin,
+    ExportLocation, ExportManifest, Lineage, ModelOrigin, RunOrigin, check_fixed_path,
 };
 
 use self::inputs::InputSearch;
-use super::audit::find_parent;
+use super::audit::{check_is_unambiguous, find_parent};
 use super::inspect::FoundExport;
 use super::model::ConvertedRun;
 use super::run_audit::describe_steps;
@@ -57,7 +57,17 @@ impl ExportAudit {
     /// If it has none, or that is malformed or from another version of the arithmetic.
     pub fn open(name: impl AsRef<Path>) -> Result<Self, Error> {
         let name = name.as_ref();
-        Self::new(FoundExport::find(name)?.ok_or_else(|| Error::no_manifest(name))?)
+        Self::new(Self::find(name)?.ok_or_else(|| Error::no_manifest(name))?)
+    }
+
+    /// The export `name`, if it is one. Fails if a loader could take that name for other files.
+    pub(crate) fn find(name: &Path) -> Result<Option<FoundExport>, Error> {
+        let found = FoundExport::find(name)?;
+        if let Some(local) = found.as_ref().filter(|it| it.repository.is_none()) {
+            check_is_unambiguous("the export", name)?;
+            check_fixed_path(local.location.path())?;
+        }
+        Ok(found)
     }
 
     pub(crate) fn new(export: FoundExport) -> Result<Self, Error> {

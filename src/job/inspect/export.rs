@@ -13,7 +13,7 @@ use neuroshard_train::train::provenance::{
 
 use super::VerifyOutcome::{Invalid, NotCovered, Verified};
 use super::{PathKind, Verification};
-use crate::hub::{HubName, HubSnapshot};
+use crate::hub::{HubName, HubSnapshot, as_path};
 use crate::job::model::split_at_plus;
 use crate::job::{Error, command_line};
 
@@ -146,7 +146,9 @@ impl FoundExport {
             Some(mut rest) => {
                 // Such a name has the parent in it.
                 rest.retain(|it| self.base.is_none() || !["--from", "PARENT"].contains(it));
-                command_line([&["audit", &*name.to_string_lossy()], &rest[..]].concat())
+                let name = name.to_string_lossy();
+                let name = if self.repository.is_none() { as_path(&name) } else { name.into() };
+                command_line([&["audit", &*name], &rest[..]].concat())
             }
             None => "its steps were private, so nobody can replay them".to_owned(),
         };

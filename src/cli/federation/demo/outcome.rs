@@ -23,6 +23,7 @@ use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::terminal::{ScreenLine, count, short_hash};
 use crate::cli::{CommandStatus, Failure};
+use crate::hub;
 use crate::job::federation::{AgreedModel, NodeDir, node_history};
 
 /// What has come of a demo.
@@ -191,7 +192,7 @@ impl Outcome {
         commands.push(("try the model", command_line(["chat", &run])));
         commands.push(("export it", command_line(["export", &host, &export])));
         let genesis = dir.join(GENESIS_FILE).display().to_string();
-        let audit = ["audit", &export, "--data", &host, "--trust", &genesis];
+        let audit = ["audit", &hub::as_path(&export), "--data", &host, "--trust", &genesis];
         commands.push(("audit the export", command_line(audit)));
         if !self.is_finished() {
             commands.push(("resume training", args.command(dir)));

@@ -17,6 +17,7 @@ use crate::cli::output::Stdout;
 use crate::cli::terminal::ScreenLine;
 use crate::cli::{CommandStatus, Failure, dispatch, parse};
 use crate::config::{GivenSettings, Hardware};
+use crate::hub;
 use crate::job::plan_without_data;
 
 /// Runs the demo in `dir`, or resumes it. `overrides` are settings of its run.
@@ -50,7 +51,7 @@ pub fn run(dir: &Path, overrides: &[String], out: &mut Stdout) -> Result<Command
         machines.join().map_err(|_| "the machines could not be started")?.and(status)
     })?;
     if status == CommandStatus::Done {
-        let audit = ("audit every size", command_line(["audit", &export]));
+        let audit = ("audit every size", command_line(["audit", &hub::as_path(&export)]));
         next_commands(out, &[("export it", command_line(["export", &run, &export])), audit])?;
     }
     Ok(status)

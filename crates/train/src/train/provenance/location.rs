@@ -199,6 +199,21 @@ fn walk(dir: &Path) -> Result<BTreeMap<String, PathBuf>, Error> {
     Ok(all)
 }
 
+/// Refuses a `path` through a linked directory that another process may see differently.
+///
+/// # Errors
+/// [`Error::Rejected`], with the real path as the remedy.
+pub fn check_fixed_path(path: &Path) -> Result<(), Error> {
+    // A slash at the end would hide a symlink.
+    let path = PathBuf::from_iter(path.components());
+    let Some(link) = path.ancestors().find(|it| it.is_dir() && !has_fixed_target(it)) else {
+        return Ok(());
+    };
+    let real = path.canonicalize().map_err(Error::io("read", &path))?;
+    let remedy = format!("give the real path, {}, to the audit and to loaders", real.display());
+    Err(Error::rejected(link, "it is a symlink that leads through another one", &remedy))
+}
+
 /// Whatever its name, such a symlink could show a loader files that nobody has looked at.
 fn may_link_to_directory(path: &Path) -> bool {
     path.is_symlink() && !(has_fixed_target(path) && path.is_file())
@@ -218,7 +233,8 @@ fn has_fixed_target(path: &Path) -> bool {
         }
         path = dir.join(rest);
         // A canonical path has neither symlinks nor `..`.
-        if !path.parent().is_some_and(|dir| dir.canonicalize().is_ok_and(|real| real == dir)) {
+        let is_canonical = |dir: &Path| dir.canonicalize().is_ok_and(|real| real == dir);
+        if path.starts_with("/proc") || !path.parent().is_some_and(is_canonical) {
             return false;
         }
     }
