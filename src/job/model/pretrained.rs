@@ -81,7 +81,7 @@ impl Pretrained {
             Err(problem) => {
                 // An export writes it back as it came.
                 kept.push(source.kept_tokenizer()?);
-                tokenizer_problem = Some(problem);
+                tokenizer_problem = Some(problem.to_string());
             }
         }
         attachments.extend(kept.into_iter().map(to_attachment));
@@ -288,27 +288,37 @@ fn run_config(dims: &Dims, positions: usize, overrides: &[String]) -> Result<Run
     Ok(given.derive(&context)?.config)
 }
 
-/// The tokenizer for the checkpoint, or why it cannot be used.
-fn read_tokenizer(source: &HfDir, vocab: usize) -> Result<Tokenizer, String> {
-    let Some((path, bytes)) = source.tokenizer().map_err(|error| error.to_string())? else {
+/// The tokenizer for the checkpoint.
+fn read_tokenizer(source: &HfDir, vocab: usize) -> Result<Tokenizer, TokenizerProblem> {
+    let Some((path, bytes)) = source.tokenizer()? else {
         let path = source.tokenizer_path();
-        return Err(no_tokenizer(path.parent().unwrap_or(&path)));
+        return Err(TokenizerProblem::Missing(no_tokenizer(path.parent().unwrap_or(&path))));
     };
-    let tokenizer =
-        Tokenizer::from_pretrained_json(&path, bytes).map_err(|error| error.to_string())?;
+    let tokenizer = Tokenizer::from_pretrained_json(&path, bytes)?;
     // Special tokens need no embedding unless a text has them.
     let needed = tokenizer.text_vocab_size();
     if needed > vocab {
         let token = needed - 1;
         let text = tokenizer.token_text(token as u32).unwrap_or_default();
-        return Err(format!(
-            "{}: texts can have token {token} ({text:?}), but config.json has vocab_size {vocab}; \
-             get both from the same model, or call resize_token_embeddings in transformers and \
-             save it",
-            path.display()
-        ));
+        return Err(TokenizerProblem::VocabTooSmall { path, token, text, vocab });
     }
     Ok(tokenizer)
+}
+
+/// Why the tokenizer of a model cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum TokenizerProblem {
+    #[error("{0}")]
+    Missing(String),
+    #[error(transparent)]
+    Unreadable(#[from] export::Error),
+    #[error(transparent)]
+    Unsupported(#[from] neuroshard_data::DataError),
+    #[error(
+        "{path}: texts can have token {token} ({text:?}), but config.json has vocab_size {vocab}; \
+         get both from the same model, or call resize_token_embeddings in transformers and save it"
+    )]
+    VocabTooSmall { path: PathBuf, token: usize, text: String, vocab: usize },
 }
 
 /// The hash of the dataset in the plan of an import, which has none.
