@@ -163,9 +163,10 @@ fn no_name_makes_a_symlink_to_a_directory_harmless() {
     let dir = temp.path();
     run(dir, "export r folder/a.gguf").ok();
     fs::remove_file(dir.join("folder/a.gguf.README.md")).unwrap();
+    fs::create_dir(dir.join("other")).unwrap();
     for name in ["a.pdf", "a.gguf.README.md"] {
         let link = dir.join("folder").join(name);
-        for (target, code) in [("../text.txt", 0), ("../r", 1), ("../later", 1)] {
+        for (target, code) in [("../text.txt", 0), ("../other", 1), ("../later", 1)] {
             symlink(target, &link).unwrap();
             run(dir, "verify folder").exited(code);
             fs::remove_file(&link).unwrap();

@@ -36,13 +36,7 @@ pub fn run(
     let history = history.only_updates();
     check_regular_files(history.dir())?;
     let trusted = TrustedFederation::new(args.trust.as_ref())?;
-    let mut genesis = trusted.genesis_for(&args.path, kind)?;
-    let node = NodeDir::new(&args.path);
-    let own = if node.has_genesis() { node.genesis()?.hash() } else { genesis.hash() };
-    if let Some(hash) = trusted.hash.filter(|hash| *hash != own) {
-        let found = format!("{} is about federation {own}", args.path.display());
-        return Err(format!("--trust: {found}, not {hash}").into());
-    }
+    let mut genesis = args.genesis(kind, &trusted)?;
     if export.is_some() {
         // The federation's hash does not cover this path, so only `--set` may name it.
         genesis.data.dir = None;
@@ -92,6 +86,18 @@ impl Args {
     /// Whether the spans are only listed.
     fn lists(&self) -> bool {
         self.sample == Some(0)
+    }
+
+    /// The genesis file. Fails if the directory has that of another federation than is `trusted`.
+    fn genesis(&self, kind: PathKind, trusted: &TrustedFederation) -> Result<Genesis, Failure> {
+        let genesis = trusted.genesis_for(&self.path, kind)?;
+        let node = NodeDir::new(&self.path);
+        let own = if node.has_genesis() { node.genesis()?.hash() } else { genesis.hash() };
+        if let Some(hash) = trusted.hash.filter(|hash| *hash != own) {
+            let found = format!("{} is about federation {own}", self.path.display());
+            return Err(format!("--trust: {found}, not {hash}").into());
+        }
+        Ok(genesis)
     }
 
     /// Returns the archive, and the file of its chain, if it has one.

@@ -54,8 +54,7 @@ impl<'a> Curves<'a> {
         }
         for ((name, _), number) in self.chart.vertical_lines.iter().zip(1..=MAX_EVENTS) {
             let key = format!(
-                "<line class=\"event\" x1=\"4\" x2=\"4\" y2=\"16\"/>\
-                 <text x=\"8\" y=\"13\">{}</text>",
+                "<path class=\"event\" d=\"M4 0v16\"/><text x=\"8\" y=\"13\">{}</text>",
                 self.event_label(number)
             );
             entries.push((key, text::line(name, SHORT)));
