@@ -215,7 +215,7 @@ mod tests {
         assert!(text.starts_with("skipped 12 files (a picture): a/0, a/1"), "{text}");
         assert!(text.ends_with("a/9 and 2 more"), "{text}");
         left_out.bad_records = 3;
-        left_out.add_place("b, line 4".into(), "cut off".into());
+        left_out.add_place("b, line 4", "cut off");
         assert!(left_out.to_string().ends_with("read:\n  b, line 4: cut off\n  and 2 more"));
         assert_eq!(left_out.filter().unwrap().dropped, 3);
     }
