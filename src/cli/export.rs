@@ -13,7 +13,8 @@ use super::output::{Stdout, printable};
 use super::terminal::count;
 use super::{CommandStatus, Failure};
 use crate::job::{
-    ExportAudit, ExportDtype, ExportFormat, ExportSummary, ExportedWeights, Model, TOKENIZER_FILE,
+    ExportAudit, ExportDtype, ExportFormat, ExportSummary, ExportedWeights, FoundExport, Model,
+    TOKENIZER_FILE,
 };
 
 #[derive(Debug, clap::Args)]
@@ -71,7 +72,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     {
         tracing::warn!("{warning}");
     }
-    if let Some(why) = ExportAudit::open(&args.out)?.obstacle()? {
+    // `ExportAudit::open` would refuse a name that only an auditor has to distrust.
+    if let Some(found) = FoundExport::find(&args.out)?
+        && let Some(why) = ExportAudit::new(found)?.obstacle()?
+    {
         tracing::warn!("no audit of this export on other hardware can pass, because {why}");
     }
     if !args.json {
