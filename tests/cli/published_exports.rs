@@ -145,11 +145,15 @@ fn an_audit_refuses_a_name_that_a_loader_could_resolve_differently() {
     run(dir, "train text.txt --from r --out raw --steps 1 --batch 1").ok();
     run(dir, "export raw acme/model").ok();
     symlink("/proc/self/cwd/acme/model", dir.join("moving")).unwrap();
+    symlink("moving/", dir.join("hidden")).unwrap();
     symlink("acme/model", dir.join("fixed")).unwrap();
     let inputs = "--data text.txt --from r";
-    for (name, why) in [("acme/model", "name on the Hub"), ("moving/", "real path")] {
-        let error = run(dir, &format!("audit {name} {inputs}")).exited(2).stderr;
-        assert!(error.contains(why), "{error}");
+    let error = run(dir, &format!("audit acme/model {inputs}")).exited(2).stderr;
+    assert!(error.contains("name on the Hub"), "{error}");
+    for name in ["moving/", "hidden"] {
+        let output = run(dir, &format!("audit {name} {inputs}")).exited(1).stdout;
+        assert!(output.contains("through /proc"), "{output}");
+        run(dir, &format!("verify {name}")).exited(1);
     }
     for name in ["./acme/model", "fixed"] {
         run(dir, &format!("audit {name} {inputs}")).ok();

@@ -125,7 +125,7 @@ const NOT_THE_ONLY_CHANGE: &str =
     "the adapter is not the only change to a whole Hugging Face model";
 const REPLACED_TOKENIZER: &str = "with qkv_bias, transformers splits text by Qwen's rules instead \
                                   of those in tokenizer.json";
-const BASE_MAY_CHANGE: &str = "Loaders fetch an adapter's base model on their own, and keep its \
-                               stop tokens and context length. From the Hub, transformers loads \
-                               its newest revision, audited or not, or the one that you ask of the \
-                               adapter, which may be anybody's pull request.";
+const BASE_MAY_CHANGE: &str = "Loaders fetch an adapter's base model on their own, and may keep \
+                               its tokenizer, stop tokens and context length. From the Hub, \
+                               transformers loads its newest revision, audited or not, or the one \
+                               that you ask of the adapter, which may be anybody's pull request.";

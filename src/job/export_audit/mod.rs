@@ -17,7 +17,7 @@ use neuroshard_base::files;
 use neuroshard_train::checkpoint::ARITHMETIC;
 use neuroshard_train::export::DEFAULT_FILE_BYTES;
 use neuroshard_train::train::provenance::{
-    ExportLocation, ExportManifest, Lineage, ModelOrigin, RunOrigin, check_fixed_path,
+    ExportLocation, ExportManifest, Lineage, ModelOrigin, RunOrigin,
 };
 
 use self::inputs::InputSearch;
@@ -63,9 +63,8 @@ impl ExportAudit {
     /// The export `name`, if it is one. Fails if a loader could take that name for other files.
     pub(crate) fn find(name: &Path) -> Result<Option<FoundExport>, Error> {
         let found = FoundExport::find(name)?;
-        if let Some(local) = found.as_ref().filter(|it| it.repository.is_none()) {
+        if found.as_ref().is_some_and(|it| it.repository.is_none()) {
             check_is_unambiguous("the export", name)?;
-            check_fixed_path(local.location.path())?;
         }
         Ok(found)
     }

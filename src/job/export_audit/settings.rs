@@ -27,7 +27,10 @@ pub(super) fn report_settings(
 ) -> Result<(), Error> {
     let dims = config.model.dims()?;
     let Dims { layers, width, heads, kv_heads, ffn, vocab, lora, .. } = dims;
-    let adapter = lora.map(|it| format!(", LoRA of rank {}", it.rank)).unwrap_or_default();
+    // Trained tokens are among the settings below. To train none is a choice too.
+    let frozen =
+        if lora.is_some_and(|it| it.tokens.is_empty()) { ", embedding frozen" } else { "" };
+    let adapter = lora.map(|it| format!(", LoRA of rank {}{frozen}", it.rank)).unwrap_or_default();
     let sizes = format!("layers {layers}, width {width}, heads {heads}, kv_heads {kv_heads}");
     report.fact("model", format!("{sizes}, ffn {ffn}, vocab {vocab}{adapter}"));
     let train = &config.train;

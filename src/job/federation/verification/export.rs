@@ -8,7 +8,7 @@ use std::path::Path;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, OuterModel, OuterSetup};
 use neuroshard_train::train::StopSignal;
-use neuroshard_train::train::provenance::{FederationOrigin, Lineage, check_fixed_path};
+use neuroshard_train::train::provenance::{FederationOrigin, Lineage, is_fixed_path};
 use walkdir::WalkDir;
 
 use super::archive::{Archive, ArchivedSpan};
@@ -201,7 +201,9 @@ impl ArchivedExport<'_> {
 /// The audit reads a file several times. A symlink, such as one into `/proc/self/fd`, could show it
 /// one thing when it checks, and another when it computes the weights.
 fn check_has_no_symlinks(dir: &Path) -> Result<(), Error> {
-    check_fixed_path(dir)?;
+    if dir.exists() && !is_fixed_path(dir) {
+        return Err(Error::invalid("the archive", "its path leads through /proc; make a copy"));
+    }
     for entry in WalkDir::new(dir).min_depth(1) {
         let reason = match entry {
             Ok(entry) if !entry.path_is_symlink() => continue,

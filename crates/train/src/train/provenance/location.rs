@@ -1,7 +1,7 @@
 //! Finds the files of an export, and compares them with its manifest.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use neuroshard_base::files;
 use walkdir::WalkDir;
@@ -114,8 +114,9 @@ impl ExportLocation {
             let name = if self.is_dir { name.clone() } else { file_name(&self.path) };
             let problem = match present.remove(&name) {
                 None => "is missing",
-                Some(path) if files::is_untrusted_link(&path) || !has_fixed_target(&path) => {
-                    "is a symlink; make it a copy"
+                Some(path) if files::is_untrusted_link(&path) => "is a symlink; make it a copy",
+                Some(path) if path.exists() && !is_fixed_path(&path) => {
+                    "is reached through /proc, where a loader may find another file"
                 }
                 Some(path) if !claimed.describes(&path)? => "has changed",
                 Some(_) => continue,
@@ -199,46 +200,37 @@ fn walk(dir: &Path) -> Result<BTreeMap<String, PathBuf>, Error> {
     Ok(all)
 }
 
-/// Refuses a `path` through a linked directory that another process may see differently.
-///
-/// # Errors
-/// [`Error::Rejected`], with the real path as the remedy.
-pub fn check_fixed_path(path: &Path) -> Result<(), Error> {
-    // A slash at the end would hide a symlink.
-    let path = PathBuf::from_iter(path.components());
-    let Some(link) = path.ancestors().find(|it| it.is_dir() && !has_fixed_target(it)) else {
-        return Ok(());
-    };
-    let real = path.canonicalize().map_err(Error::io("read", &path))?;
-    let remedy = format!("give the real path, {}, to the audit and to loaders", real.display());
-    Err(Error::rejected(link, "it is a symlink that leads through another one", &remedy))
-}
-
 /// Whatever its name, such a symlink could show a loader files that nobody has looked at.
 fn may_link_to_directory(path: &Path) -> bool {
-    path.is_symlink() && !(has_fixed_target(path) && path.is_file())
+    path.is_symlink() && !(is_fixed_path(path) && path.is_file())
 }
 
-/// Whether `path` is the same file for every process. A symlink that leads through another one,
-/// such as `/proc/self/cwd`, could show the auditor one file and a loader another.
-fn has_fixed_target(path: &Path) -> bool {
-    let mut path = path.to_owned();
-    for _ in 0..=MAX_SYMLINKS {
-        let Ok(target) = path.read_link() else { return true };
-        let Ok(mut dir) = path.with_file_name(".").canonicalize() else { return false };
-        let mut rest = target.as_path();
-        while let Ok(below) = rest.strip_prefix("..") {
-            dir.pop();
-            rest = below;
+/// Whether `path` exists, and is the same file for every process. One that leads through `/proc`,
+/// as a symlink to `/proc/self/cwd` does, could show the auditor one file and a loader another.
+pub fn is_fixed_path(path: &Path) -> bool {
+    std::path::absolute(path).is_ok_and(|path| resolve(PathBuf::new(), &path, &mut 0).is_some())
+}
+
+/// Follows `path` from the real directory `at` as the kernel does (path_resolution(7)), and counts
+/// the symlinks in `links`. `None` if that enters `/proc`, or fails for any reason.
+fn resolve(mut at: PathBuf, path: &Path, links: &mut usize) -> Option<PathBuf> {
+    for component in path.components() {
+        if component == Component::ParentDir {
+            at.pop();
+            continue;
         }
-        path = dir.join(rest);
-        // A canonical path has neither symlinks nor `..`.
-        let is_canonical = |dir: &Path| dir.canonicalize().is_ok_and(|real| real == dir);
-        if path.starts_with("/proc") || !path.parent().is_some_and(is_canonical) {
-            return false;
+        let next = at.join(component);
+        if next.starts_with("/proc") || *links > MAX_SYMLINKS {
+            return None;
         }
+        at = if next.symlink_metadata().ok()?.is_symlink() {
+            *links += 1;
+            resolve(at, &next.read_link().ok()?, links)?
+        } else {
+            next
+        };
     }
-    false
+    Some(at)
 }
 
 fn file_name(path: &Path) -> String {
@@ -277,30 +269,33 @@ fn is_ignored_by_loaders(path: &str) -> bool {
 
 const MAX_ENTRIES: usize = 100_000;
 const MAX_DIFFERENCES: usize = 20;
-/// A snapshot in the Hub's cache links to a blob, which may link to one that all models share.
-const MAX_SYMLINKS: usize = 2;
+/// The limit of Linux.
+const MAX_SYMLINKS: usize = 40;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_symlink_may_not_lead_through_a_linked_directory() {
+    fn no_spelling_hides_that_a_path_leads_through_proc() {
         let temp = tempfile::tempdir().unwrap();
-        let dir = temp.path().canonicalize().unwrap();
-        for name in ["blobs", "snapshot"] {
-            std::fs::create_dir(dir.join(name)).unwrap();
-        }
-        std::fs::write(dir.join("blobs/a"), "").unwrap();
-        let is_fixed = |name: &str, target: &str| {
-            let link = dir.join("snapshot").join(name);
-            std::os::unix::fs::symlink(target, &link).unwrap();
-            has_fixed_target(&link)
+        let dir = temp.path();
+        std::fs::create_dir_all(dir.join("real/sub")).unwrap();
+        let link = |name: &str, target: &str| {
+            std::os::unix::fs::symlink(target, dir.join(name)).unwrap();
+            is_fixed_path(&dir.join(name))
         };
-        assert!(is_fixed("direct", "../blobs/a") && is_fixed("twice", "direct"));
-        assert!(is_fixed("linked", "../blobs"));
-        assert!(!is_fixed("through", "linked/a") && !is_fixed("back", "linked/../blobs/a"));
-        assert!(!is_fixed("later", "through") && !is_fixed("circle", "circle"));
+        assert!(link("fixed", "real") && !link("moving", "/proc/self/cwd"));
+        let spellings = ["@", "@/", "@/.", "./@//", "@/..", "real/../@", "fixed/sub/../../@"];
+        for (index, spelling) in spellings.into_iter().enumerate() {
+            for (hop, is_fixed) in [("fixed", true), ("moving", false)] {
+                let target = spelling.replace('@', hop);
+                assert_eq!(link(&format!("{hop}{index}"), &target), is_fixed, "{target}");
+                assert_eq!(is_fixed_path(&dir.join(&target)), is_fixed, "{target}");
+            }
+        }
+        assert!(link("root", "/") && !link("back", "root/../proc/self/cwd"));
+        assert!(!link("circle", "circle") && !link("dangling", "nothing"));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use std::path::Path;
 pub use card::license_metadata;
 pub use convictions::{ConvictedWork, describe_rounds, rounds_in_model};
 pub use lineage::Lineage;
-pub use location::{CARD_FILE, ExportLocation, check_fixed_path};
+pub use location::{CARD_FILE, ExportLocation, is_fixed_path};
 pub use manifest::{
     AgreedSnapshot, ChainSummary, DatasetShare, ExportFormat, ExportManifest, ExportedFile,
     ExportedWeights, FederationOrigin, ModelOrigin, TokenCounts,
