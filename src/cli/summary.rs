@@ -18,7 +18,9 @@ use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::terminal::{ScreenLine, count, stop_cause};
 use crate::config::preset_name;
-use crate::job::{Explanation, Job, JobOutcome, PeakMemory, RunEnding, free_name, is_stories};
+use crate::job::{
+    Explanation, Job, JobOutcome, PeakMemory, RunEnding, free_name, is_stories, resume_command,
+};
 use crate::report::{self, live_page_path};
 
 /// Says what a job is about to train, and on what.
@@ -335,7 +337,7 @@ fn next_steps(outcome: &JobOutcome, dir: &Path, promising: bool) -> Vec<(&'stati
     let plan = &outcome.plan;
     let run = dir.display().to_string();
     if !outcome.is_finished() {
-        return vec![("continue", command_line(["train", "--resume", &run]))];
+        return Vec::from_iter(resume_command(dir, false).map(|it| ("continue", it)));
     }
     let mut commands = vec![
         ("try the model", command_line(["chat", &run])),
@@ -345,8 +347,7 @@ fn next_steps(outcome: &JobOutcome, dir: &Path, promising: bool) -> Vec<(&'stati
         commands.push(("check the work", command_line(["audit", &run])));
     }
     if promising && outcome.step < plan.train.steps {
-        let resume = ["train", "--resume", &run, "--set", "train.stop_after=0"];
-        commands.push(("keep training", command_line(resume)));
+        commands.extend(resume_command(dir, true).map(|it| ("keep training", it)));
     } else if promising && !plan.privacy.is_on() {
         // A private run has spent its privacy budget by now.
         let new = free_name(dir);

@@ -95,6 +95,11 @@ pub fn lead_pool(
     let job = crate::job::federation::PoolLeader::resolve(config)?;
     drop(interruptible);
     let dir = job.config.run.dir.clone();
+    // Its machines have left, so a leader would wait for them forever.
+    if job.is_finished() {
+        out.line(format_args!("{} has finished", dir.display()))?;
+        return Ok(CommandStatus::Done);
+    }
     let mut own = dir.components().as_path().as_os_str().to_owned();
     own.push(".pool");
     let leader = pool.start(own.as_ref(), job.config.device.clone(), stop, out)?;

@@ -100,12 +100,13 @@ pub(crate) fn steps_before_receipts(
     parent: Option<&str>,
 ) -> Option<String> {
     let step = receipts.head.step;
-    let Some(Parent { state, .. }) = Parent::from_settings(&receipts.head.plan) else {
+    let Some(Parent { state, model, .. }) = Parent::from_settings(&receipts.head.plan) else {
         return (step > 0).then(|| format!("{step} steps that have no receipts"));
     };
     let origin = match (step, parent) {
         (0, Some(name)) => format!("the model that the run's config calls {name:?}"),
         (0, None) => "an imported model".to_owned(),
+        _ if model.is_some() => format!("a smaller model, up to step {step}"),
         _ => format!("another run, up to step {step}"),
     };
     Some(format!("{origin}, which these receipts do not prove; its state was {state}"))

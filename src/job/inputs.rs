@@ -248,6 +248,8 @@ impl JobInputs {
         let then: Result<Dims, _> = serde_json::from_value(manifest.model.clone());
         let remedy = if PrivacyStatement::is_in(manifest) {
             ": the noise of a private run is calibrated to its settings".to_owned()
+        } else if self.request.grow {
+            ": a run that grows keeps the budget and the settings that it began with".to_owned()
         } else if then.is_ok_and(|then| {
             then.has_shape_of(&plan.dims) && then.lora.is_none_or(|it| Some(it) == plan.dims.lora)
         }) {

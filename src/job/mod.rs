@@ -71,6 +71,7 @@ pub use inspect::{
 };
 pub(crate) use inspect::{
     FoundExport, HuggingFaceSummary, list_directory, pool_directory, read_inclusion_proof,
+    resume_command,
 };
 pub use model::{
     AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,

@@ -88,6 +88,13 @@ impl ResolvedJob {
         !matches!(self.start, JobStart::Resume { .. })
     }
 
+    /// Whether the run has already taken its last step.
+    #[cfg(feature = "federation")]
+    pub(crate) fn is_finished(&self) -> bool {
+        let steps = self.config.train.steps;
+        matches!(self.start, JobStart::Resume { step: Some(step) } if step >= steps)
+    }
+
     /// Whether the run starts now, with random weights.
     pub(crate) fn is_from_scratch(&self) -> bool {
         matches!(self.start, JobStart::Random)

@@ -6,7 +6,7 @@ use neuroshard_page::{Answer, Series, Severity, format_count, format_loss};
 
 use super::diagnosis::{Finding, OVERFITTING, WORSE_THAN_PARENT};
 use super::training::TrainingRun;
-use crate::job::{RunState, RunStatus, command_line};
+use crate::job::{RunState, RunStatus, command_line, resume_command};
 
 /// What is known about a run apart from its metrics and its settings.
 #[derive(Debug, Default)]
@@ -114,12 +114,15 @@ pub(super) fn action(run: &TrainingRun, condition: &RunCondition, findings: &[Fi
             act("Start it again", detail, Severity::Warning, None)
         }
         (Some(RunState::Stopped), _) => {
-            let mut words = vec!["train", "--resume", dir];
-            if run.number("train.stop_after").is_some_and(|it| (1..=run.step()).contains(&it)) {
-                words.extend(["--set", "train.stop_after=0"]);
-            }
+            let stop_after = run.number("train.stop_after");
+            let is_paused = stop_after.is_some_and(|it| (1..=run.step()).contains(&it));
+            let Some(resume) = resume_command(&run.dir, is_paused) else {
+                let detail = "Its pool waits for machines, or the pool's leader has stopped.";
+                let status = Some(command_line(["status", dir]));
+                return act("Check its pool", detail, Severity::Warning, status);
+            };
             let detail = "It stopped before its last step, and nothing is training it.";
-            act("Resume it", detail, Severity::Warning, Some(command_line(words)))
+            act("Resume it", detail, Severity::Warning, Some(resume))
         }
         (state, Some(finding)) => {
             let command = chat.filter(|_| *state == Some(RunState::Finished));

@@ -150,6 +150,23 @@ fn a_pool_starts_with_the_size_that_fits_and_refuses_what_cannot_grow() {
 }
 
 #[test]
+fn only_its_pool_continues_a_run_and_a_finished_one_waits_for_no_machine() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    lead(dir, "paused", 0, 1);
+    let status = run(dir, "status paused").ok().stdout;
+    assert!(status.contains("see its pool") && !status.contains("--resume"), "{status}");
+    let lead = |memory: &str, steps: u64| {
+        let pool = format!("pool start --grow --listen 127.0.0.1:0 --memory {memory}");
+        let limit = "--set train.wall_clock_s=60";
+        run(dir, &format!("{pool} train --out r --config growing.toml --steps {steps} {limit}"))
+    };
+    lead("1GiB", 10).ok();
+    assert!(lead("1MiB", 10).ok().stdout.contains("has finished"));
+    assert!(lead("1GiB", 20).exited(1).stderr.contains("keeps the budget"));
+}
+
+#[test]
 fn plan_lists_the_sizes_up_to_70b() {
     let temp = tempfile::tempdir().unwrap();
     let plan = run(temp.path(), "plan --size 125m --memory 80GB --grow").ok().stdout;
@@ -159,8 +176,8 @@ fn plan_lists_the_sizes_up_to_70b() {
     let [first, .., before_last, last] = &rows[..] else { panic!("{plan}") };
     // The parameters, the layers, the width, and the unit of the memory.
     assert_eq!([&first[..4], &first[8..9]].concat(), ["125", "M", "12", "768", "GB"]);
-    assert_eq!(before_last[..2], ["62.5", "G"]);
-    assert_eq!([&last[..4], &last[8..9]].concat(), ["82.2", "G", "83", "9600", "TB"]);
+    assert_eq!(before_last[..2], ["62.5", "B"]);
+    assert_eq!([&last[..4], &last[8..9]].concat(), ["82.2", "B", "83", "9600", "TB"]);
 }
 
 #[test]

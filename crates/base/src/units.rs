@@ -15,6 +15,11 @@ pub fn format_si(x: f64, unit: &str) -> String {
     format!("{digits} {prefix}{unit}").trim_end().to_owned()
 }
 
+/// Parameters or tokens as the field writes them, with B for billions.
+pub fn format_quantity(count: f64) -> String {
+    format_si(count, "").replace('G', "B")
+}
+
 /// Bytes as MiB, or as GiB if the number is large.
 pub fn format_bytes(bytes: u64) -> String {
     let mib = bytes as f64 / f64::from(1 << 20);

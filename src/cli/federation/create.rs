@@ -181,7 +181,7 @@ fn describe(
         ))?;
     } else {
         genesis::show(genesis, out)?;
-        speedup::print_expected(genesis, &times, out)?;
+        speedup::print_expected(genesis, config.slowest, &times, out)?;
     }
     if config.slowest.tokens_per_s.is_some() {
         show_forecast(genesis, &times, out)?;

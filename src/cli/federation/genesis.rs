@@ -142,8 +142,8 @@ fn show_protocol(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     out.line(match federation.audit_percent {
         0 => "audits      none, and no rewards".to_owned(),
         percent => format!(
-            "audits      {percent}% of the spans, more for new members, {:.1}% in all; spans of \
-             {} rounds, each audit within {}",
+            "audits      {percent}% of the spans and more of a new member's, so {:.1}% of this \
+             run; spans of {} rounds, each audit within {}",
             100.0 * genesis.audit_overhead(),
             genesis.span_rounds(),
             format_duration(federation.audit_window_s as f64)

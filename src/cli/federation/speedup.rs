@@ -1,6 +1,7 @@
 //! The speedup that `federation create` predicts (docs/internals/measurements.md).
 
-use neuroshard_diloco::genesis::{ENOUGH_ROUNDS, Genesis, RoundTimes};
+use neuroshard_base::units::format_si;
+use neuroshard_diloco::genesis::{ENOUGH_ROUNDS, Genesis, RoundTimes, SlowestMember};
 
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
@@ -8,6 +9,7 @@ use crate::cli::output::Stdout;
 /// Prints how much sooner than one member alone the founders can expect to reach their loss.
 pub fn print_expected(
     genesis: &Genesis,
+    slowest: SlowestMember,
     times: &RoundTimes,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
@@ -23,7 +25,16 @@ pub fn print_expected(
         "speedup     about {speedup:.1} on the clock over one member alone, with {members} equal \
          members (estimated from small models)"
     ))?;
-    if rounds < ENOUGH_ROUNDS / 2 {
+    if speedup < 1.0 {
+        out.line("            that is slower than training alone")?;
+    }
+    if times.utilization(genesis) < LINK_BOUND {
+        out.line(format_args!(
+            "            members would often wait for a link of {}; --mbit and --tokens-per-s \
+             give your speeds",
+            format_si(slowest.bits_per_s, "bit/s")
+        ))?;
+    } else if rounds < ENOUGH_ROUNDS / 2 {
         out.line("            a larger budget has more rounds, and gains more")?;
     }
     Ok(())
@@ -52,6 +63,8 @@ const LONG_ROUND_EXPONENT: f64 = -0.12;
 /// What real members reached of the forecast, which leaves out their nodes' work, stragglers, and
 /// the rounds that wait while two of them audit.
 const MEASURED_SHARE: f64 = 0.7;
+/// Below this utilization, the link matters more than the number of rounds.
+const LINK_BOUND: f64 = 0.7;
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,6 @@
 //! `plan --grow`: the sizes through which pools and federations grow a model.
 
-use neuroshard_base::units::format_si;
+use neuroshard_base::units::{format_quantity, format_si};
 use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{JobShape, RankMemory, RankPosition};
 
@@ -17,9 +17,9 @@ pub fn print(job: JobShape, out: &mut Stdout) -> Result<(), Failure> {
         let bytes = RankMemory::predict(&JobShape { dims, ..job }, &position).total();
         out.line(format_args!(
             "{:>10}{layers:8}{width:7}{heads:7}{kv_heads:10}{ffn:7}{:>10}{:>14}",
-            format_si(dims.parameters() as f64, ""),
+            format_quantity(dims.parameters() as f64),
             format_si(bytes as f64, "B"),
-            format_si(least_tokens(&dims) as f64, "")
+            format_quantity(least_tokens(&dims) as f64)
         ))?;
         if dims.parameters() >= LAST_PARAMETERS {
             break;

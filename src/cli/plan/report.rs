@@ -1,6 +1,8 @@
 //! The text that `plan` prints: what everybody wants to know and, with `--verbose`, the details.
 
-use neuroshard_base::units::{format_bytes, format_duration, format_number, format_si};
+use neuroshard_base::units::{
+    format_bytes, format_duration, format_number, format_quantity, format_si,
+};
 use neuroshard_train::model::ActivationMode;
 use neuroshard_train::parallel::{Layout, MachineSpeeds, RankMemory, SaveMode, gpu_slowdown};
 
@@ -82,7 +84,7 @@ fn print_data(preview: &RunPreview, out: &mut Stdout) -> Result<(), Failure> {
 /// Prints how long the run takes, and whether it fits.
 fn print_cost(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure> {
     let steps = planned.preview.steps_left;
-    let tokens = format_count(steps as f64 * planned.preview.plan.tokens_per_step as f64);
+    let tokens = format_quantity(steps as f64 * planned.preview.plan.tokens_per_step as f64);
     let time = planned.seconds().map(|seconds| format!(": about {}", format_duration(seconds)));
     out.line(format_args!(
         "run         {steps} steps, {tokens} tokens{}",
@@ -252,11 +254,6 @@ fn print_defaults(explanations: &[Explanation], out: &mut Stdout) -> Result<(), 
         out.line(format_args!("  {:33} {reason}", format!("{key} = {value}")))?;
     }
     Ok(())
-}
-
-/// Formats parameters or tokens as `--size` and `--tokens` take them, with B for billions.
-fn format_count(count: f64) -> String {
-    format_si(count, "").replace('G', "B")
 }
 
 /// Formats seconds with a suitable unit.

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use neuroshard_base::units::format_si;
+use neuroshard_base::units::{format_quantity, format_si};
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::{Parent, PrivacyStatement, saved_dims};
@@ -64,8 +64,10 @@ pub fn hugging_face_view(name: &Path) -> Result<StatusView, Failure> {
 /// Prints the state hash, the state that the run began from, and the privacy that it has spent.
 pub fn print_provenance(saved: &SavedCheckpoint, out: &mut Stdout) -> Result<(), Failure> {
     row(out, "state hash", saved.manifest().state_hash)?;
-    if let Some(Parent { step, state, plan, .. }) = Parent::from_settings(&saved.manifest().plan) {
+    let parent = Parent::from_settings(&saved.manifest().plan);
+    if let Some(Parent { step, state, plan, model, .. }) = parent {
         row(out, "began from", format_args!("step {step}, state {state}, of plan {plan}"))?;
+        model.map(|smaller| row(out, "grew from", describe_dims(&smaller))).transpose()?;
     }
     if let Some(PrivacyStatement { epsilon, delta }) = PrivacyStatement::from_checkpoint(saved)? {
         let epsilon = epsilon.map_or_else(|| "unbounded".to_owned(), |x| format!("{x:.3}"));
@@ -76,8 +78,7 @@ pub fn print_provenance(saved: &SavedCheckpoint, out: &mut Stdout) -> Result<(),
 
 /// The size and shape of a model.
 pub fn describe_dims(dims: &Dims) -> String {
-    // The field counts parameters in billions.
-    let count = |parameters: u64| format_si(parameters as f64, "").replace('G', "B");
+    let count = |parameters: u64| format_quantity(parameters as f64);
     let Dims { layers, width, vocab, .. } = dims;
     let size = count(dims.parameters());
     let adapter = dims.lora.map_or(String::new(), |lora| {

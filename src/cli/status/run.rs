@@ -12,7 +12,7 @@ use super::model::{describe_dims, print_provenance, row};
 use crate::cli::Failure;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
-use crate::job::{RunState, RunStatus};
+use crate::job::{RunState, RunStatus, resume_command};
 use crate::report;
 
 pub fn view(dir: &Path, status: RunStatus, pool: Option<StatusView>) -> StatusView {
@@ -38,7 +38,7 @@ pub fn view(dir: &Path, status: RunStatus, pool: Option<StatusView>) -> StatusVi
     let dir = dir.to_owned();
     StatusView::new(json, move |out| {
         let setback = report::setback(&dir);
-        print(&dir, &status, out)?;
+        print(&dir, &status, pool.is_some(), out)?;
         print_warnings(&dir, &status, setback.as_deref(), out)?;
         if let Some(pool) = pool {
             out.line("\nPool")?;
@@ -77,9 +77,10 @@ fn state_name(state: &RunState) -> &'static str {
     }
 }
 
-fn print(dir: &Path, status: &RunStatus, out: &mut Stdout) -> Result<(), Failure> {
+fn print(dir: &Path, status: &RunStatus, has_pool: bool, out: &mut Stdout) -> Result<(), Failure> {
     let state = match &status.state {
         RunState::Running(process) => format!("running, as {process}"),
+        RunState::Stopped if has_pool => "not training; see its pool below".to_owned(),
         state => state_name(state).to_owned(),
     };
     row(out, "run", format_args!("{}: {state}", dir.display()))?;
@@ -160,12 +161,8 @@ fn print_next(
     let mut commands = Vec::new();
     if status.latest.is_some() {
         if promising && status.state == RunState::Stopped && RunDir::new(dir).config().exists() {
-            let stop_after = status.config.train.stop_after;
-            let resume = match stop_after > 0 && stop_after <= status.step {
-                true => command_line(["train", "--resume", run, "--set", "train.stop_after=0"]),
-                false => command_line(["train", "--resume", run]),
-            };
-            commands.push(("keep training", resume));
+            let is_paused = (1..=status.step).contains(&status.config.train.stop_after);
+            commands.extend(resume_command(dir, is_paused).map(|it| ("keep training", it)));
         }
         commands.push(("try the model", command_line(["chat", run])));
     }

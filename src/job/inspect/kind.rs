@@ -221,6 +221,17 @@ pub(crate) fn list_directory(dir: &Path) -> Vec<(PathBuf, PathKind)> {
     found
 }
 
+/// The command that continues the run `dir`, which `is_paused` if it has reached its
+/// `train.stop_after`. `None` for a pool's run, whose leader needs the flags that it began with.
+pub(crate) fn resume_command(dir: &Path, is_paused: bool) -> Option<String> {
+    let run = dir.to_string_lossy();
+    let mut words = vec!["train", "--resume", &run];
+    if is_paused {
+        words.extend(["--set", "train.stop_after=0"]);
+    }
+    pool_directory(dir).is_none().then(|| command_line(words))
+}
+
 /// The directory of the pool that trains for the run or member `dir`, if there is one.
 pub(crate) fn pool_directory(dir: &Path) -> Option<PathBuf> {
     let beside = std::path::absolute(dir).ok()?.with_added_extension("pool");

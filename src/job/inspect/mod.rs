@@ -15,6 +15,6 @@ pub(crate) use contents::read_inclusion_proof;
 pub(crate) use export::FoundExport;
 pub(crate) use hugging_face::HuggingFaceSummary;
 pub use kind::PathKind;
-pub(crate) use kind::{checkpoints_directory, list_directory, pool_directory};
+pub(crate) use kind::{checkpoints_directory, list_directory, pool_directory, resume_command};
 pub use run_status::{RunState, RunStatus};
 pub use verification::{Check, TrustAnchor, Verification, VerifyOutcome, verify};

@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::atomic::Ordering;
 
 use neuroshard_base::metrics::RunDir;
-use neuroshard_base::units::format_si;
+use neuroshard_base::units::format_quantity;
 use neuroshard_data::Dataset;
 use neuroshard_node::pool::NETWORK_BYTES;
 use neuroshard_train::checkpoint::find_latest;
@@ -131,7 +131,8 @@ fn with_size(config: &RunConfig, from: &Dims, to: &Dims) -> RunConfig {
 
 impl fmt::Display for GrowthDecision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let size = |dims: &Dims| format!("{} parameters", format_si(dims.parameters() as f64, ""));
+        let size =
+            |dims: &Dims| format!("{} parameters", format_quantity(dims.parameters() as f64));
         match self {
             Self::Grow(dims) => write!(f, "the model grows to {}", size(dims)),
             Self::NeedsMachines { next, count, bytes } => write!(
@@ -146,10 +147,10 @@ impl fmt::Display for GrowthDecision {
             }
             Self::DoesNotPay(next) => write!(
                 f,
-                "the model keeps its size: growth to {} pays only while {} tokens and a third of \
-                 the steps are left, and the learning rate has not begun to fall",
+                "the model keeps its size: growth to {} pays only while {} of its --tokens and a \
+                 third of the steps are left, and the learning rate has not begun to fall",
                 size(next),
-                format_si(least_tokens(next) as f64, "")
+                format_quantity(least_tokens(next) as f64)
             ),
         }
     }
