@@ -89,8 +89,7 @@ impl ResolvedJob {
     }
 
     /// Whether the run has already taken its last step.
-    #[cfg(feature = "federation")]
-    pub(crate) fn is_finished(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         let steps = self.config.train.steps;
         matches!(self.start, JobStart::Resume { step: Some(step) } if step >= steps)
     }

@@ -5,6 +5,7 @@ use std::io::ErrorKind::NotFound;
 use std::ops::Range;
 use std::path::Path;
 
+use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, OuterModel, OuterSetup};
 use neuroshard_train::train::StopSignal;
@@ -201,7 +202,7 @@ impl ArchivedExport<'_> {
 /// The audit reads a file several times. A symlink, such as one into `/proc/self/fd`, could show it
 /// one thing when it checks, and another when it computes the weights.
 fn check_has_no_symlinks(dir: &Path) -> Result<(), Error> {
-    if dir.exists() && !is_fixed_path(dir) {
+    if files::exists(dir) && !is_fixed_path(dir) {
         return Err(Error::invalid("the archive", "its path leads through /proc; make a copy"));
     }
     for entry in WalkDir::new(dir).min_depth(1) {

@@ -115,7 +115,7 @@ impl ExportLocation {
             let problem = match present.remove(&name) {
                 None => "is missing",
                 Some(path) if files::is_untrusted_link(&path) => "is a symlink; make it a copy",
-                Some(path) if path.exists() && !is_fixed_path(&path) => {
+                Some(path) if files::exists(&path) && !is_fixed_path(&path) => {
                     "is reached through /proc, where a loader may find another file"
                 }
                 Some(path) if !claimed.describes(&path)? => "has changed",
