@@ -16,7 +16,7 @@ use super::conversion::ParentModel;
 use super::inputs::{FirstState, JobInputs, NewRun, newest_checkpoint};
 use super::model::{run_of, similar_run};
 use super::setup::warn_of_cut_chats;
-use super::{Error, ResolvedJob, command_line, free_name, lora};
+use super::{Error, ResolvedJob, command_line, free_name, lora, pool_directory};
 use crate::config::{GivenSettings, Hardware, RunConfig, read_text, shape_settings};
 use crate::hub::HubName;
 
@@ -384,18 +384,21 @@ fn has_checkpoint(run: &RunDir) -> bool {
 fn run_exists(dir: PathBuf) -> Error {
     let run = dir.display().to_string();
     let new = free_name(&dir);
-    let (purpose, words) = match newest_checkpoint(&dir) {
+    let to = |purpose: &str, words: &[&str]| format!("{purpose}:\n  {}", command_line(words));
+    let advice = match newest_checkpoint(&dir) {
         // Only its curves tell whether more training would help.
         Ok(Some((_, manifest))) if is_finished(&manifest) => {
-            ("It has finished. To see how it went, and what to do next", vec!["status", &run])
+            to("It has finished. To see how it went, and what to do next", &["status", &run])
+        }
+        _ if pool_directory(&dir).is_some() => {
+            "To continue it, repeat the `pool start` that began it, with --resume-or-start".into()
         }
         _ if has_checkpoint(&RunDir::new(&dir)) => {
-            ("To continue it", vec!["train", "--resume", &run])
+            to("To continue it", &["train", "--resume", &run])
         }
-        _ => ("To start it again", vec!["train", "--out", &run, "--resume-or-start"]),
+        _ => to("To start it again", &["train", "--out", &run, "--resume-or-start"]),
     };
-    let command = command_line(words);
-    let remedy = format!("for a new one, use --out {}. {purpose}:\n  {command}", quote(&new));
+    let remedy = format!("for a new one, use --out {}. {advice}", quote(&new));
     Error::RunExists { dir, remedy }
 }
 

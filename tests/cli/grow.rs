@@ -156,13 +156,15 @@ fn only_its_pool_continues_a_run_and_a_finished_one_waits_for_no_machine() {
     lead(dir, "paused", 0, 1);
     let status = run(dir, "status paused").ok().stdout;
     assert!(status.contains("see its pool") && !status.contains("--resume"), "{status}");
+    let error = run(dir, "pool start train --out paused").exited(1).stderr;
+    assert!(error.contains("repeat the `pool start`"), "{error}");
     let lead = |memory: &str, steps: u64| {
         let pool = format!("pool start --grow --listen 127.0.0.1:0 --memory {memory}");
         let limit = "--set train.wall_clock_s=60";
         run(dir, &format!("{pool} train --out r --config growing.toml --steps {steps} {limit}"))
     };
     lead("1GiB", 10).ok();
-    assert!(lead("1MiB", 10).ok().stdout.contains("has finished"));
+    assert!(lead("48MiB", 10).ok().stdout.contains("has finished"));
     assert!(lead("1GiB", 20).exited(1).stderr.contains("keeps the budget"));
 }
 
