@@ -204,6 +204,18 @@ fn an_adapter_on_the_hub_finds_its_base_model_only_there() {
     hub.run("eval lab/hostile --logits 5").refused(1);
 }
 
+/// Loaders would take the directory, whatever revision they are asked for.
+#[test]
+fn an_audit_of_a_commit_refuses_a_directory_with_the_name_of_its_repository() {
+    let hub = FakeHub::start();
+    hub.run("export lab/tiny hub/lab/copy").ok();
+    let audit = format!("audit lab/copy@{COMMIT} --from lab/tiny");
+    hub.run(&audit).ok();
+    fs::create_dir_all(hub.temp.path().join("lab/copy")).unwrap();
+    let error = hub.run(&audit).exited(2).stderr;
+    assert!(error.contains("name on the Hub"), "{error}");
+}
+
 #[test]
 fn an_export_does_not_depend_on_what_else_is_in_the_cache() {
     let hub = FakeHub::start();

@@ -158,6 +158,9 @@ fn an_audit_refuses_a_name_that_a_loader_could_resolve_differently() {
     for name in ["./acme/model", "fixed"] {
         run(dir, &format!("audit {name} {inputs}")).ok();
     }
+    symlink("acme/model", dir.join("r+raw")).unwrap();
+    let error = run(dir, &format!("audit r+raw {inputs}")).exited(2).stderr;
+    assert!(error.contains("both of its parts"), "{error}");
 }
 
 /// llama.cpp's server would take the linked directory for a model, with the name of the link.

@@ -8,11 +8,17 @@ use neuroshard_base::shell::quote;
 use super::AuditReport;
 use crate::hub::{self, HubName, RepositoryKind};
 use crate::job::Error;
+use crate::job::model::split_at_plus;
 
-/// Refuses a value of `flag` that may mean a repository, but is also a path here. Other commands
-/// take the path, but an author can ship files under the name that an auditor will type.
+/// Refuses a value of `flag` that may mean a repository or `BASE+ADAPTER`, but is also a path here.
+/// Other commands take the path, but an author can ship files under the name that an auditor types.
 pub(crate) fn check_is_unambiguous(flag: &str, name: &Path) -> Result<(), Error> {
     let text = name.to_string_lossy();
+    let is_pair = |(base, adapter)| [name, base, adapter].into_iter().all(files::exists);
+    if split_at_plus(name).is_some_and(is_pair) {
+        let reason = format!("{text} is a path here, and so are both of its parts; rename it");
+        return Err(Error::invalid(flag, reason));
+    }
     let repositories = text.split('+').filter(|part| !hub::is_like_path(part));
     for repository in repositories.filter_map(HubName::parse) {
         // Loaders look for a repository as a path, whatever its revision.

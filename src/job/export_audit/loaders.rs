@@ -9,7 +9,7 @@ use neuroshard_base::error_chain::abbreviate;
 use neuroshard_data::TOKENIZER_CONFIG;
 use neuroshard_train::export::{BaseModelName, CONFIG_FILE};
 use neuroshard_train::model::Dims;
-use neuroshard_train::train::provenance::ModelOrigin;
+use neuroshard_train::train::provenance::{ModelOrigin, is_fixed_path};
 use serde_json::Value;
 
 use super::ExportAudit;
@@ -117,7 +117,8 @@ fn is_same_base(claimed: &BaseModelName, own: &BaseModelName) -> bool {
     let real_path = path.and_then(|it| fs::canonicalize(it).ok()?.to_str().map(str::to_owned));
     let real =
         real_path.map(|it| BaseModelName { base_model_name_or_path: Some(it), revision: None });
-    claimed == own || Some(claimed) == real.as_ref()
+    let is_fixed = path.is_none_or(|it| is_fixed_path(it.as_ref()));
+    (claimed == own && is_fixed) || Some(claimed) == real.as_ref()
 }
 
 const LOADED_MODEL: &str = "the model that loaders make of it";

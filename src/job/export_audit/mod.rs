@@ -63,7 +63,7 @@ impl ExportAudit {
     /// The export `name`, if it is one. Fails if a loader could take that name for other files.
     pub(crate) fn find(name: &Path) -> Result<Option<FoundExport>, Error> {
         let found = FoundExport::find(name)?;
-        if found.as_ref().is_some_and(|it| it.repository.is_none()) {
+        if found.is_some() {
             check_is_unambiguous("the export", name)?;
         }
         Ok(found)

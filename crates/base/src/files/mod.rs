@@ -38,7 +38,7 @@ pub use retry::{
     without_retries,
 };
 use rustix::fs::OFlags;
-pub use shared::{becomes_visible, is_on_local_disk, refresh};
+pub use shared::{becomes_visible, is_on_local_disk, is_procfs, refresh};
 pub use storage::{RemoteFiles, Storage, StoredFile};
 
 use crate::diagnostic::Diagnose;

@@ -44,6 +44,12 @@ pub fn is_on_local_disk(path: &Path) -> bool {
     nearest.is_some_and(|disk| LOCAL_FILE_SYSTEMS.contains(&i128::from(disk.f_type)))
 }
 
+/// Whether `dir` is in `/proc`, or in another mount of it.
+pub fn is_procfs(dir: &Path) -> bool {
+    rustix::fs::statfs(dir).is_ok_and(|disk| i128::from(disk.f_type) == PROCFS)
+}
+
+const PROCFS: i128 = 0x9fa0;
 /// Linux's numbers for ext4, XFS, Btrfs, ZFS, tmpfs and overlayfs.
 const LOCAL_FILE_SYSTEMS: [i128; 6] =
     [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0x0102_1994, 0x794c_7630];

@@ -219,10 +219,10 @@ fn resolve(mut at: PathBuf, path: &Path, links: &mut usize) -> Option<PathBuf> {
             at.pop();
             continue;
         }
-        let next = at.join(component);
-        if next.starts_with("/proc") || *links > MAX_SYMLINKS {
+        if files::is_procfs(&at) || *links > MAX_SYMLINKS {
             return None;
         }
+        let next = at.join(component);
         at = if next.symlink_metadata().ok()?.is_symlink() {
             *links += 1;
             resolve(at, &next.read_link().ok()?, links)?
