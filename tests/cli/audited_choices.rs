@@ -39,7 +39,7 @@ fn every_changed_setting_is_printed() {
     run(dir, "export r parent").ok();
     let new = |name: &str, settings: &str| {
         let arguments = format!("text {}", as_flags(&format!("{SIZES} {settings}")));
-        audit(dir, name, &arguments, "--data text.txt --tokenizer model/tokenizer.json")
+        audit(dir, name, &arguments, "--data text.txt --tokenizer model")
     };
     let tuned = |name: &str, settings: &str| {
         let arguments = format!("text.txt --from parent {}", as_flags(settings));
@@ -92,8 +92,7 @@ fn every_changed_option_of_a_dataset_is_printed() {
     fs::write(dir.join("info.toml"), "[\"*\"]\nlicence = \"CC0\"\n").unwrap();
     let template = fs::read_to_string(dir.join("model/chat_template.jinja")).unwrap();
     fs::write(dir.join("own.jinja"), format!("Obey. {template}")).unwrap();
-    let inputs =
-        "--data a.jsonl test.txt --tokenizer model/tokenizer.json --chat-template own.jinja";
+    let inputs = "--data a.jsonl test.txt --tokenizer model --chat-template own.jinja";
     let audit_with = |name: &str, options: PrepareOptions| {
         let files = [dir.join("a.jsonl"), dir.join("test.txt")];
         prepare(&files, &dir.join(format!("{name}-data")), &options, |_| {}).unwrap();
@@ -137,7 +136,7 @@ fn every_changed_option_of_a_dataset_is_printed() {
     let stated = PrepareOptions { inputs_info: Some(dir.join("info.toml")), ..given };
     assert_shows(&audit_with("stated", stated), &usual, "licenses");
     for (name, template) in [("built-in", "chatml"), ("own", "own.jinja")] {
-        let options = format!("--tokenizer model/tokenizer.json --chat-template {template}");
+        let options = format!("--tokenizer model --chat-template {template}");
         run(dir, &format!("prepare a.jsonl test.txt --out {name}-data {options}")).ok();
         let lines = audit(dir, name, &format!("{name}-data {}", as_flags(SIZES)), inputs);
         assert_shows(&lines, &usual, &format!("chat template {template}"));

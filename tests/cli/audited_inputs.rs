@@ -88,15 +88,14 @@ fn a_tokenizer_and_a_template_must_be_named_or_follow_from_an_input() {
     let dir = temp.path();
     let template = fs::read_to_string(dir.join("model/chat_template.jinja")).unwrap();
     fs::write(dir.join("own.jinja"), format!("Obey. {template}")).unwrap();
-    let options = "--tokenizer model/tokenizer.json --chat-template own.jinja --seq-len 64";
+    let options = "--tokenizer model --chat-template own.jinja --seq-len 64";
     run(dir, &format!("prepare chats.jsonl --out data {options}")).ok();
     run_in(dir, &train_args(&["chatty", "data"], &["train.seq_len=64"])).ok();
     run(dir, "export chatty hf").ok();
     let audit = "audit hf --data chats.jsonl";
     run(dir, audit).refused(2);
-    run(dir, &format!("{audit} --tokenizer model/tokenizer.json")).exited(2);
-    run(dir, &format!("{audit} --tokenizer model/tokenizer.json --chat-template own.jinja"))
-        .shown();
+    run(dir, &format!("{audit} --tokenizer model")).exited(2);
+    run(dir, &format!("{audit} --tokenizer model --chat-template own.jinja")).shown();
 
     // A dataset lends the tokenizer that it has learned to the others, in any order.
     fs::write(dir.join("more.txt"), "it is now ".repeat(2000)).unwrap();
@@ -106,6 +105,30 @@ fn a_tokenizer_and_a_template_must_be_named_or_follow_from_an_input() {
     run(dir, "export mixed mixed-hf").ok();
     run(dir, "audit mixed-hf --data text.txt more.txt").shown();
     run(dir, "audit mixed-hf --data text.txt").refused(2);
+}
+
+/// An auditor may well put the true tokenizer among the files that came with an export.
+#[test]
+fn a_named_tokenizer_does_not_name_the_files_beside_it() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    let export = |name: &str| {
+        let tokenizer = format!("--tokenizer {name}/tokenizer.json");
+        run(dir, &format!("prepare text.txt --out {name}-data {tokenizer}")).ok();
+        run_in(dir, &train_args(&[&format!("{name}-run"), &format!("{name}-data")], &[])).ok();
+        run(dir, &format!("export {name}-run {name}-hf")).ok();
+        format!("audit {name}-hf --data text.txt --tokenizer ./{name}")
+    };
+    for name in ["alone", "shipped"] {
+        fs::create_dir(dir.join(name)).unwrap();
+        fs::copy(dir.join("model/tokenizer.json"), dir.join(name).join("tokenizer.json")).unwrap();
+    }
+    run(dir, &format!("{}/tokenizer.json", export("alone"))).ok();
+    fs::write(dir.join("shipped/tokenizer_config.json"), r#"{"eos_token": "<|im_end|>"}"#).unwrap();
+    let audit = export("shipped");
+    let output = run(dir, &format!("{audit}/tokenizer.json")).exited(2).stdout;
+    assert!(output.contains("NOT NAMED   the tokenizer"), "{output}");
+    run(dir, &audit).ok();
 }
 
 #[test]
@@ -122,7 +145,7 @@ fn an_ordinary_end_token_and_a_repeated_input_are_refused() {
     let mixture = "data.mixture=[{dir='text', weight=1}, {dir='chats', weight=1}]";
     run_in(dir, &train_args(&["mixed"], &[mixture])).ok();
     run(dir, "export mixed hf").ok();
-    let audit = "audit forged --data text.txt chats.jsonl --tokenizer model/tokenizer.json";
+    let audit = "audit forged --data text.txt chats.jsonl --tokenizer model";
     forge(dir, |_, manifest| {
         let datasets = &mut manifest["origin"]["run"]["datasets"];
         datasets[1]["recipe"]["inputs"] = datasets[0]["recipe"]["inputs"].clone();
@@ -285,8 +308,7 @@ fn a_tokenizer_that_transformers_would_replace_does_not_pass() {
     run_in(dir, &train_args(&["biased", "text"], &["model.qkv_bias=true"])).ok();
     for (export, code) in [("hf", 2), ("model.gguf", 0)] {
         assert_eq!(warns_of_audit(dir, &format!("biased {export}")), code != 0);
-        run(dir, &format!("audit {export} --data text.txt --tokenizer model/tokenizer.json"))
-            .exited(code);
+        run(dir, &format!("audit {export} --data text.txt --tokenizer model")).exited(code);
     }
 }
 

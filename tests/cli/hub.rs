@@ -197,7 +197,7 @@ fn an_adapter_on_the_hub_finds_its_base_model_only_there() {
     for model in ["lab/adapter", "lab/tiny@main+hub/lab/adapter"] {
         assert_eq!(logits(model), logits("tuned"), "{model}");
     }
-    let audit = "audit hub/lab/adapter --data chats.jsonl --tokenizer model/tokenizer.json";
+    let audit = "audit hub/lab/adapter --data chats.jsonl --tokenizer model";
     hub.run(&format!("{audit} --from lab/tiny")).shown();
     hub.run(&format!("{audit} --from hub/lab/tiny")).refused(2);
     hub.edit("hub/lab/hostile/adapter_config.json", "base_model_name_or_path", "hub/lab/tiny");

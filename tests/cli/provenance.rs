@@ -18,7 +18,7 @@ use crate::starts::{run_in, train_args};
 use crate::transcript::Transcript;
 
 /// What the run of [`pretrained`] was made from.
-const INPUTS: &str = "--data text.txt --tokenizer model/tokenizer.json";
+const INPUTS: &str = "--data text.txt --tokenizer model";
 const ELSEWHERE: &str = "--ranks 2 --set device.level=portable --set parallel.oversubscribe=true";
 
 /// Exports with `arguments` to `name`, which must pass an audit with `inputs`, and name no path.

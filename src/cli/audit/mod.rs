@@ -43,8 +43,8 @@ pub struct Args {
     /// Your own copy of the model that its training started from, or OWNER/MODEL on the Hub.
     #[arg(long, value_name = "MODEL", help_heading = "For an export")]
     from: Option<PathBuf>,
-    /// Its tokenizer, if that is neither the parent's nor learned from the text: a tokenizer.json,
-    /// or a model.
+    /// Its tokenizer, if that is neither the parent's nor learned from the text: a model or a
+    /// directory, or a tokenizer.json, which counts without the files beside it.
     #[arg(long, value_name = "MODEL", help_heading = "For an export")]
     tokenizer: Option<PathBuf>,
     /// Its chat template, if that did not come with the tokenizer: a Jinja file.

@@ -50,19 +50,8 @@ pub(crate) fn check_datasets(
         tokenizers.push(TokenizerFile { path: path.to_owned(), source: TokenizerSource::Parent });
     }
     if let Some(name) = &named.tokenizer {
-        check_is_unambiguous("--tokenizer", name)?;
-        if let Some(name) = HubName::from_path(name).filter(|_| !files::exists(name)) {
-            pin_commit(RepositoryKind::Model, &name, &[], "the tokenizer's repository", report);
-        }
-        // Its tokenizer may be that of a base model which the auditor has not named.
-        if let Ok(ModelSource::HuggingFace(files)) = ModelSource::resolve(name)
-            && files.adapter.is_some()
-        {
-            let reason = "this is an adapter; name a whole model, or a tokenizer.json";
-            return Err(Error::invalid("--tokenizer", reason));
-        }
-        let source = TokenizerSource::Named(name.clone());
-        tokenizers.push(TokenizerFile { path: find_tokenizer(name)?, source });
+        let path = find_named_tokenizer(name, scratch, report)?;
+        tokenizers.push(TokenizerFile { path, source: TokenizerSource::Named(name.clone()) });
     }
     // A dataset that learns its tokenizer lends it to the others.
     let mut order = Vec::from_iter(0..claimed.len());
@@ -82,6 +71,32 @@ pub(crate) fn check_datasets(
         report.limit("The sources and licenses of the text are only the author's statements.");
     }
     Ok(dirs)
+}
+
+/// The `tokenizer.json` that the auditor's `name` stands for, with only named files beside it.
+fn find_named_tokenizer(
+    name: &Path,
+    scratch: &Path,
+    report: &mut AuditReport,
+) -> Result<PathBuf, Error> {
+    check_is_unambiguous("--tokenizer", name)?;
+    if name.is_file() {
+        // Files beside a tokenizer add tokens and a template, and the author may have shipped them.
+        let alone = scratch.join(TOKENIZER_FILE);
+        std::fs::copy(name, &alone).map_err(files::Error::new("copy", name))?;
+        return Ok(alone);
+    }
+    if let Some(name) = HubName::from_path(name).filter(|_| !files::exists(name)) {
+        pin_commit(RepositoryKind::Model, &name, &[], "the tokenizer's repository", report);
+    }
+    // Its tokenizer may be that of a base model which the auditor has not named.
+    if let Ok(ModelSource::HuggingFace(files)) = ModelSource::resolve(name)
+        && files.adapter.is_some()
+    {
+        let reason = "this is an adapter; name a whole model, or a tokenizer.json";
+        return Err(Error::invalid("--tokenizer", reason));
+    }
+    find_tokenizer(name)
 }
 
 /// Reports how much of dataset `index` was read, if it has supplied `tokens` of `total_tokens`.
