@@ -124,7 +124,7 @@ fn a_named_tokenizer_does_not_name_the_files_beside_it() {
         fs::copy(dir.join("model/tokenizer.json"), dir.join(name).join("tokenizer.json")).unwrap();
     }
     run(dir, &format!("{}/tokenizer.json", export("alone"))).ok();
-    fs::write(dir.join("shipped/tokenizer_config.json"), r#"{"eos_token": "<|im_end|>"}"#).unwrap();
+    fs::write(dir.join("shipped/tokenizer_config.json"), r#"{"eos_token": "a"}"#).unwrap();
     let audit = export("shipped");
     let output = run(dir, &format!("{audit}/tokenizer.json")).exited(2).stdout;
     assert!(output.contains("NOT NAMED   the tokenizer"), "{output}");

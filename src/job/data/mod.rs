@@ -46,7 +46,7 @@ pub fn prepare(
     Ok(data::prepare(inputs, out, &Options { tokenizer, ..options.clone() }, &observer)?)
 }
 
-/// The `tokenizer.json` that `--tokenizer` names: that file, or the one of a model or a dataset.
+/// The `tokenizer.json` that `--tokenizer` names: that file, or the one of a model or a directory.
 pub(super) fn find_tokenizer(name: &Path) -> Result<PathBuf, Error> {
     if name.join(TOKENIZER_FILE).is_file() || Manifest::load(name).is_ok() {
         Ok(name.join(TOKENIZER_FILE))
