@@ -5,6 +5,7 @@ use std::fs;
 use neuroshard_data::{Manifest, NamedSplit, Options, ShardEntry, Tokenizer, prepare};
 use tempfile::TempDir;
 
+use crate::lora::run;
 use crate::starts::run_in;
 use crate::transcript::{self, Transcript};
 
@@ -64,6 +65,22 @@ fn megatron_index(code: u8, width: usize, lengths: &[i64], boundaries: &[i64]) -
     let counts = bytes(&[lengths.len() as i64, boundaries.len() as i64], 8);
     let arrays = [bytes(lengths, 4), bytes(&offsets, 8), bytes(boundaries, 8)].concat();
     [b"MMIDIDX\0\0", &bytes(&[1], 8)[..], &[code], &counts, &arrays].concat()
+}
+
+#[test]
+fn an_audit_reads_an_index_only_if_it_is_named() {
+    let base = Base::new();
+    let dir = base.dir.path();
+    fs::write(dir.join("a.bin"), bytes(&base.stream(), 2)).unwrap();
+    fs::write(dir.join("a.idx"), megatron_index(8, 2, &[15, 8, 18], &[0, 1, 2, 3])).unwrap();
+    run(dir, "prepare a.bin --out tokens --tokenizer text --block-tokens 5").ok();
+    run(dir, "train tokens --out r --size 1m --steps 1 --batch 1 --seq-len 4").ok();
+    run(dir, "export r hf").ok();
+    let audit = "audit hf --tokenizer text --data a.bin";
+    let error = run(dir, audit).exited(2).stderr;
+    assert!(error.contains("name your own .idx file"), "{error}");
+    let output = run(dir, &format!("{audit} a.idx")).ok().stdout;
+    assert!(!output.contains("not read"), "{output}");
 }
 
 #[test]

@@ -23,6 +23,8 @@ pub(super) struct NamedText {
     files: Vec<NamedFile>,
     /// The positions in `files`, for those that have the size of some input.
     by_hash: HashMap<Hash, Vec<usize>>,
+    /// The positions in `files` of the indexes of token files.
+    indexes: Vec<usize>,
     /// The prepared datasets, each with the position of its argument.
     prepared: Vec<(usize, Manifest)>,
 }
@@ -71,7 +73,24 @@ impl NamedText {
                 text.by_hash.entry(hash).or_default().push(position);
             }
         }
+        text.indexes = text.find_indexes(recipes)?;
         Ok(text)
+    }
+
+    /// The indexes that are read with Megatron's token files. Each must be named too, because it
+    /// sets the integer type and the documents, and the author may have shipped it.
+    fn find_indexes(&self, recipes: &[&Recipe]) -> Result<Vec<usize>, Error> {
+        let inputs = recipes.iter().flat_map(|it| it.inputs.iter().zip(self.select(it)));
+        let indexed = inputs.filter_map(|(input, file)| input.file.index.and(file));
+        let find = |file: usize| {
+            let NamedFile { name, path, .. } = &self.files[file];
+            let index = path.with_extension("idx");
+            self.files.iter().position(|it| it.path == index).ok_or_else(|| {
+                let reason = format!("{name} was read with an index; name your own .idx file too");
+                Error::invalid("--data", reason)
+            })
+        };
+        indexed.map(find).collect()
     }
 
     /// The file for each input of `recipe`, if there is one.
@@ -111,7 +130,8 @@ impl NamedText {
 
     /// The arguments that none of `recipes` uses, and the unused files of the other arguments.
     pub fn unused(&self, recipes: &[&Recipe]) -> (Vec<PathBuf>, Vec<usize>) {
-        let used: HashSet<_> = recipes.iter().flat_map(|it| self.select(it)).flatten().collect();
+        let inputs = recipes.iter().flat_map(|it| self.select(it)).flatten();
+        let used: HashSet<_> = inputs.chain(self.indexes.iter().copied()).collect();
         let mut arguments: HashSet<_> =
             used.iter().filter_map(|&it| self.files[it].argument).collect();
         let prepared = self.prepared.iter().filter(|(_, it)| recipes.contains(&&it.recipe));
