@@ -270,7 +270,8 @@ pub fn print_ending(
         RunEnding::Stopped(by) => {
             format!("Stopped by {} after step {step} of {steps}.", stop_cause(by))
         }
-        _ if outcome.loss.is_none() => "Nothing was left to do.".to_owned(),
+        // A private step has no loss if its Poisson sample is empty.
+        _ if outcome.loss.is_none() && first.is_none() => "Nothing was left to do.".to_owned(),
         _ => format!("Trained up to step {step} in {time}."),
     }));
     if let Some((first, last)) = first.zip(outcome.loss) {

@@ -74,7 +74,7 @@ pub struct JobOutcome {
     pub ending: RunEnding,
     /// The optimizer steps done, including those before a resume.
     pub step: u64,
-    /// The training loss of the last step, in nats per token. `None` if this job took no step.
+    /// The training loss of the last step, in nats per token. `None` if this job read no token.
     pub loss: Option<f64>,
     /// This job's last evaluation on held-out data.
     pub evaluation: Option<Evaluation>,

@@ -67,7 +67,9 @@ fn the_unit_of_privacy_is_one_chat() {
     // One answer, and the end of its turn.
     assert!(units.iter().all(|unit| unit.iter().filter(|&it| it & MASKED == 0).count() == 2));
     let train = |run, seq_len| {
-        let sets = ["data.dir=sorted", "train.steps=1", "privacy.noise=1", seq_len];
+        // The sample is secret and random. With a small batch it is sometimes empty.
+        let batch = "train.batch_sequences=16";
+        let sets = ["data.dir=sorted", "train.steps=1", "privacy.noise=1", batch, seq_len];
         run_in(dir, &train_args(&[run], &sets))
     };
     // The default delta is 1 / (10 * units).

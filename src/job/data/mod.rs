@@ -46,9 +46,9 @@ pub fn prepare(
     Ok(data::prepare(inputs, out, &Options { tokenizer, ..options.clone() }, &observer)?)
 }
 
-/// The `tokenizer.json` that `--tokenizer` names: that file, or the one of a model or a directory.
+/// The `tokenizer.json` that `--tokenizer` names: that file, or the one of a model or a dataset.
 pub(super) fn find_tokenizer(name: &Path) -> Result<PathBuf, Error> {
-    if name.join(TOKENIZER_FILE).is_file() || Manifest::load(name).is_ok() {
+    if Manifest::load(name).is_ok() {
         Ok(name.join(TOKENIZER_FILE))
     } else if name.is_file() || name.extension().is_some_and(|it| it == "json") {
         Ok(name.to_owned())
