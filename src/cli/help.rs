@@ -87,7 +87,8 @@ On a terminal, the commands that train show events and a status line. `--verbose
 Exit codes:
   0   done
   1   failed; for `verify` and `audit`, the claim is false
-  2   usage error; for `verify` and `audit`, also a claim that cannot be checked
+  2   usage error, or a file of a newer release; for `verify` and `audit`, also a claim that
+      cannot be checked
   3   `status`: the member's node is not running; 4: it is unhealthy
   85  stopped by a signal after a checkpoint, so that `train --resume` can continue;
       also a federation's trainer that had nothing to do";

@@ -165,7 +165,7 @@ pub fn run() -> ExitCode {
         Err(error) if output::is_broken_pipe(&error) => return ExitCode::SUCCESS,
         Err(error) => {
             print_error(&error, &[]);
-            FAILED
+            if error.is_from_other_release() { USAGE } else { FAILED }
         }
     };
     ExitCode::from(code)

@@ -178,6 +178,12 @@ impl Diagnostic {
         self.0.section
     }
 
+    /// Whether it is about a version that this program does not know. That is neither damage nor a
+    /// verdict, and the program exits with 2.
+    pub fn is_from_other_release(&self) -> bool {
+        self.0.section == Some(Section::Upgrade)
+    }
+
     /// Who is at fault.
     pub fn blame(&self) -> &Blame {
         &self.0.blame

@@ -10,6 +10,7 @@ pub mod diagnostic;
 pub mod error_chain;
 pub mod event;
 pub mod files;
+pub mod format;
 pub mod json_lines;
 pub mod limits;
 pub mod metrics;

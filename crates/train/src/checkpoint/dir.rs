@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::diagnostic::{Diagnose, Section};
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
 
 use super::{Error, SavedCheckpoint};
@@ -46,7 +46,7 @@ pub fn find_latest(checkpoints: &Path, comm: &dyn Communicator) -> Result<Latest
         }
     }
     // One from another release is intact, and must not be taken for damage and removed.
-    match broken.iter().position(|error| error.diagnose().section() == Some(Section::Upgrade)) {
+    match broken.iter().position(|error| error.diagnose().is_from_other_release()) {
         Some(other) => Err(broken.swap_remove(other)),
         None => Ok(Latest { found: None, broken }),
     }
