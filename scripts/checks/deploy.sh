@@ -10,7 +10,7 @@ lint() {
   if require "$1"; then "$@"; fi
 }
 
-lint shellcheck --external-sources scripts/release.sh scripts/wheel.sh
+lint shellcheck --external-sources scripts/release.sh scripts/wheel.sh tests/stored/*.sh
 # It also runs shellcheck on the steps.
 lint actionlint .github/workflows/*.yml
 # No package registry has hadolint, so it is optional.

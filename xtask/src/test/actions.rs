@@ -73,6 +73,12 @@ pub fn slow_links() -> Result {
     cmd!("scripts/lab/slow-links.sh").env("DISPUTE", dispute).run()
 }
 
+pub fn stored() -> Result {
+    let mut check = cmd!("tests/stored/check.sh");
+    check.env("LOGS", workspace::target().join("steps/stored"));
+    check.env("NEUROSHARD", workspace::program()?).run()
+}
+
 pub fn toy_reference_run() -> Result {
     let temp = TempDir::new()?;
     let mut script = cmd!("scripts/reference-run.py", "--toy", temp.path());

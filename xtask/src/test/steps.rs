@@ -46,6 +46,8 @@ pub static STEPS: &[Step] = &[
         .uses(&["slurm", "network"]),
     Step::lab("lab-nfs", "Slurm on hosts with NFS and no internet", &["scripts/lab/nfs.sh"])
         .uses(&["slurm", "network", "fuse"]),
+    Step::function("stored", "open what each release has stored", actions::stored)
+        .slot(Slot::Lane("labs")).uses(&["network"]),
     Step::lab("lab-federation", "a federation on separate hosts", &["scripts/lab/federation.sh"])
         .uses(&["network", "firewalls", "faketime"]),
     Step::lab("lab-campus", "a federation behind proxies and relays", &["scripts/lab/campus.sh"])
