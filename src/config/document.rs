@@ -11,6 +11,7 @@ use toml::{Spanned, Value};
 
 use super::{Error, SettingError};
 use neuroshard_train::model::PRESETS;
+use neuroshard_train::train::is_retired;
 
 /// Section, key, and the keys of that section that would override it. Settings come in layers (a
 /// command's defaults or another run, then the file, then `--set`); a layer that changes such a key
@@ -66,7 +67,7 @@ pub fn changes(old: &str, new: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<St
 }
 
 impl Document {
-    /// Parses the text of the file called `place`.
+    /// Parses the text of the file called `place`, without its retired keys.
     pub fn parse(place: &str, text: &str) -> Result<Self, Error> {
         // A checkpoint's manifest can embed a larger config than a file may hold.
         if text.len() as u64 > super::MAX_BYTES {
@@ -94,6 +95,7 @@ impl Document {
                 _ => document.add_section(name, line, value, lines)?,
             }
         }
+        document.entries.retain(|(section, key), _| !is_retired(&format!("{section}.{key}")));
         Ok(document)
     }
 

@@ -12,6 +12,7 @@ use super::{FederationOrigin, ModelOrigin};
 use crate::checkpoint::{self, Attachment, SavedCheckpoint, StateRoots};
 use crate::train::{
     Error, Parent, PrivacyStatement, SegmentReceiptHead, SegmentReceiptLog, is_part_of_job,
+    is_retired,
 };
 
 /// Everything that is needed to train a model again, besides its data and its parent.
@@ -82,8 +83,7 @@ impl ModelOrigin {
             let origin = serde_json::from_slice(&json).map_err(|it| malformed(it.to_string()))?;
             return Ok(Self::Federation(origin));
         }
-        let config: BTreeMap<String, toml::Table> =
-            bounded_toml::from_str(&manifest.config).map_err(|it| malformed(it.to_string()))?;
+        let config = read_sections(&manifest.config).map_err(|it| malformed(it.to_string()))?;
         let parent = config.get("run").and_then(|run| public_name(run.get("parent")?.as_str()?));
         // The first checkpoint of a private run has no statement yet.
         if PrivacyStatement::is_in(manifest)
@@ -282,6 +282,18 @@ pub fn public_name(origin: &str) -> Option<String> {
             && commit.bytes().all(|it| it.is_ascii_hexdigit())
     };
     origin.splitn(2, '+').all(is_pinned).then(|| origin.to_owned())
+}
+
+/// The tables of a stored config file, without their retired keys.
+fn read_sections(text: &str) -> Result<BTreeMap<String, toml::Table>, toml::de::Error> {
+    let mut sections = BTreeMap::new();
+    for (section, value) in bounded_toml::from_str::<toml::Table>(text)? {
+        if let toml::Value::Table(mut table) = value {
+            table.retain(|key, _| !is_retired(&format!("{section}.{key}")));
+            sections.insert(section, table);
+        }
+    }
+    Ok(sections)
 }
 
 fn run_of(saved: &SavedCheckpoint) -> Option<RunDir> {

@@ -61,6 +61,16 @@ const COVERED_BY_CONTENT: &[(&str, &str)] = &[
 const IMPLIED_VALUES: &[(&str, &str)] =
     &[("optim.kind", "\"adamw\""), ("parallel.shards", "1"), ("train.accumulation_steps", "1")];
 
+/// Keys that an earlier release wrote into its files, and why they can be ignored there. No other
+/// setting may ever take their names.
+const RETIRED_KEYS: &[(&str, &str)] =
+    &[("data.synthetic_seed", "the hash of the data covers it, and no dataset has that hash")];
+
+/// Whether `key` is no setting any more, although a file may have it.
+pub fn is_retired(key: &str) -> bool {
+    is_listed(RETIRED_KEYS, key)
+}
+
 /// Whether a key of a config file decides results, at least in one profile.
 pub fn is_part_of_job(key: &str) -> bool {
     !is_listed(NOT_PART_OF_THE_JOB, key)
