@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::{fmt, io};
 
-use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic};
+use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, OtherVersion};
 
 /// An invalid setting and its source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +40,9 @@ pub enum Error {
     /// The file as a whole is invalid.
     #[error("{place}: {why}")]
     InvalidFile { place: String, why: String },
+    /// Another release has written the file.
+    #[error("{place}: {versions}")]
+    OtherVersion { place: String, versions: OtherVersion },
     /// All invalid settings.
     #[error("{}", listed(.0))]
     Invalid(Vec<SettingError>),
@@ -47,7 +50,11 @@ pub enum Error {
 
 impl Diagnose for Error {
     fn diagnose(&self) -> Diagnostic {
-        Diagnostic::from_error(self).blaming(Blame::Settings)
+        let diagnostic = match self {
+            Self::OtherVersion { place, versions } => versions.diagnose().at(place),
+            _ => Diagnostic::from_error(self),
+        };
+        diagnostic.blaming(Blame::Settings)
     }
 }
 

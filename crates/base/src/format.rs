@@ -2,13 +2,14 @@
 //!
 //! A file states its `version`. One that states none has version 1. The reader takes it through
 //! the migrations of its [`Format`], in memory, so all other code knows only the newest version.
-//! Whoever owns a file of state then calls [`Format::upgrade`]. Evidence is never rewritten, and
-//! its identity is taken from the stored bytes before they come here.
+//! Whoever owns a file of state then calls [`Format::upgrade`]. [`Evidence`] is never rewritten,
+//! and has a reader for each of its versions.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::diagnostic::{Diagnose, Diagnostic, OtherVersion};
@@ -24,6 +25,7 @@ pub type Migration = fn(Fields) -> Result<Fields, Diagnostic>;
 #[derive(Clone, Copy, Debug)]
 pub struct Format {
     syntax: Syntax,
+    version_key: &'static str,
     oldest: u64,
     migrations: &'static [Migration],
 }
@@ -57,12 +59,18 @@ impl Diagnose for Error {
 impl Format {
     /// A JSON object. The first of `migrations` leads from version `oldest` to the next.
     pub const fn json(oldest: u64, migrations: &'static [Migration]) -> Self {
-        Self { syntax: Syntax::Json, oldest, migrations }
+        Self { syntax: Syntax::Json, version_key: "version", oldest, migrations }
     }
 
     /// Like [`Self::json`], for a TOML table.
     pub const fn toml(oldest: u64, migrations: &'static [Migration]) -> Self {
-        Self { syntax: Syntax::Toml, oldest, migrations }
+        Self { syntax: Syntax::Toml, ..Self::json(oldest, migrations) }
+    }
+
+    /// For a file whose `version` is that of the program. It states its own as `format_version`.
+    #[must_use]
+    pub const fn beside_program_version(self) -> Self {
+        Self { version_key: "format_version", ..self }
     }
 
     /// The version that this program writes.
@@ -83,7 +91,7 @@ impl Format {
                 bounded_toml::from_str(str::from_utf8(bytes).map_err(damaged)?).map_err(damaged)?
             }
         };
-        let found = match fields.shift_remove(VERSION_KEY) {
+        let found = match fields.shift_remove(self.version_key) {
             Some(stated) => stated.as_u64().ok_or_else(|| damaged("its version is no number"))?,
             None => 1,
         };
@@ -100,11 +108,12 @@ impl Format {
     pub fn to_text(&self, value: &impl Serialize) -> Result<String, Diagnostic> {
         #[derive(Serialize)]
         struct Versioned<'a, T> {
-            version: u64,
+            #[serde(flatten)]
+            version: BTreeMap<&'a str, u64>,
             #[serde(flatten)]
             value: &'a T,
         }
-        let versioned = Versioned { version: self.version(), value };
+        let versioned = Versioned { version: [(self.version_key, self.version())].into(), value };
         Ok(match self.syntax {
             Syntax::Json => serde_json::to_string_pretty(&versioned)? + "\n",
             Syntax::Toml => toml::to_string(&versioned)?,
@@ -138,12 +147,62 @@ impl Format {
     }
 }
 
+/// A kind of JSON file that is hashed or signed: each version that a release has written, oldest
+/// first, with its reader. Such a file may be large and a stranger's, so it is parsed straight into
+/// its type, which keeps the version.
+#[derive(Debug)]
+pub struct Evidence<T: 'static>(pub &'static [(u64, Reader<T>)]);
+
+/// Parses one version of some [`Evidence`].
+pub type Reader<T> = fn(&[u8]) -> serde_json::Result<T>;
+
+impl<T> Evidence<T> {
+    /// Parses a file of any known version, which it must state.
+    pub fn parse(&self, bytes: &[u8]) -> Result<T, Error> {
+        #[derive(Deserialize)]
+        struct Stated {
+            version: u64,
+        }
+        let Stated { version: found } = serde_json::from_slice(bytes).map_err(damaged)?;
+        let own = self.0.last().map_or(0, |(version, _)| *version);
+        let known = self.0.iter().find(|(version, _)| *version == found);
+        let (_, read) = known.ok_or(OtherVersion { found, own })?;
+        read(bytes).map_err(damaged)
+    }
+}
+
+/// The JSON of `value` for a hash or a signature. The keys of all its objects come in the `order`
+/// given, and not in that of a struct. Any others follow as they are.
+pub fn json_in_order(value: &impl Serialize, order: &[&str]) -> String {
+    fn sort(value: Value, order: &[&str]) -> Value {
+        match value {
+            Value::Array(all) => all.into_iter().map(|it| sort(it, order)).collect(),
+            Value::Object(fields) => {
+                let mut fields = Vec::from_iter(fields);
+                let place = |key: &str| order.iter().position(|it| *it == key);
+                fields.sort_by_key(|(key, _)| place(key).unwrap_or(order.len()));
+                fields.into_iter().map(|(key, it)| (key, sort(it, order))).collect()
+            }
+            leaf => leaf,
+        }
+    }
+    sort(serde_json::json!(value), order).to_string()
+}
+
 impl Error {
     /// Names the file that has this fault.
     pub fn in_file(&self, path: &Path) -> Diagnostic {
         match self {
             Self::Version(versions) => versions.diagnose().at(path.display()),
             Self::Damaged(why) => why.clone().context(format!("{} is damaged", path.display())),
+        }
+    }
+
+    /// Like [`Self::in_file`], with a `remedy` that is only for damage.
+    pub fn in_file_with_remedy(&self, path: &Path, remedy: &str) -> Diagnostic {
+        match self {
+            Self::Version(_) => self.in_file(path),
+            Self::Damaged(_) => self.in_file(path).with_remedy(remedy),
         }
     }
 }
@@ -156,13 +215,9 @@ fn damaged(why: impl std::fmt::Display) -> Error {
     Error::Damaged(Diagnostic::new(why))
 }
 
-const VERSION_KEY: &str = "version";
-
 #[cfg(test)]
 mod tests {
     use std::fs;
-
-    use serde::Deserialize;
 
     use super::*;
 
@@ -213,6 +268,23 @@ mod tests {
         for damaged in ["", "[]", "{}", r#"{"version": "3"}"#, r#"{"version": 3}"#] {
             assert!(!is_other_release(damaged), "{damaged}");
         }
+    }
+
+    #[test]
+    fn evidence_has_only_the_versions_that_were_written() {
+        const LENGTH: Evidence<usize> = Evidence(&[(1, |_| Ok(0)), (3, |bytes| Ok(bytes.len()))]);
+        let parse = |text: &str| LENGTH.parse(text.as_bytes());
+        assert_eq!(parse(r#"{"version": 1}"#).unwrap(), 0);
+        assert_eq!(parse(r#"{"version": 3}"#).unwrap(), 14);
+        assert!(matches!(parse(r#"{"version": 2}"#), Err(Error::Version(_))));
+        assert!(matches!(parse("{}"), Err(Error::Damaged(_))));
+    }
+
+    #[test]
+    fn hashed_json_has_its_own_order() {
+        let value = serde_json::json!({ "z": 1, "y": 2, "b": [{ "b": 0.5, "a": null }], "a": "" });
+        let text = json_in_order(&value, &["a", "b"]);
+        assert_eq!(text, r#"{"a":"","b":[{"a":null,"b":0.5}],"z":1,"y":2}"#);
     }
 
     #[test]
