@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use neuroshard_base::shell::quote;
 use neuroshard_train::export::DEFAULT_FILE_BYTES;
-use neuroshard_train::train::provenance::{ExportLocation, ExportManifest, ModelOrigin};
+use neuroshard_train::train::provenance::{
+    ExportLocation, ExportManifest, ModelOrigin, check_destination,
+};
 use serde_json::json;
 
 use super::model_args::describe_source;
@@ -64,6 +66,8 @@ enum Dtype {
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let format = args.export_format()?;
+    // Opening a model downloads it, or hashes all of it.
+    check_destination(&args.out, format)?;
     let model = Model::open(&args.model)?;
     let summary = model.export(&args.out, format)?;
     let manifest = ExportLocation::new(&args.out).read_manifest()?;

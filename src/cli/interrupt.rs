@@ -4,11 +4,32 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::files;
 use neuroshard_train::collective;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+use signal_hook::low_level;
 
 use super::output::print_to_stderr;
 use super::{STOPPED, terminal};
 use crate::job::{StopReasons, StopSignal};
+
+/// Makes the signals that end a command remove its drafts first. They still end it.
+pub fn clean_up_on_signal() {
+    let (registered, ready) = mpsc::channel::<()>();
+    // The thread registers them, so that they keep their default effect if it cannot start.
+    _ = thread::Builder::new().name("interrupt".into()).spawn(move || {
+        let ending = [SIGHUP, SIGINT, SIGTERM].into_iter();
+        let signals = Signals::new(ending.filter(|&signal| !StopSignal::is_ignored(signal)));
+        drop(registered);
+        if let Some(signal) = signals.ok().and_then(|mut signals| signals.forever().next()) {
+            terminal::close();
+            files::remove_temporaries();
+            _ = low_level::emulate_default_handler(signal);
+        }
+    });
+    _ = ready.recv();
+}
 
 /// While this value lives, Ctrl-C ends the process at once. Downloads and the preparation of data
 /// do not poll the [`StopSignal`], and can take hours.
@@ -49,6 +70,7 @@ fn exit(reasons: StopReasons) -> ! {
             "\nstopped by {reasons} before training began; run the same command again\n"
         ));
     }
+    files::remove_temporaries();
     std::process::exit(i32::from(STOPPED))
 }
 

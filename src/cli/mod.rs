@@ -154,6 +154,9 @@ pub fn run() -> ExitCode {
     if cli.with_parent {
         parent::stop_with_parent();
     }
+    if cli.writes_drafts() {
+        interrupt::clean_up_on_signal();
+    }
     let code = match dispatch(cli.command, &mut Stdout::new()) {
         Ok(CommandStatus::Done) => return ExitCode::SUCCESS,
         Ok(CommandStatus::Stopped) => STOPPED,
@@ -172,6 +175,18 @@ pub fn run() -> ExitCode {
 }
 
 impl Cli {
+    /// Whether the command has drafts or scratch files, and no use of its own for signals.
+    fn writes_drafts(&self) -> bool {
+        match &self.command {
+            Command::Prepare(_) | Command::Prove(_) | Command::Export(_) | Command::Key(_) => true,
+            Command::Status(_) | Command::Verify(_) | Command::Audit(_) => true,
+            Command::Bench(_) | Command::Eval(_) => true,
+            #[cfg(feature = "federation")]
+            Command::Federation(command) => matches!(command, federation::Command::Ledger(_)),
+            _ => false,
+        }
+    }
+
     /// What the command prints if it has a terminal.
     fn output_mode(&self) -> OutputMode {
         match &self.command {

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use neuroshard_base::files;
-use neuroshard_data::{Corpus, DataError, Subset};
+use neuroshard_base::files::StagedFile;
+use neuroshard_data::{Corpus, Subset};
 
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
@@ -28,9 +28,10 @@ Examples:
 Anyone who knows the dataset's root can check the proof with `verify --trust`.";
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let file = StagedFile::create(&args.file)?;
     let corpus = Corpus::open(&args.dataset)?;
     let proof = corpus.prove(Subset::Training, args.sequence, args.seq_len)?;
-    files::write_new(&args.file, &[&proof]).map_err(DataError::from)?;
+    file.write(&proof)?;
     let manifest = corpus.manifest();
     let tokens = (u64::from(args.seq_len) + 1) * u64::from(manifest.token_bytes);
     out.line(format_args!(

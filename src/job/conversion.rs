@@ -7,11 +7,14 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use neuroshard_base::files;
+use neuroshard_base::metrics::RunDir;
 use neuroshard_train::checkpoint::{self, Manifest, SavedCheckpoint};
 use neuroshard_train::train::{context_length, saved_dims};
 
 use super::inputs::{FirstState, JobInputs, newest_checkpoint};
 use super::model::{ConvertedRun, HfLocation, MemberModel, ModelSource, Pretrained, explain};
+use super::parent_pin::ParentPin;
 use super::{Error, PreparationLevel};
 
 /// The checkpoint that a new run starts from.
@@ -27,18 +30,19 @@ pub(super) struct ParentModel {
     pub conversion: Conversion,
 }
 
-/// Keeps a model that was written for one job, if there is one. Clones share it.
+/// Keeps the parent's checkpoint until the run has one of its own. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Conversion(Arc<Mutex<Option<ConvertedRun>>>);
+pub(super) struct Conversion(Arc<Mutex<(Option<ConvertedRun>, Option<ParentPin>)>>);
 
 impl ParentModel {
     /// Opens the model `name`. The weights of a Hugging Face model are not downloaded or read.
-    pub fn open(name: &Path) -> Result<Self, Error> {
+    /// `child` is the new run, if it is about to start.
+    pub fn open(name: &Path, child: Option<&RunDir>) -> Result<Self, Error> {
         match ModelSource::resolve(name)? {
-            ModelSource::Run => Self::open_run(name),
+            ModelSource::Run => Self::open_run(name, child),
             ModelSource::Member => {
                 let member = MemberModel::write(name)?;
-                let parent = Self::open_run(&member.run.path())?;
+                let parent = Self::open_run(&member.run.path(), None)?;
                 let origin = member.origin();
                 Ok(Self { origin, conversion: Conversion::new(member.run), ..parent })
             }
@@ -58,25 +62,42 @@ impl ParentModel {
         }
     }
 
-    fn open_run(dir: &Path) -> Result<Self, Error> {
+    fn open_run(dir: &Path, child: Option<&RunDir>) -> Result<Self, Error> {
         let error = checkpoint::Error::NotACheckpoint { path: dir.to_owned() };
         let (path, manifest) = newest_checkpoint(dir)?.ok_or_else(|| explain(dir, error))?;
+        let pin = child.and_then(|child| ParentPin::new(&path, &manifest, child));
+        if !files::exists(&path) && path != dir {
+            // Its run has just replaced it with a newer one.
+            return Self::open_run(dir, child);
+        }
+        warn_of_later_checkpoints(dir, &path, manifest.progress.step)?;
         let context = context_length(&SavedCheckpoint::open_groups(&path, &[])?)?;
         let absolute = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
         let origin = absolute.display().to_string();
-        let conversion = Conversion::default();
+        let conversion = Conversion(Arc::new(Mutex::new((None, pin))));
         Ok(Self { path, manifest, context, origin, pretrained: None, conversion })
     }
 }
 
+/// Warns of each damaged checkpoint of the run `dir` that is newer than the `chosen` one of `step`.
+fn warn_of_later_checkpoints(dir: &Path, chosen: &Path, step: u64) -> Result<(), Error> {
+    let Some(checkpoints) = chosen.parent().filter(|_| chosen != dir) else { return Ok(()) };
+    for later in checkpoint::list_steps(checkpoints)?.into_iter().filter(|&it| it > step) {
+        if let Err(error) = Manifest::read(&checkpoint::path_for_step(checkpoints, later)) {
+            tracing::warn!("{error}");
+        }
+    }
+    Ok(())
+}
+
 impl Conversion {
     fn new(run: ConvertedRun) -> Self {
-        Self(Arc::new(Mutex::new(Some(run))))
+        Self(Arc::new(Mutex::new((Some(run), None))))
     }
 
     /// Removes the converted model.
     pub fn remove(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (None, None);
     }
 }
 

@@ -38,6 +38,7 @@ mod lora;
 mod lora_tokens;
 mod model;
 mod open;
+mod parent_pin;
 mod preview;
 mod ranks;
 mod request;
@@ -48,6 +49,7 @@ mod sample;
 mod self_test;
 mod setup;
 mod speed;
+mod stored_config;
 mod train;
 
 pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};

@@ -16,8 +16,9 @@ use super::conversion::ParentModel;
 use super::inputs::{FirstState, JobInputs, NewRun, newest_checkpoint};
 use super::model::{run_of, similar_run};
 use super::setup::warn_of_cut_chats;
+use super::stored_config::{other_trained_config, read_stored_config};
 use super::{Error, ResolvedJob, command_line, free_name, lora, pool_directory};
-use crate::config::{GivenSettings, Hardware, RunConfig, read_text, shape_settings};
+use crate::config::{GivenSettings, Hardware, RunConfig, shape_settings};
 use crate::hub::HubName;
 
 /// Which run a [`Job`](super::Job) trains, and with which settings: the arguments of
@@ -215,7 +216,8 @@ impl JobConfig {
         if self.from.is_none() {
             lora::check_from_scratch(&given.config, self)?;
         }
-        let parent = self.from.as_deref().map(ParentModel::open).transpose()?;
+        let child = (preparation == PreparationLevel::Everything).then_some(run);
+        let parent = self.from.as_deref().map(|from| ParentModel::open(from, child)).transpose()?;
         let pinned = self.with_model_of(parent.as_ref().map(|parent| parent.origin.as_str()));
         let is_text_open = self.has_raw_text() && !preparation.tokenizes();
         let prepared = match is_text_open {
@@ -291,13 +293,12 @@ impl JobConfig {
     fn resumed_run(&self, dir: &RunDir, preparation: PreparationLevel) -> Result<JobInputs, Error> {
         dir.reject_links()?;
         let newest = newest_checkpoint(dir.path())?.map(|(_, manifest)| Box::new(manifest));
-        let path = dir.config();
-        let text = match (read_text(&path), &newest) {
-            (Err(_), Some(manifest)) => manifest.config.clone(),
-            (text, _) => text.map_err(files::Error::new("read", &path))?,
-        };
-        let name = path.display().to_string();
-        let mut own = RunConfig::from_text(&name, &text, &[])?;
+        let name = dir.config().display().to_string();
+        let mut own = read_stored_config(dir, newest.as_deref())?;
+        if let Some(newest) = &newest {
+            // The comparison of the plans then refuses it.
+            other_trained_config(dir, &own, newest);
+        }
         if let (None, Some(parent)) = (&newest, &own.run.parent) {
             return Err(Diagnostic::new(format!(
                 "{} has no readable checkpoint, and its initial weights were not random: it began \

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::shell::quote;
 use neuroshard_data::{Dataset, Loader};
@@ -26,12 +25,14 @@ use neuroshard_train::train::{
 use neuroshard_train::{collective, parallel, run_audit};
 
 use super::claimed_job::{ClaimedJob, steps_before_receipts};
+use super::inputs::newest_checkpoint;
 use super::inspect::checkpoints_directory;
 use super::model::StoredModel;
+use super::stored_config::read_stored_config;
 use super::{
     AuditReport, AuditSubject, Error, Rank, attachments, check_plan, place_layers, plan_for,
 };
-use crate::config::{Devices, RunConfig, read_text};
+use crate::config::{Devices, RunConfig};
 
 /// An audit of a run, ready to [`replay`](Self::replay).
 #[derive(Debug)]
@@ -422,9 +423,8 @@ fn read_run(run: &Path, published: Option<Hash>) -> Result<(SegmentReceiptLog, R
     if receipts.segments.is_empty() {
         return Err(run_audit::Error::NoSegments(run_audit::segment_receipts_file(run)).into());
     }
-    let path = RunDir::new(run).config();
-    let text = read_text(&path).map_err(files::Error::new("read", &path))?;
-    let mut config = RunConfig::from_text(&path.display().to_string(), &text, &[])?;
+    let newest = newest_checkpoint(run)?.map(|(_, manifest)| manifest);
+    let mut config = read_stored_config(&RunDir::new(run), newest.as_ref())?;
     config.find_inputs(run);
     Ok((receipts, config))
 }

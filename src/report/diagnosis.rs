@@ -4,9 +4,11 @@
 //! compared.
 
 use std::ops::Range;
+use std::path::Path;
 
-use neuroshard_base::metrics::StepRecord;
+use neuroshard_base::metrics::{RunDir, StepRecord};
 use neuroshard_base::units::format_number;
+use neuroshard_train::checkpoint::{CheckpointLosses, path_for_step};
 
 use super::difference;
 use super::difference::FlatSettings;
@@ -34,13 +36,13 @@ pub(super) const OVERFITTING: &str = "Use more data";
 /// The headline for a run that ends with a higher held-out loss than it has inherited.
 pub(super) const WORSE_THAN_PARENT: &str = "Keep the earlier model";
 
-/// Returns all findings for a run with these `settings`, most severe first.
-pub(super) fn diagnose(steps: &Steps, settings: &FlatSettings) -> Vec<Finding> {
+/// Returns all findings for the run in `dir` with these `settings`, most severe first.
+pub(super) fn diagnose(dir: &Path, steps: &Steps, settings: &FlatSettings) -> Vec<Finding> {
     let run = Curve::new(steps, settings);
     [
         ("Keep this page private", run.private()),
         (DIVERGING, run.rising()),
-        (OVERFITTING, run.by_heart()),
+        (OVERFITTING, run.by_heart().map(|text| text + &best_checkpoint(dir, steps))),
         (WORSE_THAN_PARENT, run.worse_than_parent()),
         ("Look into the skipped steps", run.left_out()),
         ("Look into the flat loss", run.flat()),
@@ -50,6 +52,17 @@ pub(super) fn diagnose(steps: &Steps, settings: &FlatSettings) -> Vec<Finding> {
     .into_iter()
     .filter_map(|(headline, text)| Some(Finding { headline, text: text? }))
     .collect()
+}
+
+/// A sentence that names the best checkpoint, if it is better than the run's last evaluation.
+fn best_checkpoint(dir: &Path, steps: &Steps) -> String {
+    let run = RunDir::new(dir);
+    let best = CheckpointLosses::read(&run).ok().and_then(|losses| losses.best());
+    let is_better = |&(_, best): &(u64, f64)| steps.evals.last().is_some_and(|it| best < it.loss);
+    best.filter(is_better).map_or_else(String::new, |(step, best)| {
+        let path = path_for_step(&run.checkpoints(), step);
+        format!(" The best checkpoint is {} ({}).", path.display(), loss(best))
+    })
 }
 
 struct Curve<'a> {

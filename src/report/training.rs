@@ -98,7 +98,11 @@ impl TrainingRun {
     /// Suspected problems.
     pub fn diagnosis(&self) -> Vec<Finding> {
         // The remedies are settings of a run, which a member cannot change.
-        if self.is_member { Vec::new() } else { diagnosis::diagnose(&self.steps, &self.settings) }
+        if self.is_member {
+            Vec::new()
+        } else {
+            diagnosis::diagnose(&self.dir, &self.steps, &self.settings)
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reads JSON Lines files in bounded memory, also while another process appends to them.
 //!
 //! A line counts only once it has its line break. Without one, its writer is still at work or was
-//! killed.
+//! killed. A damaged line is not the end: the lines after it count.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
@@ -46,6 +46,11 @@ impl JsonLines {
     /// The offset after the last line that was returned.
     pub fn offset(&self) -> u64 {
         self.offset
+    }
+
+    /// The bytes of the last line that was read, or those of a torn end.
+    pub fn line(&self) -> &[u8] {
+        &self.line
     }
 
     /// Whether the file ends within a line. Ask after [`Self::read`] has returned `None`.

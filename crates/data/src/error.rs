@@ -60,15 +60,6 @@ pub enum DataError {
         /// What is wrong, and what to do.
         reason: String,
     },
-    /// Another process writes the same output.
-    #[error(
-        "{} is in use: another process is preparing this output; wait for it to finish",
-        path.display()
-    )]
-    Busy {
-        /// The temporary directory of the other process.
-        path: PathBuf,
-    },
     #[error(transparent)]
     Key(#[from] KeyError),
     /// A reader was cancelled. Never leaves the module.

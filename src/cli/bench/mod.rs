@@ -7,15 +7,16 @@ mod sweep;
 mod table;
 mod timing;
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use neuroshard_base::files::{self, StagedFile};
 use neuroshard_kernels::cases::equal::further_cases;
 use neuroshard_kernels::cases::{Case, Selection};
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::bench::{Effort, model_shapes};
+use neuroshard_train::bench::{Effort, Report, model_shapes};
 use neuroshard_train::parallel;
 use neuroshard_train::train::Plan;
 use serde::Serialize;
@@ -102,37 +103,44 @@ docs/start/tune-a-kernel.md is a tutorial.";
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     // It may be the file that --json overwrites.
     let earlier = args.against.as_deref().map(timing::read_report).transpose()?;
+    let mut json = JsonLines::open(args.json.as_deref())?;
+    let mut quiet = Stdout::quiet();
+    let is_printed = args.json.as_ref().is_some_and(|path| path.as_os_str() == STANDARD_OUTPUT);
+    let status =
+        measure(args, earlier.as_ref(), &mut json, if is_printed { &mut quiet } else { out });
+    // A reader that closes the pipe must not cost the result.
+    json.finish()?;
+    status
+}
+
+fn measure(
+    args: &Args,
+    earlier: Option<&Report>,
+    json: &mut JsonLines,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
+    let tuning = args.sweep.as_deref().map(sweep::TuningFile::stage).transpose()?;
     let subject = Subject::open(args)?;
     let is_single = !args.op.is_empty() || !args.shape.is_empty();
-    let mut quiet = Stdout::quiet();
-    let (mut json, out) = match &args.json {
-        Some(path) if path.as_os_str() == STANDARD_OUTPUT => {
-            (JsonLines::Open(Box::new(io::stdout())), &mut quiet)
-        }
-        Some(path) => (JsonLines::Unopened(path.clone()), out),
-        None => (JsonLines::Open(Box::new(io::sink())), out),
-    };
-    let files = [&args.json, &args.sweep].into_iter().flatten();
-    files.filter(|it| it.as_os_str() != STANDARD_OUTPUT).try_for_each(|it| check_writable(it))?;
     let kernels = subject.kernels.as_ref();
     if let Some(runs) = args.check {
-        return equal::run(kernels, &cases(args, &subject)?, runs, &mut json, out);
+        return equal::run(kernels, &cases(args, &subject)?, runs, json, out);
     }
     if let Some(path) = std::env::var_os(COUNTS_VARIABLE) {
         if args.sweep.is_some() || args.decode || earlier.is_some() {
             return Err(format!("these arguments need timings; unset {COUNTS_VARIABLE}").into());
         }
-        return counts::run(kernels, &cases(args, &subject)?, path.as_ref(), &mut json, out);
+        return counts::run(kernels, &cases(args, &subject)?, path.as_ref(), json, out);
     }
     let cases = (is_single && args.sweep.is_none()).then(|| cases(args, &subject)).transpose()?;
     out.show(&[ScreenLine::field("device", kernels.describe())])?;
-    if let Some(file) = &args.sweep {
+    if let Some(file) = tuning {
         sweep::run(&subject, &args.op, args.effort(), file, out)?;
         return Ok(CommandStatus::Done);
     }
-    let report = timing::measure(&subject, cases.as_deref(), earlier.as_ref(), args.effort())?;
+    let report = timing::measure(&subject, cases.as_deref(), earlier, args.effort())?;
     json.append(&report)?;
-    timing::show(&report, earlier.as_ref(), out)
+    timing::show(&report, earlier, out)
 }
 
 impl Args {
@@ -148,32 +156,49 @@ impl Args {
 /// Where `--json` writes.
 enum JsonLines {
     /// A file keeps its earlier result until there is a new one.
-    Unopened(PathBuf),
-    Open(Box<dyn Write>),
+    File(Box<StagedFile>, Vec<u8>),
+    Stream(Box<dyn Write>),
 }
 
 impl JsonLines {
-    fn append(&mut self, row: &impl Serialize) -> Result<(), Failure> {
-        match self {
-            Self::Unopened(path) => {
-                let file = File::create(&path).map_err(|e| Failure::from(e).at(path.display()))?;
-                *self = Self::Open(Box::new(file));
-                self.append(row)
+    /// Fails now, and not after minutes of measuring, if the result could not be written to `path`.
+    fn open(path: Option<&Path>) -> Result<Self, Failure> {
+        Ok(match path {
+            None => Self::Stream(Box::new(io::sink())),
+            Some(path) if path.as_os_str() == STANDARD_OUTPUT => {
+                Self::Stream(Box::new(io::stdout()))
             }
-            Self::Open(file) => Ok(writeln!(file, "{}", serde_json::to_string(row)?)?),
+            // A pipe, or a device such as /dev/null.
+            Some(path) if path.exists() && !path.is_file() => {
+                let stream = File::options().append(true).open(path);
+                Self::Stream(Box::new(stream.map_err(files::Error::new("write", path))?))
+            }
+            Some(path) => Self::File(StagedFile::replacing(path, is_result)?.into(), Vec::new()),
+        })
+    }
+
+    fn append(&mut self, row: &impl Serialize) -> Result<(), Failure> {
+        let lines: &mut dyn Write = match self {
+            Self::File(_, lines) => lines,
+            Self::Stream(stream) => stream,
+        };
+        Ok(writeln!(lines, "{}", serde_json::to_string(row)?)?)
+    }
+
+    fn finish(self) -> Result<(), Failure> {
+        match self {
+            Self::File(file, lines) if !lines.is_empty() => Ok(file.write(&lines)?),
+            _ => Ok(()),
         }
     }
 }
 
-/// Fails now, and not after minutes of measuring, if the result could not be written to `path`.
-fn check_writable(path: &Path) -> Result<(), Failure> {
-    let is_new = path.symlink_metadata().is_err();
-    let opened = File::options().append(true).create(true).open(path);
-    opened.map_err(|error| Failure::from(error).at(path.display()))?;
-    if is_new {
-        fs::remove_file(path)?;
-    }
-    Ok(())
+/// Whether a file begins like a measurement, or like the rows of `--check` or of a count.
+fn is_result(start: &[u8]) -> bool {
+    let start = String::from_utf8_lossy(start);
+    let has = |key: &str| start.contains(&format!("\"{key}\":"));
+    let is_row = has("case") && (has("verdict") || has("bound_pct"));
+    start.starts_with('{') && (is_row || has("device") && has("rows"))
 }
 
 /// The cases of `--op` and `--shape`. Without shapes, they have those of a micro-batch, or ragged

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use neuroshard_base::files::StagedFile;
 use neuroshard_kernels::backend::tuning::{
     LAUNCH_PARAMS, LaunchParam, LaunchScope, Launches, Tuning,
 };
@@ -20,12 +21,26 @@ use super::timing::warn_of_busy_machine;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 
+/// The file that a sweep will write.
+pub struct TuningFile<'a> {
+    path: &'a Path,
+    staged: StagedFile,
+}
+
+impl<'a> TuningFile<'a> {
+    pub fn stage(path: &'a Path) -> Result<Self, Failure> {
+        let is_tuning =
+            |start: &[u8]| String::from_utf8_lossy(start).lines().any(|line| line == "[launch]");
+        Ok(Self { path, staged: StagedFile::replacing(path, is_tuning)? })
+    }
+}
+
 /// Tunes the parameters of the operations `ops`, or of all, and writes them to `file`.
 pub fn run(
     subject: &Subject,
     ops: &[String],
     effort: Effort,
-    file: &Path,
+    file: TuningFile<'_>,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
     let scope = match subject.decoded_sequences {
@@ -72,11 +87,16 @@ pub fn run(
     save(subject, launch, file, out)
 }
 
-fn save(subject: &Subject, launch: Launches, file: &Path, out: &mut Stdout) -> Result<(), Failure> {
+fn save(
+    subject: &Subject,
+    launch: Launches,
+    file: TuningFile<'_>,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
     let version = env!("CARGO_PKG_VERSION").into();
     let tuning = Tuning { device: subject.kernels.describe(), version, launch };
-    std::fs::write(file, tuning.to_toml()?).map_err(|e| Failure::from(e).at(file.display()))?;
-    let file = file.display();
+    file.staged.write(tuning.to_toml()?.as_bytes())?;
+    let file = file.path.display();
     let result = match launch == subject.launches {
         true => format!("None was faster, so {file} has those that the sweep began with"),
         false => format!("Use --set device.tuning={file}"),

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::files;
+use neuroshard_base::files::StagedFile;
 use neuroshard_base::shell::quote;
 use neuroshard_page::Page;
 use serde_json::json;
@@ -44,11 +44,12 @@ pub fn write(
         Some("svg") => Page::render_svg,
         _ => return Err(format!("--out: {name} must end in .html or .svg").into()),
     };
+    let staged = StagedFile::replacing(file, is_page)?;
     let text = match &member_page {
         Some(page) => render(page),
         None => render(&report::read_page(dirs, &title(dirs))?),
     };
-    files::replace(file, text.as_bytes())?;
+    staged.write(text.as_bytes())?;
     // A member gets no diagnosis, and may not have logged a round yet.
     let findings = if member_page.is_some() { Vec::new() } else { report::diagnose(dirs)? };
     if is_json {
@@ -61,6 +62,14 @@ pub fn write(
     }
     next_commands(out, &[("open it", format!("xdg-open {}", quote(file)))])?;
     Ok(CommandStatus::Done)
+}
+
+/// Whether a file begins as this program's pages and pictures do.
+fn is_page(start: &[u8]) -> bool {
+    let html = "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\n\
+                <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none';";
+    let svg = "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"figure\" role=\"img\" ";
+    [html, svg].iter().any(|head| start.starts_with(head.as_bytes()))
 }
 
 /// The name of the directory, if there is only one.

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files::{ScratchDir, Storage};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Dataset;
@@ -14,11 +15,12 @@ use neuroshard_train::train::{BaseModel, SegmentReceiptLog, saved_dims};
 
 use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use super::kind::checkpoints_directory;
-use super::run_status::read_config;
 use super::{Verification, VerifyOutcome};
 use crate::config::RunConfig;
 use crate::job::claimed_job::{ClaimedJob, steps_before_receipts};
 use crate::job::data::restore_stories;
+use crate::job::inputs::newest_checkpoint;
+use crate::job::stored_config::read_stored_config;
 use crate::job::{Error, command_line};
 
 pub(super) fn verify_checkpoint(
@@ -53,7 +55,7 @@ pub(super) fn verify_receipt_log(
     trusted: Option<Hash>,
     found: &mut Verification,
 ) -> Result<(), Error> {
-    if let Some(receipts) = read_receipts(path, None, found) {
+    if let Some(receipts) = read_receipts(path, None, |_| false, found) {
         found.add_fact("chain", receipts.chain());
         compare_chain(&receipts, trusted, found);
         found.add(NotCovered, "the checkpoints; name the run's directory to include them");
@@ -71,9 +73,15 @@ pub(super) fn verify_run(
     // A running run writes a receipt before the checkpoint of its step, so list those first.
     let steps = checkpoint::list_steps(&checkpoints)?;
     let has_receipts = run.receipts().exists();
-    let config = read_config(&run, None).ok();
+    let config = match read_config(&run) {
+        Err(error) if error.diagnose().is_from_other_release() => return Err(error),
+        read => read.ok(),
+    };
     let parent = config.as_ref().and_then(|config| config.run.parent.as_deref());
-    let receipts = has_receipts.then(|| read_receipts(&run.receipts(), parent, found)).flatten();
+    let is_cut =
+        |last| config.as_ref().zip(steps.last()).is_some_and(|(it, &step)| is_due(it, step, last));
+    let receipts =
+        has_receipts.then(|| read_receipts(&run.receipts(), parent, is_cut, found)).flatten();
     let is_chain_trusted = receipts.as_ref().is_some_and(|it| Some(it.chain()) == trusted);
     let dataset = receipts.as_ref().and(config.as_ref()).and_then(open_dataset);
     let job = receipts.as_ref().map(|receipts| ClaimedJob::new(receipts, dataset.as_ref()));
@@ -176,9 +184,25 @@ fn verify_base_model(adapter: &SavedCheckpoint, found: &mut Verification) {
     }
 }
 
+fn read_config(run: &RunDir) -> Result<RunConfig, Error> {
+    let newest = newest_checkpoint(run.path())?.map(|(_, manifest)| manifest);
+    let mut config = read_stored_config(run, newest.as_ref())?;
+    config.find_inputs(run.path());
+    Ok(config)
+}
+
+/// Whether a run with a checkpoint of `step` must have a receipt after step `last`. One that is
+/// training, or was killed, has none for its current segment yet.
+fn is_due(config: &RunConfig, step: u64, last: u64) -> bool {
+    let every = config.train.segment_steps();
+    step > last && (step >= config.train.steps || step / every > last / every)
+}
+
+/// `is_cut` tells from their last step whether the receipts end too early.
 fn read_receipts(
     path: &Path,
     parent: Option<&str>,
+    is_cut: impl Fn(u64) -> bool,
     found: &mut Verification,
 ) -> Option<SegmentReceiptLog> {
     let read = SegmentReceiptLog::read(path);
@@ -191,7 +215,10 @@ fn read_receipts(
         0 => "no segment is complete yet".to_owned(),
         _ => format!("{}, steps {first} to {last} of {all}", count(segments as u64, "segment")),
     };
-    found.add(Verified, format!("the receipts are intact: {extent}"));
+    match is_cut(last) {
+        true => found.add(NotCovered, format!("{} ends too early: {extent}", path.display())),
+        false => found.add(Verified, format!("the receipts are intact: {extent}")),
+    }
     if let Some(before) = steps_before_receipts(&receipts, parent) {
         found.add(NotCovered, format!("what came before: {before}"));
     }
@@ -229,11 +256,7 @@ fn compare_checkpoint(
         let text = format!("intact, but between two receipts; an audit of step {step} checks it");
         return Ok((NotCovered, text));
     }
-    // A run that is training, or was killed, has no receipt for its current segment yet.
-    let train = read_config(run, Some(saved))?.train;
-    let every = train.segment_steps();
-    let is_due = step >= train.steps || step / every > last / every;
-    Ok(match is_due {
+    Ok(match is_due(&read_config(run)?, step, last) {
         true => (Invalid, "NOT in the receipts".to_owned()),
         false => (NotCovered, "intact, but later than the last receipt".to_owned()),
     })

@@ -6,12 +6,14 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_base::json_lines::JsonLines;
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, RunDir, StepRecord};
-use neuroshard_train::checkpoint::{self, SavedCheckpoint};
+use neuroshard_train::checkpoint::{self, Manifest, SavedCheckpoint};
 use neuroshard_train::model::Dims;
+use serde::de::IgnoredAny;
 
 use super::kind::checkpoints_directory;
-use crate::config::{RunConfig, read_text};
+use crate::config::RunConfig;
 use crate::job::Error;
+use crate::job::stored_config::{other_trained_config, read_stored_config};
 
 /// How a run is doing. Reading it hashes nothing, and does not disturb the run.
 #[derive(Debug)]
@@ -66,7 +68,7 @@ impl RunStatus {
             opened.inspect_err(|error| tracing::warn!("{error}")).ok()
         };
         let latest = checkpoints.iter().rev().find_map(open);
-        let config = read_config(&run, latest.as_ref())?;
+        let config = read_config(&run, latest.as_ref().map(SavedCheckpoint::manifest))?;
         let path = run.metrics();
         let ends = MetricsEnds::read(&path).map_err(files::Error::new("read", &path))?;
         let saved_step = latest.as_ref().map(|saved| saved.manifest().progress.step);
@@ -103,21 +105,11 @@ impl RunStatus {
     }
 }
 
-/// The settings of a run. Without its `config.toml`, they are those in the checkpoint.
-pub(super) fn read_config(
-    run: &RunDir,
-    checkpoint: Option<&SavedCheckpoint>,
-) -> Result<RunConfig, Error> {
-    let path = run.config();
-    let text = match checkpoint {
-        Some(saved) if !path.is_file() => saved.manifest().config.clone(),
-        // An error would quote the file that a stranger's link points to, and a FIFO would block.
-        _ => files::check_link(&path)
-            .and_then(|()| files::open_regular(&path))
-            .and_then(|_| read_text(&path))
-            .map_err(files::Error::new("read", &path))?,
-    };
-    let mut config = RunConfig::from_text(&path.display().to_string(), &text, &[])?;
+/// The settings of a run, as far as its `newest` checkpoint does not contradict them.
+fn read_config(run: &RunDir, newest: Option<&Manifest>) -> Result<RunConfig, Error> {
+    let stored = read_stored_config(run, newest)?;
+    let trained = newest.and_then(|newest| other_trained_config(run, &stored, newest));
+    let mut config = trained.unwrap_or(stored);
     config.find_inputs(run.path());
     Ok(config)
 }
@@ -140,11 +132,17 @@ impl MetricsEnds {
         let records = |offset: u64, length: u64| -> io::Result<Vec<MetricsRecord>> {
             let mut lines = JsonLines::open(path, offset)?;
             let mut records = Vec::new();
+            // A window may start within a line, which then does not parse.
+            if offset > 0 {
+                lines.read::<IgnoredAny>()?;
+            }
             while lines.offset() < offset + length
                 && let Some(record) = lines.read()?
             {
-                // A window may start within a line, which then does not parse.
-                records.extend(record.ok());
+                match record {
+                    Ok(record) => records.push(record),
+                    Err(_) => tracing::warn!("{} has a damaged line", path.display()),
+                }
             }
             Ok(records)
         };

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use neuroshard_base::files::{self, DirLock};
+use neuroshard_base::files::{self, DirLock, Temporary};
 
 /// A hidden directory for a run, which is removed on drop.
 ///
@@ -16,6 +16,7 @@ pub struct ConvertedRun {
     lock: Option<DirLock>,
     /// Whether the directory around it was created for it.
     has_new_parent: bool,
+    _temporary: Option<Temporary>,
 }
 
 impl ConvertedRun {
@@ -24,7 +25,8 @@ impl ConvertedRun {
         Self::remove_abandoned(parent);
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let dir = parent.join(format!("{PREFIX}{}-{:x}", std::process::id(), now.as_nanos()));
-        let mut this = Self { dir, lock: None, has_new_parent: !parent.exists() };
+        let _temporary = Some(Temporary::new(&dir));
+        let mut this = Self { dir, lock: None, has_new_parent: !parent.exists(), _temporary };
         files::create_dir(&this.dir, 0o777)?;
         this.lock = DirLock::take(&this.dir)?.ok();
         Ok(this)
@@ -45,7 +47,7 @@ impl ConvertedRun {
                 && dir.join(CONTENTS).exists()
                 && let Ok(Ok(lock)) = DirLock::take(&dir)
             {
-                drop(Self { dir, lock: Some(lock), has_new_parent: false });
+                drop(Self { dir, lock: Some(lock), has_new_parent: false, _temporary: None });
             }
         }
     }

@@ -436,7 +436,8 @@ fn corrupt_checkpoints_are_skipped_and_reported() {
     assert!(observer.seen[1].contains("step: 8"), "{}", observer.seen[1]);
     let latest = checkpoint::find_latest(&dirs, single_rank().as_ref()).unwrap();
     assert!(latest.broken.is_empty());
-    assert_eq!(fs::read_dir(&dirs).unwrap().count(), 3);
+    assert_eq!(fs::read(dirs.join("00000012.damaged/weights.safetensors")).unwrap(), b"gone");
+    assert_eq!(fs::read_dir(&dirs).unwrap().count(), 4);
     // With no intact checkpoint left, it does not silently restart from scratch.
     for step in [4, 8, 12] {
         fs::write(checkpoint::path_for_step(&dirs, step).join("manifest.json"), b"{}").unwrap();

@@ -3,18 +3,17 @@
 //! A key file is one line, `neuroshard key 1 ` and the 64 hexadecimal digits of the secret, and
 //! only its owner may read it.
 
-use std::fs::{File, OpenOptions};
-use std::io::{Read, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use ed25519_dalek::Signer;
 use thiserror::Error;
 
 use super::{Domain, Hash, PeerId};
 use crate::diagnostic::Diagnose;
-use crate::files;
+use crate::files::{self, StagedFile};
 use crate::shell::quote;
 
 /// The name of the key file in a directory, such as that of a member.
@@ -68,17 +67,9 @@ impl SigningKey {
     pub fn create(path: &Path) -> Result<Self, KeyError> {
         let fail = |source| KeyError::File { path: path.to_path_buf(), source };
         let key = Self::generate().map_err(fail)?;
-        let options = files::retry(path, || {
-            OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
-        });
-        let mut file = options.map_err(fail)?;
         let line = format!("{PREFIX}{}\n", Hash(key.0.to_bytes()));
-        let written = file.write_all(line.as_bytes()).and_then(|()| file.sync_all());
-        written.map_err(|source| {
-            // Removes an incomplete file.
-            let _ = fs::remove_file(path);
-            fail(source)
-        })?;
+        let written = StagedFile::create(path).and_then(|file| file.write_private(line.as_bytes()));
+        written.map_err(|error| fail(error.source))?;
         Ok(key)
     }
 
@@ -135,6 +126,8 @@ const MAX_FILE_BYTES: u64 = 1024;
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -1,69 +1,17 @@
 //! Atomic creation, replacement and removal of directories.
 
-use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use super::{Error, exists, if_found, kept, metadata, rename, retry, write_new};
-
-/// A temporary sibling of a destination directory. It is removed on drop unless published.
-#[derive(Debug)]
-pub struct StagedDir {
-    dir: PathBuf,
-    out: PathBuf,
-}
-
-impl StagedDir {
-    /// Creates an empty staging directory for `out`, which must not be [occupied](is_occupied).
-    pub fn create(out: &Path) -> Result<Self, Error> {
-        let out = &follow_link(out);
-        let mut name = OsString::from(".");
-        name.push(out.file_name().unwrap_or_default());
-        name.push(format!("{STAGED}{}", std::process::id()));
-        let dir = out.with_file_name(name);
-        // The name is predictable, so it may be a planted symlink, or hold some.
-        remove_dir(&dir)?;
-        create_dir(&dir, 0o777)?;
-        Ok(Self { dir, out: out.to_owned() })
-    }
-
-    /// Removes what crashes have left of staged and retired directories in `parent`.
-    pub fn remove_leftovers(parent: &Path) -> Result<(), Error> {
-        let mut names = list_names(parent)?;
-        names.retain(|name| name.starts_with('.') && name.contains(STAGED));
-        names.iter().try_for_each(|name| remove_dir(&parent.join(name)))?;
-        remove_unfinished(parent, "")
-    }
-
-    /// The staging path.
-    pub fn dir(&self) -> &Path {
-        &self.dir
-    }
-
-    /// Writes and syncs a file in it.
-    pub fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
-        write_new(&self.dir.join(name), &[bytes])
-    }
-
-    /// Renames it to its destination.
-    pub fn publish(self) -> Result<(), Error> {
-        publish_dir(&self.dir, &self.out)
-    }
-}
-
-impl Drop for StagedDir {
-    fn drop(&mut self) {
-        // After `publish` nothing is left; otherwise the original error matters more than this one.
-        let _ = fs::remove_dir_all(&self.dir);
-    }
-}
+use super::{Error, Temporary, exists, if_found, kept, metadata, rename, retry};
 
 /// A private directory under the system's temporary directory, removed recursively on drop.
 #[derive(Debug)]
 pub struct ScratchDir {
     path: PathBuf,
+    _temporary: Temporary,
 }
 
 impl ScratchDir {
@@ -79,7 +27,7 @@ impl ScratchDir {
         loop {
             let path = temporary.join(format!("neuroshard-{process}-{number}"));
             match retry(&path, || DirBuilder::new().mode(0o700).create(&path)) {
-                Ok(()) => return Ok(Self { path }),
+                Ok(()) => return Ok(Self { _temporary: Temporary::new(&path), path }),
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => number += 1,
                 Err(e) => return Err(Error::new("create", &path)(e)),
             }
@@ -166,18 +114,18 @@ pub fn replace_dir(unfinished: &Path, path: &Path) -> Result<(), Error> {
     if !exists(path) {
         return publish_dir(unfinished, path);
     }
-    let replaced = set_aside(path)?;
+    let replaced = hide(path)?;
     publish_dir(unfinished, path)?;
     remove_dir(&replaced)
 }
 
 /// Renames a directory, then removes it, so that a crash leaves nothing partial under its name.
 pub fn retire_dir(path: &Path) -> Result<(), Error> {
-    remove_dir(&set_aside(path)?)
+    remove_dir(&hide(path)?)
 }
 
 /// Renames a directory out of the way and returns its new path.
-fn set_aside(path: &Path) -> Result<PathBuf, Error> {
+fn hide(path: &Path) -> Result<PathBuf, Error> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let replaced = unfinished_path(parent(path), &format!("replaced-{name}"));
     remove_dir(&replaced)?;
@@ -234,40 +182,10 @@ pub(super) fn parent(path: &Path) -> &Path {
 
 /// The name prefix of directories that are being written or removed.
 const UNFINISHED: &str = ".unfinished-";
-/// Separates the destination's name from the process ID in the name of a [`StagedDir`].
-const STAGED: &str = ".partial-";
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn dir_creation_is_atomic() {
-        let temp = tempfile::tempdir().unwrap();
-        let out = temp.path().join("model");
-        assert!(!is_occupied(&out).unwrap());
-        let staged = StagedDir::create(&out).unwrap();
-        staged.write("a", b"b").unwrap();
-        assert!(staged.write("a", b"c").is_err());
-        drop(staged);
-        assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
-
-        fs::create_dir(&out).unwrap();
-        assert!(!is_occupied(&out).unwrap());
-        let staged = StagedDir::create(&out).unwrap();
-        staged.write("a", b"b").unwrap();
-        staged.publish().unwrap();
-        assert_eq!(fs::read(out.join("a")).unwrap(), b"b");
-        assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 1);
-
-        for occupied in [&out, &out.join("a"), Path::new("/")] {
-            assert!(is_occupied(occupied).unwrap(), "{}", occupied.display());
-        }
-        // It does not replace a directory created in the meantime.
-        let staged = StagedDir::create(&out).unwrap();
-        assert!(staged.publish().is_err());
-        assert_eq!(fs::read(out.join("a")).unwrap(), b"b");
-    }
 
     #[test]
     fn scratch_dirs_are_unique_and_removed() {
@@ -312,23 +230,5 @@ mod tests {
         retire_dir(&path).unwrap();
         assert!(list_names(dir).unwrap().is_empty());
         assert!(list_names(&path).unwrap().is_empty());
-    }
-
-    #[test]
-    fn staging_touches_only_its_own_directories() {
-        let temp = tempfile::tempdir().unwrap();
-        let [out, other] = ["out", ".ssh"].map(|name| temp.path().join(name));
-        fs::create_dir(&other).unwrap();
-        let staging = StagedDir::create(&out).unwrap().dir().to_owned();
-        for link in [staging.clone(), staging.join("a")] {
-            fs::create_dir_all(link.parent().unwrap()).unwrap();
-            std::os::unix::fs::symlink(&other, &link).unwrap();
-            let _staged = StagedDir::create(&out).unwrap();
-            assert!(!link.is_symlink());
-        }
-        fs::create_dir(staging).unwrap();
-        fs::create_dir(unfinished_path(temp.path(), "old")).unwrap();
-        StagedDir::remove_leftovers(temp.path()).unwrap();
-        assert_eq!(list_names(temp.path()).unwrap(), [".ssh"]);
     }
 }

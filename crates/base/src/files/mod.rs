@@ -2,11 +2,13 @@
 //!
 //! Each is written under a temporary name in the same directory, synced and renamed, so a reader
 //! sees the old or the new version, even after a crash. Leftovers have names that start with a dot.
+//! A path that the user names is written through a [`StagedDir`] or a [`StagedFile`].
 //!
 //! These functions [`retry`] transient errors. Code that uses a [`File`] itself wraps the whole
 //! operation in [`retry`], or in [`optional`].
 
 mod cache;
+mod damaged;
 mod dir;
 mod journaled;
 mod kept;
@@ -14,7 +16,9 @@ mod links;
 mod lock;
 mod retry;
 mod shared;
+mod staged;
 mod storage;
+mod temporary;
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -24,10 +28,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use cache::{lock_unless_done, store_in_cache};
+pub use damaged::{copy_aside, is_set_aside, set_aside};
 pub use dir::{
-    ScratchDir, StagedDir, create_dir, follow_link, grant, is_group_shared, is_occupied,
-    is_unfinished, list_names, publish_dir, remove_dir, remove_unfinished, replace_dir, retire_dir,
-    sync_dir, unfinished_path,
+    ScratchDir, create_dir, follow_link, grant, is_group_shared, is_occupied, is_unfinished,
+    list_names, publish_dir, remove_dir, remove_unfinished, replace_dir, retire_dir, sync_dir,
+    unfinished_path,
 };
 pub use journaled::{AppendFile, JournaledFile};
 pub use kept::{keep, restore_kept};
@@ -39,7 +44,9 @@ pub use retry::{
 };
 use rustix::fs::OFlags;
 pub use shared::{becomes_visible, is_on_local_disk, is_procfs, refresh};
+pub use staged::{KindTest, StagedDir, StagedFile};
 pub use storage::{RemoteFiles, Storage, StoredFile};
+pub use temporary::{Temporary, remove_temporaries};
 
 use crate::diagnostic::Diagnose;
 

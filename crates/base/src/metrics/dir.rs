@@ -64,6 +64,11 @@ impl RunDir {
         self.path.join("lora-base")
     }
 
+    /// The checkpoint of another run that this one began with, in a directory like that run's.
+    pub fn parent_state(&self) -> PathBuf {
+        self.path.join("parent-state")
+    }
+
     /// Hugging Face directories that were written during the run.
     pub fn exports(&self) -> PathBuf {
         self.path.join("exports")
@@ -84,7 +89,7 @@ impl RunDir {
     pub fn other_contents(&self) -> Option<String> {
         // Other ranks may have started already. Their rendezvous file has the job id in its name.
         let left_by_a_start = |name: &String| {
-            ["checkpoints", "device.json", "lora-base"].contains(&name.as_str())
+            ["checkpoints", "device.json", "lora-base", "parent-state"].contains(&name.as_str())
                 || name.starts_with(RENDEZVOUS)
         };
         visible_names(&self.path).find(|name| !left_by_a_start(name))
@@ -99,6 +104,14 @@ impl RunDir {
             files::reject_link(&path).map_err(files::Error::new("use", &path))?;
         }
         Ok(())
+    }
+
+    /// Whether the `bytes` of `config.toml` have lost settings in a way that no edit explains: they
+    /// are empty, not text, or only the start of the `copy` in a checkpoint.
+    pub fn is_config_damaged(bytes: &[u8], copy: &str) -> bool {
+        let Ok(text) = str::from_utf8(bytes).map(str::trim_end) else { return true };
+        let is_cut = copy.starts_with(text) && text.len() < copy.trim_end().len();
+        text.is_empty() || text.contains('\0') || is_cut
     }
 
     /// Writes the settings.

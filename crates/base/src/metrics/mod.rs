@@ -12,6 +12,6 @@ mod tensorboard;
 
 pub use config::Config;
 pub use dir::{DeviceRecord, RunDir};
-pub use log::{StepLog, last_eval_step};
+pub use log::{StepLog, heldout_losses};
 pub use record::{EvalRecord, MetricsRecord, SourceEvalRecord, StepRecord};
 pub use tensorboard::EventFile;

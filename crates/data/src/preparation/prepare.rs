@@ -103,7 +103,7 @@ impl Preparation {
         let manifest = self.manifest(&tokenizer, encode(task, &staging, finished)?, &survey)?;
         self.report(survey, &manifest, &tokenizer).save(staging.dir())?;
         manifest.save(staging.dir())?;
-        staging.publish(out).map(|()| manifest)
+        staging.publish().map(|()| manifest)
     }
 
     pub(super) fn read_options(&self) -> ReadOptions<'_> {

@@ -1,16 +1,17 @@
 //! The staging directory of a preparation, and the journal from which a killed one resumes.
 //!
 //! The directory is `.NAME.partial`, next to the output. Its `journal` has one JSON line for the
-//! preparation and one per completed shard. It is removed on an error; after a kill, the next
-//! preparation of the same output picks it up.
+//! preparation and one per completed shard. It is removed on an error, and on a signal unless it
+//! has several shards. The next preparation of the same output picks up what is left.
 
 use std::fs::OpenOptions;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{fs, io};
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files::{self, DirLock};
+use neuroshard_base::files::{self, StagedDir};
 use serde::{Deserialize, Serialize};
 
 use crate::DataError;
@@ -19,9 +20,8 @@ use crate::storage::shard::{Shard, read_bounded};
 
 /// The directory, locked by this process.
 pub(crate) struct Staging {
-    dir: PathBuf,
-    /// Held open to keep the lock.
-    lock: Option<DirLock>,
+    staged: StagedDir,
+    journal_lines: AtomicUsize,
 }
 
 /// The journal's first line.
@@ -58,20 +58,12 @@ pub(crate) enum PreviousWork {
 impl Staging {
     /// Claims the staging directory for `out`, with any leftovers of `preparation`.
     pub fn open(out: &Path, preparation: Hash) -> Result<(Self, PreviousWork), DataError> {
-        let mut name = std::ffi::OsString::from(".");
-        name.push(out.file_name().unwrap_or_default());
-        name.push(".partial");
-        let dir = out.with_file_name(name);
+        let staging = Self { staged: StagedDir::resume(out)?, journal_lines: AtomicUsize::new(0) };
         // The output may be in a stranger's directory, so these may not be our leftovers.
-        let reject_link = |path: &Path| files::reject_link(path).map_err(DataError::write(path));
-        reject_link(&dir)?;
-        fs::create_dir_all(&dir).map_err(DataError::write(&dir))?;
-        for name in files::list_names(&dir)? {
-            reject_link(&dir.join(name))?;
+        for name in files::list_names(staging.dir())? {
+            let path = staging.dir().join(name);
+            files::reject_link(&path).map_err(DataError::write(&path))?;
         }
-        let lock = DirLock::take(&dir)?.map_err(|_| DataError::Busy { path: dir.clone() })?;
-        let lock = Some(lock);
-        let staging = Self { dir, lock };
         let previous = staging.read_journal(preparation)?;
         if !matches!(previous, PreviousWork::Resumable(..)) {
             staging.clear()?;
@@ -80,23 +72,19 @@ impl Staging {
     }
 
     pub fn dir(&self) -> &Path {
-        &self.dir
+        self.staged.dir()
     }
 
-    /// Renames the completed directory to `out`.
-    pub fn publish(mut self, out: &Path) -> Result<(), DataError> {
-        // This releases the lock, which would otherwise restore its file.
-        let lock_file = self.lock.take().map(|lock| lock.path().to_owned());
-        for path in lock_file.into_iter().chain([self.dir.join(JOURNAL)]) {
-            fs::remove_file(&path).map_err(DataError::write(&path))?;
-        }
-        Ok(files::publish_dir(&self.dir, out)?)
+    /// Renames the completed directory to its destination.
+    pub fn publish(self) -> Result<(), DataError> {
+        files::remove_file(&self.dir().join(JOURNAL))?;
+        Ok(self.staged.publish()?)
     }
 
     /// Adds a line to the journal: first a [`JournalHeader`], once the tokenizer file is written,
     /// and then each [`FinishedShard`], once it is synced.
     pub fn append(&self, line: &impl Serialize) -> Result<(), DataError> {
-        let path = self.dir.join(JOURNAL);
+        let path = self.dir().join(JOURNAL);
         let write = || -> io::Result<()> {
             let mut bytes = serde_json::to_vec(line)?;
             bytes.push(b'\n');
@@ -104,12 +92,17 @@ impl Staging {
             file.write_all(&bytes)?;
             file.sync_all()
         };
-        write().map_err(DataError::write(&path))
+        write().map_err(DataError::write(&path))?;
+        // The header comes first.
+        if self.journal_lines.fetch_add(1, Ordering::Relaxed) >= SHARDS_WORTH_KEEPING {
+            self.staged.keep_on_signal();
+        }
+        Ok(())
     }
 
     /// Reads the journal, dropping the first incomplete shard and all later ones.
     fn read_journal(&self, preparation: Hash) -> Result<PreviousWork, DataError> {
-        let path = self.dir.join(JOURNAL);
+        let path = self.dir().join(JOURNAL);
         if !path.exists() {
             return Ok(PreviousWork::Nothing);
         }
@@ -120,14 +113,14 @@ impl Staging {
         let Some(head) = head.filter(|head| head.preparation == preparation) else {
             return Ok(PreviousWork::Outdated);
         };
-        if !self.dir.join(Manifest::TOKENIZER_FILE).exists() {
+        if !self.dir().join(Manifest::TOKENIZER_FILE).exists() {
             return Ok(PreviousWork::Nothing);
         }
         let finished: Vec<FinishedShard> =
             lines.map_while(|line| serde_json::from_slice(line).ok()).collect();
         let whole = |(i, finished): &(usize, FinishedShard)| {
             let name = shard_name(*i);
-            let shard = Shard::open(&self.dir.join(&name));
+            let shard = Shard::open(&self.dir().join(&name));
             shard.is_ok_and(|shard| {
                 let ShardEntry { file, tokens, hash } = &finished.shard;
                 *file == name
@@ -144,31 +137,19 @@ impl Staging {
 
     /// Rewrites the journal with only these lines.
     fn rewrite(&self, head: &JournalHeader, kept: &[FinishedShard]) -> Result<(), DataError> {
-        let path = self.dir.join(JOURNAL);
+        let path = self.dir().join(JOURNAL);
         fs::remove_file(&path).map_err(DataError::write(&path))?;
         self.append(head)?;
         kept.iter().try_for_each(|finished| self.append(finished))
     }
 
-    /// Removes everything but the lock.
     fn clear(&self) -> Result<(), DataError> {
-        let entries = fs::read_dir(&self.dir).map_err(DataError::write(&self.dir))?;
-        for entry in entries {
-            let path = entry.map_err(DataError::write(&self.dir))?.path();
-            if path.file_name() != self.lock.as_ref().and_then(|lock| lock.path().file_name()) {
-                fs::remove_file(&path).map_err(DataError::write(&path))?;
-            }
-        }
-        Ok(())
+        let names = files::list_names(self.dir())?;
+        Ok(names.iter().try_for_each(|name| files::remove_file(&self.dir().join(name)))?)
     }
 }
 
-impl Drop for Staging {
-    fn drop(&mut self) {
-        // After a rename there is nothing to remove; otherwise the original error matters more.
-        let _ = fs::remove_dir_all(&self.dir);
-    }
-}
-
+/// A scheduler's signal must not cost a large corpus hours of work.
+const SHARDS_WORTH_KEEPING: usize = 2;
 const JOURNAL: &str = "journal";
 const MAX_JOURNAL_BYTES: u64 = 512 << 20;

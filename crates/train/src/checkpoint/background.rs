@@ -62,6 +62,11 @@ impl BackgroundWriter {
         })
     }
 
+    /// Sets [`Retention::best`] for the writes that start from now on.
+    pub(crate) fn keep_best(&mut self, step: Option<u64>) {
+        self.retention.best = step;
+    }
+
     /// Preallocates the staging buffer for `slices`, so that the first save stalls training no
     /// longer than later ones. Returns its size in bytes.
     pub fn reserve(&mut self, slices: &[TensorSlice<'_>]) -> usize {

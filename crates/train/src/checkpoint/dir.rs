@@ -42,14 +42,20 @@ pub fn find_latest(checkpoints: &Path, comm: &dyn Communicator) -> Result<Latest
             // These errors do not mean that the checkpoint is bad.
             Err(error @ Error::Collective(_)) => return Err(error),
             Err(error) if files::is_transient(&error) => return Err(error),
+            Err(error) if error.diagnose().is_from_other_release() => return Err(error),
             Err(error) => broken.push(error),
         }
     }
-    // One from another release is intact, and must not be taken for damage and removed.
-    match broken.iter().position(|error| error.diagnose().is_from_other_release()) {
-        Some(other) => Err(broken.swap_remove(other)),
-        None => Ok(Latest { found: None, broken }),
+    Ok(Latest { found: None, broken })
+}
+
+/// Keeps the checkpoints after `step`, which [`find_latest`] has found to be damaged, from being
+/// overwritten or deleted. Call it on one rank.
+pub fn set_aside_after(checkpoints: &Path, step: u64) -> Result<(), Error> {
+    for later in list_steps(checkpoints)?.into_iter().filter(|&it| it > step) {
+        files::set_aside(&path_for_step(checkpoints, later))?;
     }
+    Ok(())
 }
 
 /// Removes the leftovers of killed writers. Call it on one rank.

@@ -128,10 +128,13 @@ impl SavedCheckpoint {
     pub fn model_files(&self) -> impl Iterator<Item = (&str, &StoredFile)> {
         let moments =
             [TensorGroup::FirstMoments, TensorGroup::SecondMoments].map(TensorGroup::file);
+        self.files().filter(move |(name, _)| !moments.contains(name))
+    }
+
+    /// All its open files, by name.
+    pub(crate) fn files(&self) -> impl Iterator<Item = (&str, &StoredFile)> {
         let files = self.files.iter().map(|(name, file)| (name.as_str(), file));
-        files
-            .filter(move |(name, _)| !moments.contains(name))
-            .chain(self.manifest_file.iter().map(|file| (super::manifest::FILE, file)))
+        files.chain(self.manifest_file.iter().map(|file| (super::manifest::FILE, file)))
     }
 
     /// Checks that the tensors of `groups` match the parameters `expected`. This is cheap; call it

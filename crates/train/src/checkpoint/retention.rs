@@ -4,15 +4,16 @@ use std::path::Path;
 
 use neuroshard_base::files;
 
-use super::{Error, list_steps, path_for_step};
+use super::{Error, is_pinned, list_steps, path_for_step};
 
 /// The rule for deleting checkpoints.
 ///
 /// A spot check finds a faulty rank some time after its first error. So besides the newest
-/// checkpoints, a few older ones stay until two checks after a newer one have passed.
+/// checkpoints, a few older ones stay until two checks after a newer one have passed. The best
+/// one stays too, and so does each that is [pinned](super::pin).
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
-    /// How many of the newest stay. 0: all. 1: only that one, to save disk space.
+    /// How many of the newest stay. 0: all. 1: none stays for spot checks, to save disk space.
     pub keep: usize,
     /// Steps between spot checks; 0: there are none.
     pub check_every: u64,
@@ -20,12 +21,14 @@ pub struct Retention {
     pub save_every: u64,
     /// Whether the state of step 0 needs no checkpoint.
     pub can_start_over: bool,
+    /// The step of the checkpoint with the lowest held-out loss.
+    pub best: Option<u64>,
 }
 
 impl Retention {
     /// Keeps only the newest `keep` checkpoints; 0: all.
     pub fn newest(keep: usize) -> Self {
-        Self { keep, check_every: 0, save_every: 0, can_start_over: false }
+        Self { keep, check_every: 0, save_every: 0, can_start_over: false, best: None }
     }
 
     /// The last step that counts as verified after `done` steps without a fault.
@@ -50,16 +53,19 @@ impl Retention {
     /// Deletes the checkpoints that are not needed. Call it on one rank.
     pub fn prune(&self, checkpoints: &Path) -> Result<(), Error> {
         for step in self.unneeded(&list_steps(checkpoints)?) {
-            files::retire_dir(&path_for_step(checkpoints, step))?;
+            let path = path_for_step(checkpoints, step);
+            if self.best != Some(step) && !is_pinned(&path)? {
+                files::retire_dir(&path)?;
+            }
         }
         Ok(())
     }
 
-    /// Deletes all but the newest `keep` checkpoints of a finished run. Call it on one rank.
+    /// Deletes what a finished run has kept only for spot checks. Call it on one rank.
     pub fn finish(&self, checkpoints: &Path) -> Result<(), Error> {
         remove_suspects(checkpoints)?;
         files::remove_file(&checkpoints.join(VERIFIED))?;
-        Self::newest(self.keep).prune(checkpoints)
+        Self { best: self.best, ..Self::newest(self.keep) }.prune(checkpoints)
     }
 
     /// Moves the checkpoints after step `verified` to `suspect/`, replacing its contents. The
@@ -137,8 +143,13 @@ mod tests {
             for &step in steps {
                 std::fs::create_dir(path_for_step(dir.path(), step)).unwrap();
             }
-            let retention =
-                Retention { keep: 3, check_every: 100, save_every: 580, can_start_over };
+            let retention = Retention {
+                keep: 3,
+                check_every: 100,
+                save_every: 580,
+                can_start_over,
+                best: None,
+            };
             assert_eq!(retention.roll_back(&dir.path().join("purged"), 0).is_ok(), can_start_over);
             for &(done, expected) in faults {
                 let verified = retention.record_verified(dir.path(), done).unwrap();
@@ -151,8 +162,13 @@ mod tests {
     fn a_verified_checkpoint_is_always_kept() {
         for can_start_over in [false, true] {
             for (interval, most) in [(1, 6), (7, 6), (20, 6), (70, 6), (100, 3), (1000, 3)] {
-                let retention =
-                    Retention { keep: 3, check_every: 100, save_every: interval, can_start_over };
+                let retention = Retention {
+                    keep: 3,
+                    check_every: 100,
+                    save_every: interval,
+                    can_start_over,
+                    best: None,
+                };
                 let mut steps = if can_start_over { vec![] } else { vec![0] };
                 for step in (interval..5000).step_by(interval as usize) {
                     steps.push(step);

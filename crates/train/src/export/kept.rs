@@ -7,7 +7,7 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard_base::files::{self, StagedDir, is_untrusted_link};
+use neuroshard_base::files::{self, is_untrusted_link};
 use neuroshard_data::{ADDED_TOKENS, CHAT_TEMPLATE, NAMED_TEMPLATES, SETTINGS_FILES};
 use serde_json::{Map, Value};
 
@@ -15,6 +15,7 @@ use super::config::CONFIG_FILE;
 use super::header::read_bounded;
 use super::listing::{ADAPTER_CONFIG, BASE_HASH};
 use super::tokenizer::{GENERATION_CONFIG, TOKENIZER_FILE};
+use super::write::write_file;
 use super::{Error, settings};
 
 /// An auxiliary file, kept verbatim.
@@ -72,23 +73,23 @@ impl KeptFile {
 
     /// Writes it where transformers looks for it, as far as an export may have it. The others are
     /// this program's records, or came with a stranger's checkpoint.
-    pub(super) fn write_into(&self, staging: &StagedDir) -> Result<(), Error> {
+    pub(super) fn write_into(&self, out: &Path) -> Result<(), Error> {
         if !Self::is_essential(&self.name) {
             return Ok(());
         }
         if settings::is_settings_file(&self.name) {
-            return self.write_settings(staging);
+            return self.write_settings(out);
         }
         let Some(name) = self.template_name().filter(|_| self.name != CHAT_TEMPLATE) else {
-            return Ok(staging.write(&self.name, &self.bytes)?);
+            return write_file(out, &self.name, &self.bytes);
         };
-        let dir = staging.dir().join(NAMED_TEMPLATES);
+        let dir = out.join(NAMED_TEMPLATES);
         fs::create_dir_all(&dir).map_err(Error::io("create", &dir))?;
         Ok(files::replace(&dir.join(format!("{name}.jinja")), &self.bytes)?)
     }
 
     /// The file keeps its bytes unless a setting is left out.
-    fn write_settings(&self, staging: &StagedDir) -> Result<(), Error> {
+    fn write_settings(&self, out: &Path) -> Result<(), Error> {
         // Python's parser accepts more, so such a file could have any settings.
         let Ok(mut settings) = serde_json::from_slice::<Map<String, Value>>(&self.bytes) else {
             tracing::warn!("the export leaves out {}, which is not a JSON object", self.name);
@@ -97,9 +98,9 @@ impl KeptFile {
         let count = settings.len();
         settings::keep_exported(&self.name, &mut settings);
         if settings.len() == count {
-            return Ok(staging.write(&self.name, &self.bytes)?);
+            return write_file(out, &self.name, &self.bytes);
         }
-        Ok(staging.write(&self.name, format!("{:#}\n", Value::Object(settings)).as_bytes())?)
+        write_file(out, &self.name, format!("{:#}\n", Value::Object(settings)).as_bytes())
     }
 
     /// The file named `checkpoint_name` in a checkpoint. `None` if an import would not keep it: a

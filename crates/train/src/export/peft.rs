@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::files::check_link;
+use neuroshard_base::files::{check_link, create_dir};
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,8 @@ use super::peft_targets::PeftTargets;
 use super::peft_tokens::{self, PeftTokens, export_tokens};
 use super::reader::TensorReader;
 use super::settings::{self, is_unset};
-use super::{Error, ExportSummary, HfDir, KeptFile, SOURCE_ADAPTER, adapter_config, stage};
+use super::write::write_file;
+use super::{Error, ExportSummary, HfDir, KeptFile, SOURCE_ADAPTER, adapter_config};
 use crate::model::{AdaptedMatrix, Dims, LORA_FACTORS, Lora, TokenSet};
 
 /// An adapter that fits a model. The values of its tensors have not been checked yet.
@@ -173,8 +174,8 @@ pub(super) fn take_tensor(
     })
 }
 
-/// Creates the directory `out` with the adapter of a model, in f32, and with `files`. An error
-/// leaves nothing behind.
+/// Writes the adapter of a model, in f32, and `files` into the directory `out`, which the caller
+/// has [staged](super::stage).
 pub fn write_adapter<E: From<Error>>(
     out: &Path,
     dims: &Dims,
@@ -276,16 +277,16 @@ fn write_files(
         config[key] = value;
     }
     let config = adapter_config::merge(&config, files, has_source_targets);
-    let staging = stage(out)?;
-    staging.write(ADAPTER_WEIGHTS, &bytes)?;
-    staging.write(ADAPTER_CONFIG, format!("{config:#}\n").as_bytes())?;
+    create_dir(out, 0o777)?;
+    write_file(out, ADAPTER_WEIGHTS, &bytes)?;
+    write_file(out, ADAPTER_CONFIG, format!("{config:#}\n").as_bytes())?;
     if let Some(base) = lora.base {
-        staging.write(BASE_HASH, format!("{base}\n").as_bytes())?;
+        write_file(out, BASE_HASH, format!("{base}\n").as_bytes())?;
     }
     for file in files.iter().filter(|file| !file.bytes.is_empty()) {
-        file.write_into(&staging)?;
+        file.write_into(out)?;
     }
-    Ok(staging.publish()?)
+    Ok(())
 }
 
 /// Reads rank and scale, and the targeted modules, from the `config` at `path`.

@@ -1,4 +1,4 @@
-//! Writes a Hugging Face directory under a temporary name, syncs it, and renames it.
+//! Writes and syncs the files of a Hugging Face directory.
 
 use std::error;
 use std::fs::File;
@@ -53,16 +53,16 @@ pub struct ExportSummary {
 pub type WeightSource<'a> =
     &'a mut dyn FnMut(&Weight, &mut [f32]) -> Result<(), Box<dyn error::Error + Send + Sync>>;
 
-/// A temporary directory that will become `out`, which must be empty or not exist.
+/// The draft of the directory `out`, which must be empty or not exist.
 pub fn stage(out: &Path) -> Result<StagedDir, Error> {
     if files::is_occupied(out)? {
         return Err(Error::Occupied { path: out.to_owned() });
     }
-    Ok(StagedDir::create(out)?)
+    Ok(StagedDir::try_create(out)?)
 }
 
-/// Creates the directory `out`, which must be empty or not exist. Calls `fill` once per weight, so
-/// only one weight is in memory at a time. An error leaves nothing behind.
+/// Writes the files into the directory `out`, which the caller has [staged](stage). Calls `fill`
+/// once per weight, so only one weight is in memory at a time.
 pub fn write(
     out: &Path,
     contents: &Contents<'_>,
@@ -76,14 +76,14 @@ pub fn write(
             return Err(Error::rejected(out, "only GGUF has q8_0", "choose another --dtype"));
         }
     };
-    let staging = stage(out)?;
+    files::create_dir(out, 0o777)?;
     let all = weights(&contents.model.dims);
     let shards = ShardLayout::new(&all, dtype, contents.max_file_bytes);
     let shards = shards
         .map_err(|why| Error::rejected(out, why.to_string(), "safetensors cannot store it"))?;
     let mut files = Vec::new();
     for file in &shards.files {
-        let path = staging.dir().join(&file.name);
+        let path = out.join(&file.name);
         let made = File::create_new(&path).map_err(Error::io("create", &path))?;
         made.set_len(file.size_bytes).map_err(Error::io("extend", &path))?;
         made.write_all_at(&file.head, 0).map_err(Error::io("write", &path))?;
@@ -103,21 +103,16 @@ pub fn write(
         file.sync_all().map_err(Error::io("sync", path))?;
     }
     if let Some(index) = shards.index() {
-        staging.write(INDEX_FILE, index.as_bytes())?;
+        write_file(out, INDEX_FILE, index.as_bytes())?;
     }
-    write_descriptions(&staging, contents, dtype_name)?;
-    staging.publish()?;
+    write_descriptions(out, contents, dtype_name)?;
     let tensors = shards.locations.len();
     let tensor_bytes = shards.tensor_bytes();
     Ok(ExportSummary { files: files.len(), tensors, tensor_bytes })
 }
 
 /// Writes everything but the weights, preserving the files of an imported model.
-fn write_descriptions(
-    staging: &StagedDir,
-    contents: &Contents<'_>,
-    dtype: &str,
-) -> Result<(), Error> {
+fn write_descriptions(out: &Path, contents: &Contents<'_>, dtype: &str) -> Result<(), Error> {
     let model = contents.model;
     let kept = contents.kept;
     let bos = contents.bos;
@@ -133,7 +128,7 @@ fn write_descriptions(
     let has_tokenizer = kept::find(kept, TOKENIZER_FILE).is_none_or(|bytes| !bytes.is_empty());
     for (name, bytes) in own {
         if has_tokenizer && kept::find(kept, name).is_none() {
-            staging.write(name, &bytes)?;
+            write_file(out, name, &bytes)?;
         }
     }
     for file in kept.iter().filter(|file| file.name != CONFIG_FILE) {
@@ -146,11 +141,15 @@ fn write_descriptions(
                 (GENERATION_CONFIG, _) => with_default(&file.bytes, "bos_token_id", bos_id),
                 _ => file.bytes.clone(),
             };
-            KeptFile { name: file.name.clone(), bytes }.write_into(staging)?;
+            KeptFile { name: file.name.clone(), bytes }.write_into(out)?;
         }
     }
 
-    Ok(staging.write(CONFIG_FILE, config.as_bytes())?)
+    write_file(out, CONFIG_FILE, config.as_bytes())
+}
+
+pub(super) fn write_file(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Error> {
+    Ok(files::write_new(&dir.join(name), &[bytes])?)
 }
 
 /// The JSON object `json` with `key` set to `value`. It is unchanged if it has that key.

@@ -17,13 +17,14 @@ use super::observer::{Observer, TrainEvent};
 use super::optimizer::loss_spike::SpikeDecision;
 use super::passes::evaluate::{EvalOutcome, Evaluation, evaluate_run};
 use super::persistence::receipts::SegmentReceiptWriter;
-use super::persistence::run_dir::{load_trainer, open_parent, open_run_dir};
+use super::persistence::run_dir::{inherit, keep_parent, load_trainer, open_run_dir};
 use super::persistence::run_log::{open_events, open_log};
 use super::persistence::save::Saver;
 use super::private::{PrivacyStatement, PrivateTraining, open_private};
 use super::settings::setup::RunSetup;
 use super::step::StepOutcome;
 use super::{Error, StartMode, StopReasons, Trainer};
+use crate::checkpoint::{CheckpointLosses, Retention};
 use crate::collective::{Communicator, agree, run_on_rank_zero};
 
 /// How a run ended.
@@ -102,7 +103,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let mut timeouts = Timeouts::new(setup.deadline);
         world.set_timeout(timeouts.disk_timeout());
         let (found, lock) = open_run_dir(&setup, observer)?;
-        let (found, parent) = open_parent(&mut setup, found)?;
+        let parent = keep_parent(&setup)?;
+        let (found, parent) = inherit(&mut setup, found, parent)?;
         let memory = MemoryGauge::new(setup.kernels.as_ref());
         let mut trainer = load_trainer(&setup, found.as_ref(), parent.as_ref())?;
         let done = trainer.steps_done();
@@ -114,6 +116,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             saver.save_and_wait(&mut trainer, &setup, &mut timeouts, observer)?;
         }
         let log = agree(world.as_ref(), open_log(&setup, done))?;
+        let losses = setup.mesh.is_rank_zero().then(|| CheckpointLosses::read(&setup.dir));
+        saver.losses = agree(world.as_ref(), losses.transpose())?.unwrap_or_default();
         let events = open_events(&setup, done);
         let receipts = SegmentReceiptWriter::open(&setup, &trainer, observer)?;
         let mut run = Self {
@@ -145,9 +149,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
     /// its parent's, or a signal came between its last step and that step's evaluation.
     fn catch_up_on_evaluation(&mut self) -> Result<(), Error> {
         let done = self.trainer.steps_done();
-        let log_file = self.setup.dir.metrics();
-        let logged = self.log.as_ref().and_then(|_| metrics::last_eval_step(&log_file));
-        let mut missing = [u8::from(done > 0 && logged != Some(done))];
+        let mut missing = [u8::from(done > 0 && !self.saver.losses.is_evaluated(done))];
         self.world.broadcast(0, &mut missing)?;
         if missing[0] == 1 {
             self.evaluate_if_due()?;
@@ -314,6 +316,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             }
         };
         self.evaluation = Some((found, sources));
+        self.saver.losses.add_evaluation(step, found.loss);
         let dataset = self.setup.loader.dataset();
         let seq_len = self.setup.plan.train.seq_len;
         let text_bytes = dataset.heldout_bytes(found.sequences, seq_len)?;
@@ -382,8 +385,9 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         self.trainer.verify_state()?;
         if self.is_over() {
             let dir = self.setup.dir.checkpoints();
+            let best = self.saver.losses.best().map(|(step, _)| step);
             let tidy = || {
-                files::optional(&dir, || self.setup.retention().finish(&dir));
+                files::optional(&dir, || Retention { best, ..self.setup.retention() }.finish(&dir));
                 Ok::<_, Error>(())
             };
             run_on_rank_zero(self.world.as_ref(), tidy)?;

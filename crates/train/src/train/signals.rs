@@ -35,7 +35,7 @@ impl StopSignal {
     /// ignored, for `nohup`. From now on this process also waits out transient file errors.
     pub fn with_signal_handlers() -> io::Result<Self> {
         let stop = Self::default();
-        let hang_up = (!ignores_hang_up()).then_some(SIGHUP);
+        let hang_up = (!Self::is_ignored(SIGHUP)).then_some(SIGHUP);
         for signal in [SIGTERM, SIGUSR1].into_iter().chain(hang_up) {
             signal_hook::flag::register_usize(signal, stop.signal.clone(), signal as usize)?;
             signal_hook::flag::register(signal, stop.is_urgent.clone())?;
@@ -53,6 +53,12 @@ impl StopSignal {
         let watched = stop.clone();
         files::enable_retries(move || watched.is_requested())?;
         Ok(stop)
+    }
+
+    /// Whether this process ignores `signal`, as one under `nohup` does SIGHUP.
+    pub fn is_ignored(signal: i32) -> bool {
+        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+        ignored_signals(&status) >> (signal - 1) & 1 == 1
     }
 
     /// Also set by the SIGCONT with which Open MPI's mpirun starts terminating its ranks. SIGTERM
@@ -199,12 +205,6 @@ impl fmt::Display for StopReasons {
         let set = all.iter().enumerate().filter(|(bit, _)| self.0 >> bit & 1 == 1);
         f.write_str(&set.map(|(_, name)| *name).collect::<Vec<_>>().join(" and "))
     }
-}
-
-/// Whether this process was started with SIGHUP ignored.
-fn ignores_hang_up() -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    ignored_signals(&status) >> (SIGHUP - 1) & 1 == 1
 }
 
 /// The ignored signals of `/proc/self/status`: signal n is bit n - 1.

@@ -57,7 +57,10 @@ fn export(dir: &Path, dims: Dims, dtype: ExportDtype, max_file_bytes: u64) -> Re
         }
         Ok(())
     };
-    Ok(export::write(dir, &contents, &mut fill)?.files)
+    let staged = export::stage(dir)?;
+    let summary = export::write(staged.dir(), &contents, &mut fill)?;
+    staged.publish()?;
+    Ok(summary.files)
 }
 
 fn check(dims: Dims, dtype: ExportDtype, max_file_bytes: u64) -> usize {
@@ -157,7 +160,8 @@ fn a_failed_export_leaves_nothing() {
             max_file_bytes: 1 << 30,
         };
         let mut fill = |_: &Weight, values: &mut [f32]| Ok(fill(values)?);
-        export::write(&dir, &contents, &mut fill).unwrap_err().to_string()
+        let staged = export::stage(&dir).unwrap();
+        export::write(staged.dir(), &contents, &mut fill).unwrap_err().to_string()
     };
     let mut count = 0;
     let error = write(

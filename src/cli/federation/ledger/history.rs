@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_base::files::ScratchDir;
+use neuroshard_base::files::{ScratchDir, StagedFile};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
 use neuroshard_node::node::ChainFile;
@@ -186,18 +186,17 @@ impl Entry {
 }
 
 pub fn export(args: &ExportArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    if args.out.exists() {
-        return Err(format!("{} already exists", args.out.display()).into());
-    }
+    let staged = StagedFile::create(&args.out)?;
     let mut genesis = member_dir::open(&args.dir)?.genesis()?;
     // Local paths are not exported.
     genesis.data.dir = None;
-    node::export_chain(&args.dir, &genesis.to_toml(), &args.out)?;
-    let proofs = match node::append_proofs(&args.dir, &args.out)? {
+    node::export_chain(&args.dir, &genesis.to_toml(), &staged.path())?;
+    let proofs = match node::append_proofs(&args.dir, &staged.path())? {
         0 => String::new(),
         1 => " and its fraud proof".to_owned(),
         count => format!(" and its {count} fraud proofs"),
     };
+    staged.publish()?;
     let bytes = std::fs::metadata(&args.out)?.len();
     out.line(format_args!("wrote the chain{proofs} to {}, {bytes} bytes", args.out.display()))?;
     Ok(CommandStatus::Done)

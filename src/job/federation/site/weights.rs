@@ -113,7 +113,7 @@ impl WeightsExport {
     pub fn run(&self, stop: &StopSignal) -> Result<(), Error> {
         let model = StreamedModel::open(&self.genesis, &self.history, self.rounds.clone())?;
         let suffix = version_suffix(&self.genesis);
-        files::StagedDir::remove_leftovers(&self.dir)?;
+        files::remove_unfinished(&self.dir, "")?;
         retain(&self.dir, |name| !is_obsolete(name, &suffix, self.current.as_deref()))?;
         self.check_disk(&model)?;
         let draft = self.dir.join(DRAFT);

@@ -6,12 +6,13 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::error_chain;
-use neuroshard_base::files::{self, StagedDir, Storage};
+use neuroshard_base::files::{self, StagedDir, Storage, StoredFile};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View};
 
 use super::attachments::{context_length, warn_of_adapter_context, warn_of_adapter_stop_tokens};
+use super::parent_state::link_or_copy;
 use super::resume::{expected_weights, saved_dims};
 use crate::checkpoint::{self, SavedCheckpoint, TensorGroup};
 use crate::export::{BaseModelName, SavedModules};
@@ -104,6 +105,10 @@ impl BaseModel {
         read.map_err(|error| self.read_error(name, error))
     }
 
+    pub(super) fn files(&self) -> impl Iterator<Item = (&str, &StoredFile)> {
+        self.saved.model_files()
+    }
+
     fn read_error(&self, name: &str, error: checkpoint::Error) -> Error {
         match error {
             // The usual remedy, an earlier checkpoint, does not exist.
@@ -127,12 +132,7 @@ pub(super) fn link_base(parent: &SavedCheckpoint, dir: &RunDir) -> Result<(), Er
     // An earlier start may have been interrupted.
     files::remove_dir(&dir.lora_base())?;
     let staged = StagedDir::create(&dir.lora_base())?;
-    for (name, file) in source.model_files() {
-        let to = staged.dir().join(name);
-        if file.hard_link(&to).is_err() {
-            files::retry(&to, || file.copy(&to)).map_err(files::Error::new("write", &to))?;
-        }
-    }
+    link_or_copy(source.model_files(), staged.dir())?;
     Ok(staged.publish()?)
 }
 

@@ -42,8 +42,8 @@ pub struct ExportOptions {
     pub stop: StopSignal,
 }
 
-/// Exports the model of `saved` to the Hugging Face directory `out`, which must be empty or not
-/// exist. Auxiliary files of a Hugging Face model are written again. `read` supplies the
+/// Exports the model of `saved` to the staged Hugging Face directory `out`.
+/// Auxiliary files of a Hugging Face model are written again. `read` supplies the
 /// weights, with any adapter merged.
 pub fn export_checkpoint(
     saved: &SavedCheckpoint,
@@ -78,8 +78,8 @@ pub fn export_checkpoint(
     Ok(export::write(out, &contents, &mut fill)?)
 }
 
-/// Exports the LoRA adapter of `saved` to the PEFT directory `out`, which must be empty or not
-/// exist, with the tokenizer and the chat template that it was trained with.
+/// Exports the LoRA adapter of `saved` to the staged PEFT directory `out`, with
+/// the tokenizer and the chat template that it was trained with.
 pub fn export_adapter<E: From<Error> + From<export::Error>>(
     saved: &SavedCheckpoint,
     dims: &Dims,
@@ -160,7 +160,7 @@ impl Exporter {
         }
         let text = TextFiles::from_tokenizer(setup.loader.dataset().tokenizer());
         let dir = setup.dir.exports();
-        files::StagedDir::remove_leftovers(&dir)?;
+        remove_drafts(&dir)?;
         let dtype = ExportDtype::F32;
         let max_file_bytes = export::DEFAULT_FILE_BYTES;
         let precision = setup.plan.precision;
@@ -257,6 +257,13 @@ pub(crate) fn remove_exports_after(dir: &Path, step: u64) -> Result<(), files::E
     let step_of = |name: &str| name.strip_suffix(SUFFIX)?.parse::<u64>().ok();
     let mut later = files::list_names(dir)?.into_iter().filter(|name| step_of(name) > Some(step));
     later.try_for_each(|name| files::retire_dir(&dir.join(name)))
+}
+
+/// Removes the hidden directories of a killed run, whose exports may never be due again.
+fn remove_drafts(dir: &Path) -> Result<(), files::Error> {
+    let mut names = files::list_names(dir)?;
+    names.retain(|name| name.starts_with('.') && name.contains(SUFFIX));
+    names.iter().try_for_each(|name| files::remove_dir(&dir.join(name)))
 }
 
 /// Removes all but the newest `keep` directories; 0 keeps all.

@@ -4,6 +4,7 @@ pub(crate) mod attachments;
 pub(crate) mod base_model;
 pub(crate) mod hugging_face;
 pub(crate) mod parent;
+mod parent_state;
 pub(crate) mod receipts;
 pub(crate) mod resume;
 pub(crate) mod run_dir;

@@ -6,11 +6,12 @@
 //! previous `chain`, so the last one commits to the whole file.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::diagnostic::OtherVersion;
-use neuroshard_base::files;
+use neuroshard_base::files::{self, AppendFile};
 use neuroshard_base::json_lines::JsonLines;
 use neuroshard_base::metrics::StepLog;
 use serde::de::DeserializeOwned;
@@ -70,6 +71,14 @@ pub struct SegmentReceiptLog {
     pub segments: Vec<SegmentReceipt>,
 }
 
+/// The lines of a file before the first damaged one.
+struct IntactLines {
+    log: SegmentReceiptLog,
+    size_bytes: u64,
+    /// What is wrong with that one.
+    damage: Option<Error>,
+}
+
 /// The value of the `format` field.
 const FORMAT: &str = "neuroshard receipts";
 /// The version that is written.
@@ -123,6 +132,12 @@ impl SegmentReceiptLog {
 
     /// Like [`Self::read`], without the segments that end after `step`.
     pub(crate) fn read_until(path: &Path, step: u64) -> Result<Self, Error> {
+        let IntactLines { log, damage, .. } = Self::read_intact(path, step)?;
+        damage.map_or(Ok(log), Err)
+    }
+
+    /// Like [`Self::read_until`], but a damaged segment only ends what is read.
+    fn read_intact(path: &Path, step: u64) -> Result<IntactLines, Error> {
         let mut reader = JsonLines::open(path, 0).map_err(Error::file("open", path))?;
         let wrong = |line, why: String| Error::Receipts { path: path.to_owned(), line, why };
         let head: SegmentReceiptHead = read_line(&mut reader, path, 1)?
@@ -134,17 +149,33 @@ impl SegmentReceiptLog {
             .and(OtherVersion::check(head.arithmetic, ARITHMETIC))
             .map_err(|versions| Error::Version { path: path.to_owned(), versions })?;
         let mut log = Self { head, segments: Vec::new() };
-        while log.before(log.segments.len()).0 < step
-            && let Some(segment) =
-                read_line::<SegmentReceipt>(&mut reader, path, log.segments.len() + 2)?
-            && segment.step <= step
-        {
-            log.segments.push(segment);
+        let mut ends = vec![reader.offset()];
+        let mut damage = None;
+        while log.last_step() < step {
+            match read_line::<SegmentReceipt>(&mut reader, path, log.segments.len() + 2) {
+                Ok(Some(segment)) if segment.step <= step => log.segments.push(segment),
+                Err(error @ Error::File { .. }) => return Err(error),
+                ended => {
+                    damage = ended.err();
+                    break;
+                }
+            }
+            ends.push(reader.offset());
         }
         match log.find_break() {
-            Some((line, why)) => Err(wrong(line, why.into())),
-            None => Ok(log),
+            Some((1, why)) => return Err(wrong(1, why.into())),
+            Some((line, why)) => {
+                log.segments.truncate(line - 2);
+                damage = Some(wrong(line, why.into()));
+            }
+            None => {}
         }
+        Ok(IntactLines { size_bytes: ends[log.segments.len()], log, damage })
+    }
+
+    /// The steps done at the end of the last segment.
+    pub fn last_step(&self) -> u64 {
+        self.before(self.segments.len()).0
     }
 
     /// The first line that does not follow from those before it, counted from 1, and why.
@@ -194,7 +225,7 @@ fn read_line<T: DeserializeOwned>(
         Ok(None) if !reader.is_torn() => return Ok(None),
         Ok(None) => "the file was truncated".to_owned(),
         Ok(Some(Err(error))) => error.to_string(),
-        Err(error) => error.to_string(),
+        Err(error) => return Err(Error::file("read", path)(error)),
     };
     let why = format!("not a segment receipt: {why}");
     Err(Error::Receipts { path: path.to_owned(), line, why })
@@ -236,7 +267,9 @@ impl SegmentReceiptWriter {
         if is_new == 1 {
             if done > plan.parent.map_or(0, |parent| parent.step) {
                 let why = format!(
-                    "the receipts begin here; nobody can check that steps 1 to {done} were computed"
+                    "{}: the receipts begin here; nobody can check that steps 1 to {done} were \
+                     computed",
+                    path.display()
                 );
                 observer.observe(&TrainEvent::Warning(&why));
             }
@@ -287,29 +320,64 @@ fn continue_file(
     done: u64,
     state: StateRoots,
 ) -> Result<(StepLog, Option<(u64, Hash)>), Error> {
-    let open = |step| StepLog::resume(path, step).map_err(Error::file("open", path));
-    let read = || match path.metadata().map_err(Error::file("open", path))?.len() {
-        0 => Ok(None),
-        _ => SegmentReceiptLog::read(path).map(Some),
-    };
-    drop(open(done)?);
-    let mut first = 0;
-    if let Some(receipts) = read()? {
-        first = receipts.head.step;
-        let line = receipts.segments.len() + 1;
-        let (step, claimed) = receipts.before(receipts.segments.len());
-        if receipts.head.plan_hash != plan.hash || step == done && claimed != state {
-            let why = "it belongs to another run, not the checkpoint's; move the file away, and \
-                       new receipts begin here"
-                .into();
-            return Err(Error::Receipts { path: path.to_owned(), line, why });
+    files::reject_link(path).map_err(Error::file("open", path))?;
+    let first = check_file(path, plan, done, state).map_err(|error| match error {
+        Error::Receipts { path, line, why } => {
+            Error::Receipts { path, line, why: format!("{why}. {RESTORE}") }
         }
-    }
+        other => other,
+    })?;
     let is_regular = done == plan.train.steps || done.is_multiple_of(plan.train.segment_steps());
-    let log = open(if is_regular { done } else { first.max(done - 1) })?;
-    let last =
-        read()?.map(|receipts| (receipts.before(receipts.segments.len()).0, receipts.chain()));
-    Ok((log, last))
+    let kept = if is_regular || first >= done { done } else { done - 1 };
+    let log = StepLog::resume(path, kept).map_err(Error::file("open", path))?;
+    let receipts = log.resumed_step().map(|_| SegmentReceiptLog::read(path)).transpose()?;
+    Ok((log, receipts.map(|receipts| (receipts.last_step(), receipts.chain()))))
 }
 
+/// Checks that the file leads to the checkpoint with `state`, before anything is removed from it.
+/// Only damage after that checkpoint can be repaired, since those steps are computed again. Returns
+/// the step at which the receipts begin.
+fn check_file(path: &Path, plan: &Plan, done: u64, state: StateRoots) -> Result<u64, Error> {
+    let is_start = done == plan.parent.map_or(0, |parent| parent.step);
+    let IntactLines { log, size_bytes, damage } = match path.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(done),
+        _ => match SegmentReceiptLog::read_intact(path, u64::MAX) {
+            // No step has a receipt yet, so the first line is all that is lost.
+            Err(Error::Receipts { .. }) if is_start => {
+                match path.metadata().is_ok_and(|file| file.len() == 0) {
+                    true => files::remove_file(path)?,
+                    false => drop(files::set_aside(path)?),
+                }
+                return Ok(done);
+            }
+            read => read?,
+        },
+    };
+    let until_done = log.segments.partition_point(|segment| segment.step <= done);
+    let (step, claimed) = log.before(until_done);
+    if step <= done && log.head.plan_hash != plan.hash || step == done && claimed != state {
+        let why = "it belongs to another run, not the checkpoint's".into();
+        return Err(Error::Receipts { path: path.to_owned(), line: until_done + 1, why });
+    }
+    let due =
+        if done == plan.train.steps { done } else { done - done % plan.train.segment_steps() };
+    let last = log.last_step();
+    match damage {
+        Some(error) if last < due => return Err(error),
+        Some(_) => {
+            files::copy_aside(path)?;
+            AppendFile::open(path, size_bytes).map_err(Error::file("open", path))?;
+        }
+        // Another train.checkpoint_every explains this too.
+        None if last < due => tracing::warn!(
+            "{} has no receipt after step {last}; the next one covers those steps too",
+            path.display()
+        ),
+        None => {}
+    }
+    Ok(log.head.step)
+}
+
+const RESTORE: &str =
+    "Restore the file from a backup; or move it away, and new receipts begin here";
 const BROKEN: &str = "its hash does not match the lines up to it; the file was changed";

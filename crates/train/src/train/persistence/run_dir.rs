@@ -1,22 +1,26 @@
 //! Opens the directory of a run, and finds the checkpoint that the run starts from.
 
+use std::path::Path;
 use std::time::Duration;
 
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
 use neuroshard_base::files::DirLock;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_data::Recipe;
+use serde::de::IgnoredAny;
 
 use super::attachments;
 use super::base_model::link_base;
+use super::parent_state::keep_parent_state;
 use crate::checkpoint;
-use crate::checkpoint::SavedCheckpoint;
+use crate::checkpoint::{Manifest, SavedCheckpoint};
 use crate::collective::agree;
 use crate::train::{Error, Observer, RunSetup, StartMode, TrainEvent, Trainer, growth};
 
-/// Creates the run directory, or finds its latest complete checkpoint; the same on all ranks. Warns
-/// of incomplete checkpoints. If all are incomplete that is an error, since starting over would be
-/// a surprise. Rank 0 also locks the directory, and every rank must be able to write to it.
+/// Creates the run directory, or finds its latest intact checkpoint; the same on all ranks. Sets
+/// damaged ones aside. If all are damaged that is an error, since starting over would be a
+/// surprise. Rank 0 also locks the directory, and every rank must be able to write to it.
 pub(crate) fn open_run_dir(
     setup: &RunSetup<'_>,
     observer: &mut dyn Observer,
@@ -55,6 +59,8 @@ pub(crate) fn open_run_dir(
     match &latest.found {
         Some(saved) => {
             let step = saved.manifest().progress.step;
+            let keep = || set_aside_damage(dir, saved.manifest());
+            agree(world, setup.mesh.is_rank_zero().then(keep).transpose())?;
             observer.observe(&TrainEvent::Resuming { step, path: saved.path() });
         }
         None => {
@@ -64,6 +70,22 @@ pub(crate) fn open_run_dir(
         }
     }
     Ok((latest.found, lock))
+}
+
+/// Sets aside the damaged files that a run would overwrite once it resumes from `latest`.
+fn set_aside_damage(dir: &RunDir, latest: &Manifest) -> Result<(), Error> {
+    let has = |path: &Path, is_damaged: &dyn Fn(&[u8]) -> bool| {
+        files::read_regular(path, MAX_RECORD_BYTES).is_ok_and(|bytes| is_damaged(&bytes))
+    };
+    if has(&dir.config(), &|bytes| RunDir::is_config_damaged(bytes, &latest.config)) {
+        files::set_aside(&dir.config())?;
+    }
+    for path in [dir.device(), dir.path().join(Recipe::FILE)] {
+        if has(&path, &|bytes| serde_json::from_slice::<IgnoredAny>(bytes).is_err()) {
+            files::set_aside(&path)?;
+        }
+    }
+    Ok(checkpoint::set_aside_after(&dir.checkpoints(), latest.progress.step)?)
 }
 
 /// Locks the directory, waiting a little for a process that is just exiting.
@@ -80,18 +102,32 @@ pub(crate) fn lock(dir: &RunDir, observer: &mut dyn Observer) -> Result<DirLock,
     taken.map_err(|held| Error::RunBusy { path: path.to_owned(), owner: held.owner })
 }
 
-/// Opens the parent's checkpoint, if there is one, and inherits the attachments. Returns the run's
-/// own checkpoint and the parent's; a parent that must grow becomes the run's own.
-pub(crate) fn open_parent(
-    setup: &mut RunSetup<'_>,
-    found: Option<SavedCheckpoint>,
-) -> Result<(Option<SavedCheckpoint>, Option<SavedCheckpoint>), Error> {
+/// Opens the parent's checkpoint, if there is one. Collective.
+fn open_parent(setup: &RunSetup<'_>) -> Result<Option<SavedCheckpoint>, Error> {
     let world = setup.mesh.world().as_ref();
     let parent = match setup.start {
         StartMode::From(path) => SavedCheckpoint::open_on_all_ranks(path, world).map(Some),
         StartMode::New | StartMode::Resume => Ok(None),
     };
-    let parent = agree(world, parent.map_err(Error::from))?;
+    agree(world, parent.map_err(Error::from))
+}
+
+/// Like [`open_parent`], and keeps that checkpoint for the audit of the run's exports.
+pub(crate) fn keep_parent(setup: &RunSetup<'_>) -> Result<Option<SavedCheckpoint>, Error> {
+    let Some(parent) = open_parent(setup)? else { return Ok(None) };
+    let kept = setup.mesh.is_rank_zero().then(|| keep_parent_state(&parent, &setup.dir));
+    agree(setup.mesh.world().as_ref(), kept.transpose())?;
+    Ok(Some(parent))
+}
+
+/// Takes the attachments of the checkpoint that was `found`, or else the `parent`'s. Returns the
+/// run's own checkpoint and the parent's; a parent that must grow becomes the run's own.
+pub(crate) fn inherit(
+    setup: &mut RunSetup<'_>,
+    found: Option<SavedCheckpoint>,
+    parent: Option<SavedCheckpoint>,
+) -> Result<(Option<SavedCheckpoint>, Option<SavedCheckpoint>), Error> {
+    let world = setup.mesh.world().as_ref();
     if let (Some(parent), Some(_)) = (&parent, setup.plan.dims.lora) {
         agree(world, setup.mesh.is_rank_zero().then(|| link_base(parent, &setup.dir)).transpose())?;
     }
@@ -134,7 +170,8 @@ pub(crate) fn load_trainer(
 /// The trainer with which a new run begins, for an audit. As in that run, `setup` inherits the
 /// parent's attachments, and its directory gets any frozen or grown weights. Collective.
 pub fn start_trainer(setup: &mut RunSetup<'_>) -> Result<Trainer, Error> {
-    let (grown, parent) = open_parent(setup, None)?;
+    let parent = open_parent(setup)?;
+    let (grown, parent) = inherit(setup, None, parent)?;
     load_trainer(setup, grown.as_ref(), parent.as_ref())
 }
 
@@ -175,3 +212,5 @@ fn create_run_dir(dir: &RunDir, observer: &mut dyn Observer) -> Result<DirLock, 
 
 /// How long to wait for another process that holds the lock: it may be writing its last checkpoint.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// A recipe lists every input file.
+const MAX_RECORD_BYTES: u64 = 256 << 20;

@@ -24,7 +24,14 @@ pub(crate) fn open_log(setup: &RunSetup<'_>, done: u64) -> Result<Option<StepLog
     }
     let path = setup.dir.metrics();
     let log = StepLog::resume(&path, done).map(Some).map_err(Error::file("open", &path));
-    Ok(files::optional(&path, || log).flatten())
+    let log = files::optional(&path, || log).flatten();
+    let first = setup.plan.parent.map_or(0, |parent| parent.step);
+    if let Some(logged) = log.as_ref().map(|log| log.resumed_step().unwrap_or(0).max(first))
+        && logged < done
+    {
+        tracing::warn!("{} has lost steps {} to {done}", path.display(), logged + 1);
+    }
+    Ok(log)
 }
 
 /// A TensorBoard file for the steps after `done`, on rank 0 and if enabled.

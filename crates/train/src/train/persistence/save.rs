@@ -9,7 +9,7 @@ use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files::{self, FileBackoff};
 
 use super::hugging_face::Exporter;
-use crate::checkpoint::{self, BackgroundWriter, WrittenCheckpoint};
+use crate::checkpoint::{self, BackgroundWriter, CheckpointLosses, WrittenCheckpoint};
 use crate::collective::{Communicator, agree};
 use crate::parallel::SaveMode;
 use crate::train::communication::timeouts::Timeouts;
@@ -26,6 +26,8 @@ pub(crate) struct Saver {
     /// The step of the checkpoint being written, and when that started.
     begun: Option<(u64, Instant)>,
     last_start: Instant,
+    /// Complete only on rank 0, which deletes the checkpoints.
+    pub losses: CheckpointLosses,
     /// Set while the last attempt has failed.
     failure: Option<SaveFailure>,
     /// On rank 0, if the run writes Hugging Face exports.
@@ -68,6 +70,7 @@ impl Saver {
             background,
             saved,
             begun: None,
+            losses: CheckpointLosses::default(),
             failure: None,
             last_start: Instant::now(),
             exporter,
@@ -92,6 +95,7 @@ impl Saver {
         let checksum = trainer.state.checksum.value(trainer.kernels.as_ref())?;
         let contents = trainer.contents(&setup.config, &setup.attachments);
         self.wait(timeouts, observer)?;
+        self.background.keep_best(self.losses.best_with(step));
         if setup.plan.save_mode == SaveMode::Synchronous {
             self.begun = Some((step, Instant::now()));
             let written =
@@ -209,6 +213,7 @@ impl Saver {
         };
         let Some(WrittenCheckpoint { step, path, hash }) = written else { return Ok(()) };
         self.failure = None;
+        self.losses.add_checkpoint(step);
         if let Some((_, begun)) = self.begun.take() {
             timeouts.record_save(begun.elapsed());
         }

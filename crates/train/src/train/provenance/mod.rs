@@ -20,7 +20,7 @@ pub use manifest::{
     AgreedSnapshot, ChainSummary, DatasetShare, ExportFormat, ExportManifest, ExportedFile,
     ExportedWeights, FederationOrigin, ModelOrigin, TokenCounts,
 };
-use neuroshard_base::files::{self, StagedDir};
+use neuroshard_base::files::{self, StagedFile};
 pub use run_origin::{DatasetIdentity, RunOrigin, SmallerModel, public_name};
 
 use crate::export::{self, Error};
@@ -37,30 +37,69 @@ pub fn publish<T, E: From<Error>>(
     parent_card: Option<&[u8]>,
     write: impl FnOnce(&Path) -> Result<T, E>,
 ) -> Result<T, E> {
-    let is_gguf = manifest.is_gguf();
-    let name = out.file_name().unwrap_or_default();
-    let staged = if is_gguf { stage_file(out)? } else { export::stage(out)? };
-    let path = if is_gguf { staged.dir().join(name) } else { staged.dir().to_owned() };
-    let written = write(&path)?;
-    let draft = ExportLocation::new(&path);
-    add_provenance(&draft, manifest, parent_card)?;
-    if is_gguf {
-        // The model comes last, so that it never exists without the other two.
-        for file in [draft.card_path(), draft.manifest_path(), path] {
-            let to = out.with_file_name(file.file_name().unwrap_or_default());
-            files::rename(&file, &to).map_err(Error::io("write", &to))?;
-        }
-    } else {
+    check_destination(out, manifest.export)?;
+    if !manifest.is_gguf() {
+        let staged = export::stage(out)?;
+        let written = write(staged.dir())?;
+        add_provenance(&ExportLocation::new(staged.dir()), manifest, parent_card)?;
         staged.publish().map_err(Error::from)?;
+        return Ok(written);
     }
+    let staged = StagedGguf::create(out).map_err(Error::from)?;
+    let written = write(&staged.model.path())?;
+    add_provenance(&ExportLocation::new(&staged.model.path()), manifest, parent_card)?;
+    staged.publish().map_err(Error::from)?;
     Ok(written)
 }
 
-fn stage_file(out: &Path) -> Result<StagedDir, Error> {
-    if out.symlink_metadata().is_ok() {
-        return Err(Error::rejected(out, "exists", "choose another path, or remove it"));
+/// Checks that nothing is at `out` that an export in this `format` would have to replace.
+///
+/// # Errors
+/// If there is.
+pub fn check_destination(out: &Path, format: ExportFormat) -> Result<(), Error> {
+    match format {
+        ExportFormat::Gguf(_) if out.symlink_metadata().is_ok() => {
+            Err(Error::rejected(out, "exists", "choose another path, or remove it"))
+        }
+        ExportFormat::Gguf(_) => Ok(()),
+        _ if files::is_occupied(out)? => Err(Error::Occupied { path: out.to_owned() }),
+        _ => Ok(()),
     }
-    Ok(StagedDir::create(out)?)
+}
+
+/// The drafts of a GGUF file and of the two files beside it. Those of a removed model are replaced.
+struct StagedGguf {
+    model: StagedFile,
+    card: StagedFile,
+    manifest: StagedFile,
+}
+
+impl StagedGguf {
+    fn create(out: &Path) -> Result<Self, files::Error> {
+        fn has(start: &[u8], words: &str) -> bool {
+            String::from_utf8_lossy(start).contains(words)
+        }
+        out.parent().map_or(Ok(()), |dir| files::create_dir(dir, 0o777))?;
+        let location = ExportLocation::new(out);
+        let is_card = |start: &[u8]| has(start, "`neuroshard verify EXPORT`");
+        let is_manifest = |start: &[u8]| has(start, "\"neuroshard export\"");
+        Ok(Self {
+            model: StagedFile::create(out)?,
+            card: StagedFile::replacing(&location.card_path(), is_card)?,
+            manifest: StagedFile::replacing(&location.manifest_path(), is_manifest)?,
+        })
+    }
+
+    /// The model comes last, so that it never exists without the other two.
+    fn publish(self) -> Result<(), files::Error> {
+        let draft = ExportLocation::new(&self.model.path());
+        let beside = [(draft.card_path(), self.card), (draft.manifest_path(), self.manifest)];
+        for (written, staged) in beside {
+            files::rename(&written, &staged.path()).map_err(files::Error::new("move", &written))?;
+            staged.publish()?;
+        }
+        self.model.publish()
+    }
 }
 
 fn add_provenance(

@@ -76,6 +76,7 @@ impl RunSetup<'_> {
             check_every: self.plan.parallel.compare_every,
             save_every: self.plan.train.checkpoint_every,
             can_start_over: self.has_random_start && self.plan.parent.is_none(),
+            best: None,
         }
     }
 }
