@@ -125,10 +125,11 @@ impl Rank {
     }
 
     /// Connects this process to the others that `mpirun` or `srun` started; without a launcher, it
-    /// is the only rank. `dir` is a directory that all ranks see, for the rendezvous.
+    /// is the only rank. If MPI cannot be used, the ranks connect over TCP. `dir` is a directory
+    /// that all ranks see, for the secret with which they then admit each other.
     ///
     /// # Errors
-    /// If the ranks do not connect in time, or no transport is available.
+    /// If the ranks do not connect in time, or only some of them can use MPI.
     pub fn connect(dir: &Path) -> Result<Self, Error> {
         let timeout = collective::timeout_after(START_TIME);
         let options = StartOptions { run_dir: dir.to_owned(), timeout, mpi: Self::MPI };

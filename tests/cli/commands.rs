@@ -118,7 +118,7 @@ fn doctor_checks_everything_and_explains_missing_features() {
     // If the MPI library does not exist, one line has the loader's message and the remedy.
     let ran = shell("NEUROSHARD_MPI_LIB=/nonexistent/libmpi.so $PROGRAM doctor", &[]).ok();
     let line = ran.stdout.lines().find(|line| line.starts_with("MPI ")).unwrap();
-    for word in ["missing: ", "/nonexistent/libmpi.so", "NEUROSHARD_RENDEZVOUS"] {
+    for word in ["missing: ", "/nonexistent/libmpi.so", "NEUROSHARD_MPI_LIB"] {
         assert!(line.contains(word), "{word}: {line}");
     }
 }

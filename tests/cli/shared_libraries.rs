@@ -4,7 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::process::{Ran, shell, small_run};
+use crate::process::{Ran, shell};
+#[cfg(not(feature = "mpi"))]
+use crate::process::{latest_checkpoint, small_run, state_hash, train};
 use crate::transcript::{self, Transcript};
 
 /// Compiles `dir/file`, which has the C code in `source` and an empty function for each of `stubs`.
@@ -64,23 +66,81 @@ fn doctor_finds_nccl_by_its_soname_or_in_a_wheel_or_says_why_not() {
 #[cfg(not(feature = "mpi"))]
 fn an_mpi_with_an_unknown_abi_needs_the_cargo_feature() {
     let _transcript = Transcript::start();
-    const VERSION: &str = r#"
-        #include <string.h>
-        int MPI_Get_library_version(char* text, int* len) {
-            *len = strlen(strcpy(text, "Exotic MPI 1.0"));
-            return 0;
-        }"#;
-    const STUBS: &str = "MPI_Init_thread MPI_Initialized MPI_Finalize MPI_Abort MPI_Comm_rank \
-                         MPI_Comm_size MPI_Comm_get_attr MPI_Comm_set_errhandler MPI_Error_string \
-                         MPI_Isend MPI_Irecv MPI_Test MPI_Get_count";
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    build_library(dir, "libexotic.so", VERSION, STUBS);
-    let library = "NEUROSHARD_MPI_LIB=libexotic.so";
+    build_mpi(dir, "Exotic MPI 1.0", "");
+    transcript::record(doctor_line(dir, "NEUROSHARD_MPI_LIB=libmock.so", "MPI "));
+}
 
-    transcript::record(doctor_line(dir, library, "MPI "));
+/// Compiles `dir/libmock.so`, an MPI that always starts with one rank, after it has run `init`.
+#[cfg(not(feature = "mpi"))]
+fn build_mpi(dir: &Path, name: &str, init: &str) {
+    const STUBS: &str = "MPI_Initialized MPI_Finalize MPI_Abort MPI_Comm_rank MPI_Comm_get_attr \
+                         MPI_Comm_set_errhandler MPI_Error_string MPI_Isend MPI_Irecv MPI_Test \
+                         MPI_Get_count";
+    let source = format!(
+        r#"#include <string.h>
+        #include <unistd.h>
+        int MPI_Get_library_version(char* text, int* len) {{
+            *len = strlen(strcpy(text, "{name}"));
+            return 0;
+        }}
+        int MPI_Init_thread(void* a, void* b, int want, int* got) {{ {init} *got = want; return 0; }}
+        int MPI_Comm_size(long comm, int* size) {{ *size = 1; return 0; }}"#
+    );
+    build_library(dir, "libmock.so", &source, STUBS);
+}
 
-    let train = small_run(&dir.join("run"), &[]);
-    let train: Vec<_> = train.iter().map(String::as_str).collect();
-    run_with(dir, &format!("{library} PMI_RANK=0 PMI_SIZE=2"), &train).refused(1);
+/// Trains in `dir/run` on two ranks with that library. `launcher` has the variables of rank `R`.
+#[cfg(not(feature = "mpi"))]
+fn run_two_ranks(dir: &Path, launcher: &str) -> [Ran; 2] {
+    let args = small_run(&dir.join("run"), &["parallel.oversubscribe=true"]);
+    let args: Vec<_> = args.iter().map(String::as_str).collect();
+    let marker = dir.join("marker");
+    let run = |rank: &str| {
+        let mpi = format!("NEUROSHARD_MPI_LIB=libmock.so NEUROSHARD_MPI_MARKER={marker:?}");
+        run_with(dir, &format!("{mpi} {}", launcher.replace("=R", rank)), &args)
+    };
+    std::thread::scope(|scope| {
+        ["=0", "=1"].map(|rank| scope.spawn(move || run(rank))).map(|it| it.join().unwrap())
+    })
+}
+
+#[test]
+#[cfg(not(feature = "mpi"))]
+fn ranks_whose_mpi_is_unusable_train_over_sockets() {
+    let _transcript = Transcript::start();
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    train(&dir.join("alone"), &[]).ok();
+    let hash = |run: &str| state_hash(latest_checkpoint(&dir.join(run)).as_ref());
+    // The first shows before MPI_Init, and the others after it.
+    let cases = [
+        ("Exotic MPI 1.0", "PMI_RANK=R PMI_SIZE=2"),
+        ("MPICH 9", "PMI_RANK=R PMI_SIZE=2"),
+        ("MPICH 9", "PALS_RANKID=R NEUROSHARD_RANKS=2"),
+    ];
+    for (name, launcher) in cases {
+        build_mpi(dir, name, "");
+        let [first, second] = run_two_ranks(dir, launcher).map(Ran::ok);
+        let warning = first.stderr.lines().skip_while(|line| !line.contains("do not use MPI"));
+        transcript::record(warning.take(2).collect::<Vec<_>>().join("\n"));
+        assert!(!second.stderr.contains("MPI"), "{}", second.stderr);
+        assert_eq!(hash("run"), hash("alone"));
+        assert!(!dir.join("marker").exists());
+        fs::remove_dir_all(dir.join("run")).unwrap();
+    }
+    let [first, _] = run_two_ranks(dir, "PALS_RANKID=R PALS_LOCAL_SIZE=2").map(|it| it.exited(1));
+    transcript::record(first.stderr);
+}
+
+#[test]
+#[cfg(not(feature = "mpi"))]
+fn an_mpi_that_ends_the_process_leaves_the_marker() {
+    let temp = tempfile::tempdir().unwrap();
+    build_mpi(temp.path(), "MPICH 9", "_exit(15);");
+    for ran in run_two_ranks(temp.path(), "PMI_RANK=R PMI_SIZE=2") {
+        ran.exited(15);
+    }
+    assert!(temp.path().join("marker").exists());
 }

@@ -186,5 +186,5 @@ const NO_GPU: &str =
     "device.kind = \"cuda\" does not work; the CPU is bitwise identical, but slower";
 const NO_KERNELS: &str = "device.kind = \"cuda\" does not work in this build, with any GPU";
 const NO_NCCL: &str = "ranks communicate through host memory, not from GPU to GPU";
-const NO_MPI: &str = "ranks of mpirun and srun --mpi=pmix cannot connect; use sockets instead: \
-                      srun --mpi=none, NEUROSHARD_RENDEZVOUS, or --ranks N on one machine";
+const NO_MPI: &str = "ranks connect over TCP, with the same results, but without the RDMA of a \
+                      fast network such as InfiniBand";

@@ -347,4 +347,4 @@ fn anchor_name(slab: usize) -> String {
 }
 
 /// The tag of the messages with anchors.
-const TAG: u32 = 3_992;
+const TAG: u32 = 27;

@@ -57,7 +57,7 @@ pub(super) fn concatenate(
 }
 
 const MESSAGE_BYTES: usize = 1 << 24;
-const TAG: u32 = 3_991;
+const TAG: u32 = 26;
 
 /// A value that ranks exchange in the form that it has in the spool.
 struct Json<T>(T);

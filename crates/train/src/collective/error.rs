@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, OsError, Section};
+use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, OsError, OtherVersion, Section};
 
 /// A failure of communication. The job cannot continue after it, but can resume from a checkpoint.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -68,6 +68,9 @@ pub enum Error {
         /// The cause and the remedy.
         why: String,
     },
+    /// Another release has written a rendezvous file.
+    #[error("{}: {versions}", .path.display())]
+    Version { path: PathBuf, versions: OtherVersion },
 }
 
 impl Error {
@@ -80,6 +83,7 @@ impl Error {
 impl Diagnose for Error {
     fn diagnose(&self) -> Diagnostic {
         let (section, blame) = match self {
+            Self::Version { path, versions } => return versions.diagnose().at(path.display()),
             Self::Silent { ranks, .. } => (Section::Ranks, Blame::Ranks(ranks.clone())),
             Self::Lost { rank } | Self::OutOfStep { rank, .. } => {
                 (Section::Ranks, Blame::Ranks(vec![*rank]))

@@ -1,13 +1,13 @@
 //! A process group over a [`Link`]. Ranks on the same host use shared memory.
 
 use std::ops::Range;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use neuroshard_base::files::Storage;
 
 use super::call::{Call, Operation};
+use super::contexts::{Context, TAGS_PER_GROUP};
 use super::group_link::World;
 use super::transport::GroupTransport;
 use super::{Communicator, Error, Link, Partition, Request};
@@ -22,7 +22,7 @@ pub fn new_group(link: Arc<dyn Link>, hosts: Vec<u64>) -> Result<Arc<dyn Communi
     }
     let rank = link.rank();
     let world = Arc::new(World::new(link, hosts));
-    let context = world.next_context.fetch_add(1, Ordering::Relaxed);
+    let context = world.contexts.take(0);
     Ok(Arc::new(Group::new(world, (0..size).collect(), rank, context)?))
 }
 
@@ -34,8 +34,7 @@ struct Group {
     members: Vec<usize>,
     /// This rank's index in `members`.
     rank: usize,
-    /// Number of the group. Two groups that share a rank have different numbers.
-    context: u64,
+    context: Context,
     transport: GroupTransport,
     state: Mutex<State>,
 }
@@ -54,14 +53,10 @@ impl Group {
         world: Arc<World>,
         members: Vec<usize>,
         rank: usize,
-        context: u64,
+        context: Context,
     ) -> Result<Self, Error> {
-        if context >= 1 << CONTEXT_BITS {
-            let what = format!("more than {} groups in one job", 1 << CONTEXT_BITS);
-            return Err(Error::Group { what });
-        }
-        let first_tag = tag(context, COLLECTIVES);
-        let transport = GroupTransport::new(&world, &members, rank, first_tag, context)?;
+        let first_tag = context.tag(COLLECTIVES);
+        let transport = GroupTransport::new(&world, &members, rank, first_tag, context.number)?;
         let state = Mutex::new(State { sequence: FIRST_CALL, broken: None });
         Ok(Self { world, members, rank, context, transport, state })
     }
@@ -108,18 +103,24 @@ impl Group {
             let what = format!("tag {tag_here} of a message is not below {MAX_TAG}");
             return Err(Error::Group { what });
         }
-        Ok((*rank, tag(self.context, tag_here)))
+        Ok((*rank, self.context.tag(tag_here)))
     }
 
     /// [`Communicator::split`] into groups that share `world`.
     fn split_into(&self, color: usize, world: Arc<World>) -> Result<Arc<dyn Communicator>, Error> {
-        // The group id must be unused by every member, so take the highest proposal.
-        let proposal = self.world.next_context.fetch_add(1, Ordering::Relaxed);
-        let mine = [color as u64, proposal];
+        // The number must be free on every rank, so all move up to the highest proposal until they
+        // agree. That usually takes one exchange.
         let mut all = vec![[0u64; 2]; self.members.len()];
-        self.all_gather(bytemuck::cast_slice(&mine), bytemuck::cast_slice_mut(&mut all))?;
-        let context = all.iter().map(|[_, proposed]| *proposed).max().unwrap_or(proposal);
-        self.world.next_context.fetch_max(context + 1, Ordering::Relaxed);
+        let mut highest = 0;
+        let context = loop {
+            let proposal = self.world.contexts.first_free(highest)?;
+            let mine = [color as u64, proposal];
+            self.all_gather(bytemuck::cast_slice(&mine), bytemuck::cast_slice_mut(&mut all))?;
+            highest = all.iter().map(|[_, proposed]| *proposed).max().unwrap_or(proposal);
+            if all.iter().all(|[_, proposed]| *proposed == highest) {
+                break self.world.contexts.take(highest);
+            }
+        };
         let same = |r: &usize| all[*r][0] == color as u64;
         let below = 0..self.rank;
         let here = 0..self.members.len();
@@ -241,17 +242,8 @@ impl Communicator for Group {
     }
 }
 
-/// The link's tag for tag `tag` of a group. Two groups of one rank never share a tag.
-fn tag(context: u64, tag: u32) -> u32 {
-    (context as u32) << TAG_BITS | tag
-}
-
-/// Number of bits of the link's 24-bit tag that identify the group.
-const CONTEXT_BITS: u32 = 12;
-const TAG_BITS: u32 = 24 - CONTEXT_BITS;
-
-/// Tags of [`Communicator::send`] are below this. The collectives use the tags above.
-const MAX_TAG: u32 = (1 << TAG_BITS) - 8;
+/// Tags of [`Communicator::send`] are below this. The collectives use the two above.
+const MAX_TAG: u32 = TAGS_PER_GROUP - 2;
 const COLLECTIVES: u32 = MAX_TAG;
 
 /// Sequence number of the first call after the group was formed.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::call::Call;
+use super::contexts::Contexts;
 use super::frame::{FRAME, Frame};
 use super::{Error, Link, Request, sum};
 
@@ -18,8 +19,7 @@ pub(super) struct World {
     pub link: Arc<dyn Link>,
     /// The host of every rank of the link.
     pub hosts: Vec<u64>,
-    /// The next group number.
-    pub next_context: Arc<AtomicU64>,
+    pub contexts: Arc<Contexts>,
     timeout_ns: AtomicU64,
 }
 
@@ -27,7 +27,7 @@ impl World {
     /// All ranks of `link`.
     pub fn new(link: Arc<dyn Link>, hosts: Vec<u64>) -> Self {
         let timeout_ns = AtomicU64::new(super::default_timeout().as_nanos() as u64);
-        Self { link, hosts, next_context: Arc::default(), timeout_ns }
+        Self { link, hosts, contexts: Arc::default(), timeout_ns }
     }
 
     /// The same, but with its own timeout.
@@ -35,7 +35,7 @@ impl World {
         let link = self.link.clone();
         let hosts = self.hosts.clone();
         let timeout_ns = AtomicU64::new(self.timeout_ns.load(Ordering::Relaxed));
-        Self { link, hosts, next_context: self.next_context.clone(), timeout_ns }
+        Self { link, hosts, contexts: self.contexts.clone(), timeout_ns }
     }
 
     /// How long a rank may take to respond.

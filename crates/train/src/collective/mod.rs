@@ -20,8 +20,10 @@ mod bind;
 mod call;
 mod channels;
 mod comm_thread;
+mod contexts;
 mod device;
 mod error;
+mod fallback;
 mod frame;
 mod group;
 mod group_link;
@@ -32,6 +34,7 @@ pub mod mpi;
 pub mod nccl;
 mod open_mpi;
 mod outcome;
+mod own_file;
 mod panics;
 mod parts;
 mod request;
@@ -140,7 +143,7 @@ pub trait Communicator: Debug + Send + Sync {
         sent.into_iter().try_for_each(|request| request.wait(self.timeout()).map(drop))
     }
     /// Starts sending `bytes` to rank `to`. Messages with the same sender, receiver and tag arrive
-    /// in the order in which they were sent. Tags are below 4,088.
+    /// in the order in which they were sent. Tags are below 30.
     fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request;
     /// Starts receiving exactly `len` bytes from rank `from`.
     fn receive(&self, from: usize, tag: u32, len: usize) -> Request;
@@ -177,7 +180,7 @@ pub trait Link: Debug + Send + Sync {
     /// Its name, for logs.
     fn describe(&self) -> String;
     /// Starts a send. Messages with the same sender, receiver and tag arrive in the order in which
-    /// they were sent. Tags are below 2^24.
+    /// they were sent. Tags are below 32,767.
     fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request;
     /// Starts receiving exactly `len` bytes. A length mismatch is an error on both ranks.
     fn receive(&self, from: usize, tag: u32, len: usize) -> Request;
@@ -196,4 +199,4 @@ pub trait Link: Debug + Send + Sync {
 }
 
 /// The tag of the messages of [`Communicator::all_to_all`].
-const ALL_TO_ALL_TAG: u32 = 4_080;
+const ALL_TO_ALL_TAG: u32 = 29;

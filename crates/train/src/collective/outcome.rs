@@ -225,7 +225,7 @@ fn unexpected(rank: usize) -> Error {
 }
 
 /// The tag of these messages.
-const TAG: u32 = 4_000;
+const TAG: u32 = 28;
 
 /// Takes the place of an outcome's length while rank 0 is still working.
 const HEARTBEAT: u64 = u64::MAX;

@@ -10,8 +10,9 @@ use neuroshard_base::timeout::Countdown;
 use super::Error;
 use super::timeout::{RankWait, outage_allowance};
 
-/// The largest tag of a message.
-pub(super) const LARGEST_TAG: u32 = (1 << 24) - 1;
+/// The largest tag of a message. The MPI standard promises tags up to 32,767, and the link over MPI
+/// needs one for itself.
+pub(super) const LARGEST_TAG: u32 = 32_766;
 
 /// A send or receive that was started. It owns its bytes until it completes.
 #[derive(Debug)]

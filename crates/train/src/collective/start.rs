@@ -3,22 +3,22 @@
 //! | found | transport |
 //! |---|---|
 //! | `NEUROSHARD_RENDEZVOUS` (`tcp://host:port` or `file:///path`) | sockets, even under mpirun |
-//! | variables of an MPI launcher (mpirun, `srun --mpi=pmix` or `pmi2`) | MPI |
+//! | variables of an MPI launcher (mpirun, `srun --mpi=pmix` or `pmi2`) | MPI, or else as in the next line |
 //! | a step of several Slurm tasks without MPI | sockets, with a file in the run's directory |
 //! | none of these | one rank |
 //!
-//! A Slurm step without MPI uses a file whose name contains the job, the step and the restart
-//! count, so ranks never connect to those of an earlier start. docs/train/train-on-a-cluster.md
-//! has the commands for users.
+//! The file's name contains the launcher's name for this start, such as Slurm's job, step and
+//! restart count. docs/train/train-on-a-cluster.md has the commands for users.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
-use std::{env, thread};
+use std::{env, fs, thread};
 
 use neuroshard_base::files;
 
+use super::fallback::Notices;
 use super::hosts::Hosts;
 use super::launcher::{self, Environment};
 use super::mpi::MpiBinding;
@@ -27,8 +27,8 @@ use super::{Communicator, Error, Link, new_group, panics, single_rank};
 
 #[derive(Clone, Debug)]
 pub struct StartOptions {
-    /// The run's directory. Rendezvous files are written there if the environment names no other
-    /// place.
+    /// The run's directory. The file with the job's secret is written there, unless the environment
+    /// names another.
     pub run_dir: PathBuf,
     /// How long the ranks may take to connect.
     pub timeout: Duration,
@@ -75,28 +75,69 @@ fn warn_of_interactive_step() -> Option<Sender<()>> {
 }
 
 fn connect_ranks(start: &StartOptions) -> Result<ConnectedRanks, Error> {
-    let link: Arc<dyn Link> = match choose(&variable, &start.run_dir)? {
+    let marker = env::var_os(MARKER_VARIABLE).map(PathBuf::from);
+    let (link, no_mpi): (Arc<dyn Link>, _) = match choose(&variable, &start.run_dir)? {
         Choice::Single => {
             let world = single_rank();
             let transport = "one rank".into();
             let hosts = Hosts::single();
             return Ok(ConnectedRanks { world, transport, hosts });
         }
-        Choice::Mpi => start.mpi.start()?,
+        Choice::Mpi => start_mpi_or_sockets(start, marker.as_deref())?,
         Choice::Socket(rendezvous) => {
             let timeout = connect_timeout(&variable, &rendezvous, start.timeout);
             let link: Arc<dyn Link> = Socket::start(&rendezvous, timeout)?;
             panics::abort_on_panic(&link);
-            link
+            (link, None)
         }
     };
     let hosts = Hosts::gather(link.as_ref(), start.timeout)?;
+    if link.rank() == 0 {
+        if let Some(marker) = marker {
+            let _ = fs::remove_file(marker);
+        }
+        if let Some(why) = no_mpi {
+            let cost = if hosts.by_host().len() == 1 { COST_ON_ONE_HOST } else { COST_ON_HOSTS };
+            tracing::warn!("the ranks do not use MPI: {why}\n{cost}");
+        }
+    }
     let transport = link.describe();
     let world = new_group(link, hosts.host_ids().to_vec())?;
     Ok(ConnectedRanks { world, transport, hosts })
 }
 
-/// The `usual` timeout, unless the tasks of a Slurm step meet by a file on a local disk. No outage
+/// The link of a rank that an MPI launcher has started, and the reason if it is not MPI.
+fn start_mpi_or_sockets(
+    start: &StartOptions,
+    marker: Option<&Path>,
+) -> Result<(Arc<dyn Link>, Option<String>), Error> {
+    // Before MPI_Init, which may change the variables.
+    let rank = launcher::launched_rank(&variable).unwrap_or(0);
+    let ranks = launcher::launched_process(&variable).map(|process| process.size);
+    let place = absolute(start.run_dir.join(FILE_NAME));
+    let endpoint = Endpoint::File(place.clone());
+    let rendezvous = meet_at(&variable, &start.run_dir, endpoint, rank, ranks.unwrap_or(0));
+    let socket_timeout = connect_timeout(&variable, &rendezvous, start.timeout);
+    let notices = Notices::beside(&rendezvous.file(&place), rank);
+
+    let no_mpi = match notices.start_mpi(start.mpi, &variable, marker, start.timeout)? {
+        Ok(mpi) => return Ok((mpi, None)),
+        Err(no_mpi) => no_mpi,
+    };
+    if ranks.is_none_or(|ranks| rank >= ranks) {
+        let what = format!(
+            "{}\nThis launcher does not say how many ranks it has started. To connect them without \
+             MPI, set NEUROSHARD_RANKS to their number",
+            no_mpi.why
+        );
+        return Err(Error::Start { what });
+    }
+    let link: Arc<dyn Link> = notices.start_sockets(&no_mpi, &rendezvous, socket_timeout)?;
+    panics::abort_on_panic(&link);
+    Ok((link, Some(no_mpi.why)))
+}
+
+/// The `usual` timeout, unless the ranks of a launcher meet by a file on a local disk. No outage
 /// can delay that file, so a rank that does not see it soon is on another host, and never will.
 fn connect_timeout(
     environment: Environment<'_>,
@@ -105,22 +146,21 @@ fn connect_timeout(
 ) -> Duration {
     let is_local =
         matches!(&rendezvous.endpoint, Endpoint::File(path) if files::is_on_local_disk(path));
-    let is_step = launcher::slurm_process(environment).is_some();
-    if is_local && is_step { usual.min(LOCAL_START_TIME) } else { usual }
+    let is_launched = launcher::launched_process(environment).is_some();
+    if is_local && is_launched { usual.min(LOCAL_START_TIME) } else { usual }
 }
 
 /// Whether this process is rank 0 of its job, or the only process. Rank 0 prints what all ranks
 /// would print.
 pub fn is_rank_zero() -> bool {
     let own = variable("NEUROSHARD_RANK").and_then(|rank| rank.parse().ok());
-    own.or(launcher::launched_process(&variable).map(|process| process.rank))
-        .is_none_or(|rank: usize| rank == 0)
+    own.or(launcher::launched_rank(&variable)).is_none_or(|rank: usize| rank == 0)
 }
 
 /// How many processes a launcher such as mpirun or srun has started with this one; else 1.
 pub fn launched_processes() -> usize {
     let own = variable("NEUROSHARD_RANKS").and_then(|ranks| ranks.parse().ok());
-    own.or(launcher::launched_process(&variable).map(|process| process.size)).unwrap_or(1)
+    own.unwrap_or_else(|| launcher::fewest_processes(&variable))
 }
 
 /// How to connect.
@@ -133,6 +173,10 @@ enum Choice {
 
 fn choose(environment: Environment<'_>, run_dir: &Path) -> Result<Choice, Error> {
     let process = launcher::launched_process(environment);
+    let over_sockets = |endpoint, rank, ranks| match ranks {
+        1 => Choice::Single,
+        _ => Choice::Socket(meet_at(environment, run_dir, endpoint, rank, ranks)),
+    };
     if let Some(text) = environment("NEUROSHARD_RENDEZVOUS") {
         let meeting = Endpoint::parse(&text).ok_or_else(|| Error::Start {
             what: format!(
@@ -140,7 +184,7 @@ fn choose(environment: Environment<'_>, run_dir: &Path) -> Result<Choice, Error>
             ),
         })?;
         let (rank, ranks) = rank_of_ranks(environment, process)?;
-        return Ok(meet_at(environment, meeting, rank, ranks));
+        return Ok(over_sockets(meeting, rank, ranks));
     }
     // A job with one rank needs no MPI.
     if process.as_ref().is_some_and(|process| process.size == 1) {
@@ -150,25 +194,27 @@ fn choose(environment: Environment<'_>, run_dir: &Path) -> Result<Choice, Error>
         return Ok(Choice::Mpi);
     }
     Ok(match launcher::slurm_process(environment) {
-        Some(launcher::LaunchedProcess { rank, size, .. }) => {
-            let meeting = Endpoint::File(run_dir.join("rendezvous"));
-            meet_at(environment, meeting, rank, size)
+        Some(launcher::LaunchedProcess { rank, size }) => {
+            over_sockets(Endpoint::File(absolute(run_dir.join(FILE_NAME))), rank, size)
         }
         None => Choice::Single,
     })
 }
 
-fn meet_at(environment: Environment<'_>, endpoint: Endpoint, rank: usize, ranks: usize) -> Choice {
-    if ranks == 1 {
-        return Choice::Single;
-    }
-    // The ranks of a job may have different working directories.
-    let endpoint = match endpoint {
-        Endpoint::File(path) => Endpoint::File(std::path::absolute(&path).unwrap_or(path)),
-        address @ Endpoint::Address(_) => address,
-    };
+fn meet_at(
+    environment: Environment<'_>,
+    run_dir: &Path,
+    endpoint: Endpoint,
+    rank: usize,
+    ranks: usize,
+) -> Rendezvous {
     let job = launcher::job_name(environment);
-    Choice::Socket(Rendezvous { endpoint, job, rank, ranks })
+    Rendezvous { endpoint, run_dir: run_dir.to_owned(), job, rank, ranks }
+}
+
+/// Messages name the whole path, because the ranks of a job may have different working directories.
+fn absolute(path: PathBuf) -> PathBuf {
+    std::path::absolute(&path).unwrap_or(path)
 }
 
 /// The rank and the number of ranks: from NeuroShard's own variables, or from the launcher.
@@ -185,7 +231,9 @@ fn rank_of_ranks(
     };
     let (rank, ranks) = match (number("NEUROSHARD_RANK")?, number("NEUROSHARD_RANKS")?, process) {
         (Some(rank), Some(ranks), _) => (rank, ranks),
-        (None, None, Some(process)) => (process.rank, process.size),
+        (None, ranks, Some(process)) if ranks.is_none_or(|ranks| ranks == process.size) => {
+            (process.rank, process.size)
+        }
         _ => {
             return Err(fail(
                 "NEUROSHARD_RENDEZVOUS needs NEUROSHARD_RANK (from 0) and NEUROSHARD_RANKS, or a \
@@ -204,6 +252,15 @@ fn variable(name: &str) -> Option<String> {
     env::var(name).ok()
 }
 
+const FILE_NAME: &str = "rendezvous";
+/// Names a file that exists from before `MPI_Init` until all ranks are connected. A library may end
+/// the process in that call, and a job script then knows that it should start again without MPI.
+const MARKER_VARIABLE: &str = "NEUROSHARD_MPI_MARKER";
+const COST_ON_ONE_HOST: &str =
+    "They connect over TCP instead. The results are the same, and on one host this costs little.";
+const COST_ON_HOSTS: &str = "They connect over TCP instead. The results are the same, but TCP \
+    does not use the RDMA of a fast network such as InfiniBand, so steps can take much longer. \
+    NCCL is not affected.";
 /// The tasks of a step usually start within this time.
 const WARNING_DELAY: Duration = Duration::from_secs(4);
 /// The tasks of a step on one host start within this time, even if it is overloaded.
@@ -223,7 +280,8 @@ mod tests {
     }
 
     fn socket(endpoint: Endpoint, job: Option<&str>, rank: usize, ranks: usize) -> Choice {
-        Choice::Socket(Rendezvous { endpoint, job: job.map(String::from), rank, ranks })
+        let run_dir = "/runs/a".into();
+        Choice::Socket(Rendezvous { endpoint, run_dir, job: job.map(String::from), rank, ranks })
     }
 
     const STEP: [(&str, &str); 4] = [
@@ -262,7 +320,7 @@ mod tests {
         let step = |name: &str| STEP.iter().find(|it| it.0 == name).map(|it| it.1.to_owned());
         let timeout = |environment: Environment<'_>, path: &str| {
             let endpoint = Endpoint::File(path.into());
-            let rendezvous = Rendezvous { endpoint, job: None, rank: 2, ranks: 4 };
+            let rendezvous = meet_at(environment, Path::new("run"), endpoint, 2, 4);
             connect_timeout(environment, &rendezvous, Duration::MAX)
         };
         assert_eq!(timeout(&step, "/dev/shm/run/rendezvous"), LOCAL_START_TIME);

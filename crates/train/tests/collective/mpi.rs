@@ -80,7 +80,7 @@ fn failure(link: &Arc<Mpi>) {
     case(&comm);
     println!("rank {} ok in {name}", link.rank());
     // No rank exits before all have printed this.
-    let tag = 1 << 23;
+    let tag = 32_766;
     for peer in 0..link.size() {
         link.send(peer, tag, Vec::new()).wait(LONG).unwrap();
     }

@@ -6,4 +6,5 @@ mod cases;
 #[path = "../support/link_cases.rs"]
 mod link_cases;
 mod socket;
+mod strangers;
 mod threads;

@@ -14,17 +14,18 @@ use neuroshard_train::collective::{Error, Link, new_group};
 use crate::{cases, link_cases};
 
 /// Longer than a busy machine needs.
-const LONG: Duration = Duration::from_secs(60);
+pub const LONG: Duration = Duration::from_secs(60);
 /// Timeout for tests that expect it to expire.
 const SHORT: Duration = Duration::from_secs(2);
 
 /// An address of this host without a listener.
-fn free_address() -> String {
+pub fn free_address() -> String {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }
 
-fn at(endpoint: &Endpoint, rank: usize, ranks: usize) -> Rendezvous {
-    Rendezvous { endpoint: endpoint.clone(), job: Some("test".into()), rank, ranks }
+pub fn at(endpoint: &Endpoint, rank: usize, ranks: usize) -> Rendezvous {
+    let run_dir = env::temp_dir();
+    Rendezvous { endpoint: endpoint.clone(), run_dir, job: Some("test".into()), rank, ranks }
 }
 
 /// Starts these ranks of a job with `ranks` ranks at the same time.
@@ -48,7 +49,7 @@ fn met(endpoint: &Endpoint, ranks: usize) -> Vec<Arc<Socket>> {
 }
 
 /// Runs `body` on every rank.
-fn run(name: &str, links: &[Arc<Socket>], body: impl Fn(&Arc<Socket>) + Sync) {
+pub fn run(name: &str, links: &[Arc<Socket>], body: impl Fn(&Arc<Socket>) + Sync) {
     thread::scope(|scope| {
         let running: Vec<_> = links.iter().map(|link| scope.spawn(|| body(link))).collect();
         for (rank, thread) in running.into_iter().enumerate() {
@@ -116,10 +117,8 @@ fn missing_rank_0_is_reported_with_the_endpoint() {
 fn stale_rendezvous_file_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::File(dir.path().join("meet"));
-    let rendezvous = at(&endpoint, 1, 2);
-    let file = rendezvous.file(&dir.path().join("meet"));
     let nobody = free_address().parse().unwrap();
-    rendezvous.publish(&file, &[1; 16], vec![nobody]).unwrap();
+    let _stale = at(&endpoint, 0, 8).publish(vec![nobody]).unwrap();
     let error = meet(&endpoint, &[1], 2, SHORT).remove(0).unwrap_err().to_string();
     assert!(error.contains("rank 0 is missing") && error.contains("meet-test says"), "{error}");
     // If rank 0 is running, the old file does not matter.
@@ -133,7 +132,8 @@ fn a_file_of_another_job_stops_every_rank() {
     let other = Rendezvous { job: Some("other".into()), ..at(&Endpoint::File(path.clone()), 0, 2) };
     // The same name, as if a user gave it to two jobs.
     let file = at(&Endpoint::File(path.clone()), 0, 2).file(&path);
-    other.publish(&file, &[1; 16], Vec::new()).unwrap();
+    let _published = other.publish(Vec::new()).unwrap();
+    std::fs::rename(other.file(&path), file).unwrap();
     for result in meet(&Endpoint::File(path), &[0, 1], 2, LONG) {
         let error = result.unwrap_err().to_string();
         assert!(error.contains("belongs to job other"), "{error}");
@@ -141,7 +141,7 @@ fn a_file_of_another_job_stops_every_rank() {
 }
 
 #[test]
-fn unauthenticated_peers_are_rejected_and_the_job_continues() {
+fn other_programs_and_jobs_are_rejected_and_the_job_continues() {
     let address = free_address();
     let endpoint = Endpoint::Address(address.clone());
     thread::scope(|scope| {
@@ -166,7 +166,7 @@ fn unauthenticated_peers_are_rejected_and_the_job_continues() {
 }
 
 /// Connects as soon as there is a listener.
-fn connect(address: &str) -> TcpStream {
+pub fn connect(address: &str) -> TcpStream {
     for _ in 0..600 {
         if let Ok(stream) = TcpStream::connect(address) {
             return stream;

@@ -163,11 +163,11 @@ fn messages_keep_their_order_and_tags(comm: &Arc<dyn Communicator>) {
     let message = |rank: usize, tag: u32, i: usize| vec![byte(rank + tag as usize, i); i * 1000];
     let mut sent = Vec::new();
     for i in 0..20 {
-        for tag in [0, 7, 4_087] {
+        for tag in [0, 7, 29] {
             sent.push(comm.send(to, tag, message(rank, tag, i)));
         }
     }
-    for tag in [4_087, 0, 7] {
+    for tag in [29, 0, 7] {
         for i in 0..20 {
             let got = comm.receive(from, tag, i * 1000).wait(timeout).unwrap();
             assert_eq!(got, message(from, tag, i));

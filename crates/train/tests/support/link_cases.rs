@@ -20,7 +20,7 @@ pub const ALL: &[(&str, Case)] = &[
 ];
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const LARGEST_TAG: u32 = (1 << 24) - 1;
+const LARGEST_TAG: u32 = 32_766;
 
 fn wait(request: Request) -> Vec<u8> {
     let peer = request.peer();
@@ -80,7 +80,7 @@ fn one_tag_keeps_its_order(link: &dyn Link) {
 
 fn tags_are_independent(link: &dyn Link) {
     let me = link.rank();
-    let tags = [5, 900, 0, 70_000];
+    let tags = [5, 900, 0, 30_000];
     let mut sends = Vec::new();
     for to in peers(link) {
         for tag in tags {

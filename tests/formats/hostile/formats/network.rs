@@ -24,7 +24,9 @@ use neuroshard_serve::{
     AccessPolicy, ApiEndpoint, CompletionRequest, SavedCompletion, ServedModel, verify,
 };
 use neuroshard_train::collective::Mailbox;
-use neuroshard_train::collective::socket::handshake::{Hello, Reply};
+use neuroshard_train::collective::socket::handshake::{
+    self, Hello, Introduction, Nonce, Proven, Reply,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::{Builder, Runtime};
@@ -153,14 +155,19 @@ pub fn proxy_response(path: &Path) -> Outcome {
     ensure(bytes == b"tunnel")
 }
 
-/// A rank's hello, followed by a welcome and a refusal.
+/// The messages of both sides up to the hello, followed by a welcome and a refusal.
 pub fn cluster_handshake(path: &Path) -> Outcome {
+    fn copy<T: BorshDeserialize + BorshSerialize>(from: &mut &[u8], to: &mut Vec<u8>) -> Outcome {
+        Ok(handshake::send(to, &handshake::receive::<T>(from, handshake::MAX_GREETING)?)?)
+    }
     let bytes = fs::read(path)?;
     let mut sent = Vec::new();
     let stream = &mut &bytes[..];
-    Hello::receive(stream)?.send(&mut sent)?;
+    copy::<Nonce>(stream, &mut sent)?;
+    copy::<(Nonce, Proven<Introduction>)>(stream, &mut sent)?;
+    copy::<Proven<Hello>>(stream, &mut sent)?;
     for _ in 0..2 {
-        Reply::receive(stream)?.send(&mut sent)?;
+        copy::<Reply>(stream, &mut sent)?;
     }
     assert!(bytes.starts_with(&sent));
     Ok(())

@@ -16,6 +16,9 @@ pub enum MpiError {
     AlreadyStarted,
     #[error("{0} does not support MPI_THREAD_FUNNELED")]
     ThreadLevel(String),
+    /// The library's name, what is wrong with it, and how to get another.
+    #[error("{0} {1}; to use another library, {2}")]
+    Unfit(String, &'static str, &'static str),
     #[error("the library returned {0}")]
     Negative(c_int),
     #[error("the library does not report its largest tag")]

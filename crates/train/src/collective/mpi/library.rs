@@ -11,7 +11,7 @@ use neuroshard_kernels::backend::dynamic_library::{MissingSymbol, library_calls}
 use super::abi::{Abi, Constants, Handle};
 use super::calls::{Calls, library_name};
 use super::error::{MpiError, read_text};
-use crate::collective::launcher::{self, Launcher};
+use super::locate::{LIBRARY_VARIABLE, candidates};
 
 // All handles are passed as `usize`; see abi.rs.
 library_calls! {
@@ -59,8 +59,7 @@ pub enum MpiLoadError {
     #[error(
         "no MPI library could be loaded. Load the module or install the package of the MPI \
          whose launcher started this job (Debian: libopenmpi3 or libmpich12), or set \
-         {LIBRARY_VARIABLE} to its libmpi.so. To run without MPI, set NEUROSHARD_RENDEZVOUS or \
-         start with srun --mpi=none (the ranks then connect over TCP). Tried:\n  {}",
+         {LIBRARY_VARIABLE} to its libmpi.so. Tried:\n  {}",
         .0.join("\n  ")
     )]
     NotFound(Vec<String>),
@@ -84,11 +83,11 @@ impl Loaded {
     /// Loads the first library that exists. Does not initialize it.
     fn load() -> Result<Self, MpiLoadError> {
         let mut tried = Vec::new();
-        for name in candidates() {
+        for name in candidates(&|name| env::var(name).ok()) {
             // SAFETY: constructors of an MPI library run here, as they would if the program were
             // linked with it. GLOBAL, because Open MPI's plug-ins look for its symbols.
             match unsafe { Library::open(Some(&name), RTLD_NOW | RTLD_GLOBAL) } {
-                Ok(library) => return Self::from_library(library, &name),
+                Ok(library) => return Self::from_library(library, &name.to_string_lossy()),
                 // The loader's own message is the cause of the error.
                 Err(error) => tried.push(error.source().unwrap_or(&error).to_string()),
             }
@@ -256,23 +255,6 @@ impl Calls for Loaded {
     }
 }
 
-/// File names to try; first those of the launcher's MPI family.
-fn candidates() -> Vec<String> {
-    if let Ok(path) = env::var(LIBRARY_VARIABLE) {
-        return vec![path];
-    }
-    let open_mpi = ["libmpi.so.40"].as_slice();
-    let mpich = ["libmpi_abi.so.1", "libmpi.so.12", "libmpich.so.12"].as_slice();
-    let families = match launcher::detect(&|name| env::var(name).ok()) {
-        Some(Launcher::Pmi) => [mpich, open_mpi],
-        _ => [open_mpi, mpich],
-    };
-    let names = families.concat().into_iter().chain(["libmpi.so"]);
-    names.map(String::from).collect()
-}
-
-/// Names the libmpi.so to use.
-const LIBRARY_VARIABLE: &str = "NEUROSHARD_MPI_LIB";
 /// The remedy for a library that cannot be loaded at run time.
 const LINK_INSTEAD: &str = "\
     This MPI needs the cargo feature `mpi`: with its mpicc on the PATH, run \

@@ -5,20 +5,23 @@
 //! checked, and errors contain the library's message. A panic on any thread of the process aborts
 //! the job, because the others would wait for this rank forever.
 //!
-//! If libmpi and the launcher belong to different MPI families, MPI starts many jobs with one rank
-//! each, and reports success. Only the number of ranks shows this, so it is compared with the
-//! launcher's number.
+//! If libmpi and the launcher belong to different MPI families, MPI ends the process, or starts
+//! many jobs with one rank each and reports success. fit.rs foresees what it can, and the number of
+//! ranks is compared with the launcher's afterwards.
 
 mod abi;
 mod calls;
 mod error;
 #[cfg(test)]
 mod fake;
+mod fit;
 mod library;
+mod locate;
 mod owner;
 mod transfer;
 
 use std::ffi::c_int;
+use std::ops::RangeInclusive;
 use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle, ThreadId};
@@ -32,7 +35,8 @@ use owner::{Message, MpiCommand, Owner};
 
 use super::request::LARGEST_TAG;
 use super::{Error, Link, Request};
-use crate::collective::{launcher, panics};
+use crate::collective::launcher::{self, Environment};
+use crate::collective::panics;
 
 /// The binding that loads libmpi at run time. It needs no headers, and one program works with every
 /// MPI whose ABI it knows.
@@ -47,17 +51,33 @@ pub struct MpiBinding {
     pub description: &'static str,
     probe: fn() -> Result<String, MpiError>,
     start: fn() -> Result<Arc<Mpi>, Error>,
+    change_library: &'static str,
 }
 
 impl MpiBinding {
     /// The binding that makes its calls through `C`.
     pub const fn new<C: Calls>(description: &'static str) -> Self {
-        Self { description, probe: C::probe, start: Mpi::start::<C> }
+        Self {
+            description,
+            probe: C::probe,
+            start: Mpi::start::<C>,
+            change_library: C::CHANGE_LIBRARY,
+        }
     }
 
     /// The name and version of the library that a job would use here. Does not start MPI.
     pub fn probe(&self) -> Result<String, MpiError> {
         (self.probe)()
+    }
+
+    /// Like [`Self::probe`], but also fails if the library is known not to start under the
+    /// launcher of this process.
+    pub(super) fn check(&self, environment: Environment<'_>) -> Result<String, MpiError> {
+        let library = self.probe()?;
+        match fit::obstacle(&library, environment) {
+            Some(obstacle) => Err(MpiError::Unfit(library, obstacle, self.change_library)),
+            None => Ok(library),
+        }
     }
 
     /// Starts MPI, which is possible once per process. Checks that MPI sees as many ranks as the
@@ -193,12 +213,17 @@ impl fmt::Debug for Mpi {
 
 /// On the owner thread: starts MPI and checks its world.
 fn bring_up<C: Calls>() -> Result<(World, Owner<C>), Error> {
+    // A library that starts on its own may set a launcher's variables.
+    let environment = &|name: &str| env::var(name).ok();
+    let launched = launcher::launched_process(environment).map(|process| process.size);
+    let launched = launched.map_or(launcher::fewest_processes(environment)..=usize::MAX, |n| n..=n);
     let calls = C::start().map_err(start_error)?;
     let rank = calls.rank().map_err(|e| start_error(format!("MPI_Comm_rank: {e}")))?;
     let size = calls.size().map_err(|e| start_error(format!("MPI_Comm_size: {e}")))?;
     let description = calls.describe();
     let aborter = calls.aborter();
-    if let Err(error) = check_size::<C>(&description, size).and_then(|()| check_tags(&calls)) {
+    let checked = check_size::<C>(&description, size, &launched);
+    if let Err(error) = checked.and_then(|()| check_tags(&calls)) {
         // Every rank of the job gets the same result, and finalizes MPI here.
         let _ = calls.finalize();
         return Err(error);
@@ -216,20 +241,23 @@ fn run(owner: Owner<impl Calls>, jobs: &Receiver<MpiCommand>) {
 
 /// If the launcher belongs to another MPI family, MPI starts as many jobs with one rank each, and
 /// reports success. Only the size shows this.
-fn check_size<C: Calls>(library: &str, size: usize) -> Result<(), Error> {
-    match launcher::launched_process(&|name| env::var(name).ok()) {
-        Some(place) if place.size != size => Err(start_error(format!(
-            "{library} sees {size} rank{}, but the launcher started {} ({}={}): this library does \
-             not belong to this launcher. Start with the mpirun of that library (under Slurm: \
-             another srun --mpi=…), or {}",
-            if size == 1 { "" } else { "s" },
-            place.size,
-            place.variable,
-            place.size,
-            C::CHANGE_LIBRARY
-        ))),
-        _ => Ok(()),
+fn check_size<C: Calls>(
+    library: &str,
+    size: usize,
+    launched: &RangeInclusive<usize>,
+) -> Result<(), Error> {
+    if launched.contains(&size) {
+        return Ok(());
     }
+    Err(start_error(format!(
+        "{library} sees {size} rank{}, but the launcher started {}{}: this library does not belong \
+         to this launcher. Start with the mpirun of that library (under Slurm: another srun \
+         --mpi=…), or {}",
+        if size == 1 { "" } else { "s" },
+        if launched.start() == launched.end() { "" } else { "at least " },
+        launched.start(),
+        C::CHANGE_LIBRARY
+    )))
 }
 
 fn check_tags(calls: &impl Calls) -> Result<(), Error> {
@@ -238,7 +266,7 @@ fn check_tags(calls: &impl Calls) -> Result<(), Error> {
     if i64::from(largest) <= i64::from(LARGEST_TAG) {
         let library = calls.describe();
         return Err(start_error(format!(
-            "{library}: tags reach only {largest}, not {LARGEST_TAG}"
+            "{library} has tags only up to {largest}, fewer than the MPI standard promises"
         )));
     }
     Ok(())

@@ -3,303 +3,332 @@
 //! Rank 0 listens. The others connect to it and send the addresses at which they listen. When all
 //! ranks have connected, rank 0 sends the table of addresses to all. Then every rank connects to
 //! the lower ranks and accepts the higher ones. If ranks are missing at the timeout, all others get
-//! their numbers.
+//! their numbers. Every connection begins with the proofs of handshake.rs.
 
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::sync::mpsc::{Sender, channel};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::Duration;
-use std::{io, thread};
 
 use neuroshard_base::timeout::Countdown;
 
 use super::addresses;
-use super::handshake::{Failure, Hello, Reply, Token};
-use super::rendezvous::{Endpoint, Rendezvous, RendezvousFile, resolve};
+use super::dial::Answer;
+use super::handshake::{self, Failure, Hello, Reply, Secret};
+use super::reception::{Caller, Reception};
+use super::rendezvous::{Endpoint, Rendezvous, resolve};
 use crate::collective::Error;
 use crate::collective::error::list;
 
 /// The connections of a rank: one per other rank, in rank order, and `None` for itself.
 pub type Connections = Vec<Option<TcpStream>>;
 
-/// Connects to all other ranks. Also returns the token of the job.
+/// Connects to all other ranks. Setting `is_cancelled` has the effect of the timeout.
 pub fn connect_ranks(
     rendezvous: &Rendezvous,
     timeout: Duration,
-) -> Result<(Connections, Token), Error> {
-    let countdown = &Countdown::new(timeout);
-    let Rendezvous { rank, ranks, .. } = *rendezvous;
-    let joining = |token| JoiningRank { rank, ranks, token, timeout, countdown };
-    if rank > 0 {
-        return connect_as_other_rank(rendezvous, joining);
-    }
-    match &rendezvous.endpoint {
-        Endpoint::Address(address) => {
-            let joining = joining(rendezvous.address_token());
-            Ok((connect_as_rank_zero(&joining, &listen_at(address)?)?, joining.token))
-        }
-        Endpoint::File(place) => {
-            let path = rendezvous.file(place);
-            let dir = place.parent().unwrap_or(place);
-            let joining = joining(random_token()?);
-            let listener = listen()?;
-            let port = port_of(&listener)?;
-            rendezvous.publish(&path, &joining.token, addresses::local_addresses(port))?;
-            let connections = connect_as_rank_zero(&joining, &listener);
-            // All ranks have read the file, or the start has failed.
-            let _ = std::fs::remove_file(&path);
-            let explain = |error| match error {
-                Error::Start { what } => {
-                    Error::Start { what: format!("{what}; all hosts must share {}", dir.display()) }
-                }
-                other => other,
-            };
-            Ok((connections.map_err(explain)?, joining.token))
-        }
+    is_cancelled: &AtomicBool,
+) -> Result<Connections, Error> {
+    let countdown = Countdown::new(timeout);
+    let joining = JoiningRank { rendezvous, timeout, countdown, is_cancelled };
+    match rendezvous.rank {
+        0 => joining.connect_as_rank_zero(),
+        _ => joining.connect_as_other_rank(),
     }
 }
 
 struct JoiningRank<'a> {
-    rank: usize,
-    ranks: usize,
-    token: Token,
+    rendezvous: &'a Rendezvous,
     /// How long all ranks may take to connect.
     timeout: Duration,
-    countdown: &'a Countdown,
+    countdown: Countdown,
+    is_cancelled: &'a AtomicBool,
+}
+
+/// The connection to rank 0, once it has sent the table of addresses.
+struct Admission {
+    stream: TcpStream,
+    table: String,
+    secret: Secret,
 }
 
 impl JoiningRank<'_> {
+    /// Waits for all ranks, then sends the table of addresses to all.
+    fn connect_as_rank_zero(&self) -> Result<Connections, Error> {
+        let listener = match &self.rendezvous.endpoint {
+            Endpoint::Address(address) => listen_at(address)?,
+            Endpoint::File(_) => listen()?,
+        };
+        let addresses = addresses::local_addresses(port_of(&listener)?);
+        let published = self.rendezvous.publish(addresses)?;
+        let callers = self.gather(&listener, &published.secret, &published.files)?;
+        drop(published);
+        let line = |caller: &Option<Caller>| {
+            caller.as_ref().map_or_else(String::new, |it| reachable(it.ip, &it.hello.addresses))
+        };
+        let table = callers.iter().map(line).collect::<Vec<_>>().join("\n");
+        welcome(callers, table)
+    }
+
+    fn connect_as_other_rank(&self) -> Result<Connections, Error> {
+        let listener = listen()?;
+        let own = addresses::local_addresses(port_of(&listener)?);
+        let own = own.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+        let Admission { stream, table, secret } = self.call_rank_zero(&own)?;
+        let mut connections = vec![Some(stream)];
+        let lines: Vec<_> = table.lines().collect();
+        for rank in 1..self.rendezvous.rank {
+            let addresses = lines.get(rank).copied().unwrap_or_default();
+            connections.push(Some(self.call(rank, addresses, &secret)?));
+        }
+        let higher = welcome(self.gather(&listener, &secret, &[])?, String::new())?;
+        connections.extend(higher.into_iter().skip(self.rendezvous.rank));
+        Ok(connections)
+    }
+
     fn left(&self) -> Duration {
+        if self.is_cancelled.load(Ordering::Relaxed) {
+            self.countdown.expire();
+        }
         self.countdown.left()
     }
 
-    fn hello(&self, addresses: String) -> Hello {
-        Hello { token: self.token, rank: self.rank, ranks: self.ranks, addresses }
+    /// Waits for all higher ranks. A rejected rank gets the reason, and the wait continues.
+    fn gather(
+        &self,
+        listener: &TcpListener,
+        secret: &Secret,
+        files: &[PathBuf],
+    ) -> Result<Vec<Option<Caller>>, Error> {
+        let Rendezvous { rank, ranks, .. } = *self.rendezvous;
+        let reception = Reception::open(listener, rank, secret, files);
+        let mut reception = reception.map_err(Error::system("listening"))?;
+        let mut callers: Vec<_> = (0..ranks).map(|_| None).collect();
+        loop {
+            for mut caller in reception.poll() {
+                if let Some(why) = self.refuse(&caller.hello, &callers) {
+                    reception.reject(caller.ip, &why);
+                    let _ = handshake::send(&mut caller.stream, &Reply::Refused(why));
+                } else {
+                    let rank = caller.hello.rank;
+                    callers[rank] = Some(caller);
+                }
+            }
+            if callers[rank + 1..].iter().all(Option::is_some) {
+                return Ok(callers);
+            }
+            if self.left().is_zero() {
+                return Err(self.too_late(callers, files, reception.last_rejection));
+            }
+            thread::sleep(LOOK);
+        }
     }
 
     /// Why a caller is rejected. `None` if it belongs to this job and its rank is still missing.
-    fn refuse(&self, hello: &Hello, connections: &[Option<(TcpStream, String)>]) -> Option<String> {
-        if hello.token != self.token {
-            return Some("it belongs to another job (its token differs)".into());
+    fn refuse(&self, hello: &Hello, callers: &[Option<Caller>]) -> Option<String> {
+        let Rendezvous { job, rank, ranks, .. } = self.rendezvous;
+        if hello.job != *job {
+            return Some("it belongs to another job (its name differs)".into());
         }
-        if hello.ranks != self.ranks {
-            let ours = self.ranks;
-            let theirs = hello.ranks;
-            return Some(format!("this job has {ours} ranks, the caller's {theirs}"));
+        if hello.ranks != *ranks {
+            return Some(format!("this job has {ranks} ranks, the caller's {}", hello.ranks));
         }
-        match connections.get(hello.rank) {
-            Some(None) if hello.rank > self.rank => None,
+        match callers.get(hello.rank) {
+            Some(None) if hello.rank > *rank => None,
             Some(Some(_)) => Some(format!("there is already a rank {}", hello.rank)),
             _ => Some(format!("rank {} must not connect to this rank", hello.rank)),
         }
     }
 
-    /// Waits for all higher ranks and reads their hellos. A rejected caller gets the reason, and
-    /// the wait continues.
-    fn gather(&self, listener: &TcpListener) -> Result<Vec<Option<(TcpStream, String)>>, Error> {
-        let mut callers: Vec<_> = (0..self.ranks).map(|_| None).collect();
-        let mut missing = self.ranks - self.rank - 1;
-        let mut refused = Vec::new();
-        let (sender, hellos) = channel();
-        listener.set_nonblocking(true).map_err(Error::system("listening"))?;
-        while missing > 0 {
-            accept(listener, &sender)?;
-            let Ok((hello, mut stream, ip)) = hellos.recv_timeout(LOOK) else {
-                if self.left().is_zero() {
-                    return Err(self.too_late(callers, &refused));
-                }
-                continue;
-            };
-            let hello: Hello = hello;
-            if let Some(why) = self.refuse(&hello, &callers) {
-                refused.push(format!("{ip} was rejected: {why}"));
-                let _ = Reply::Refused(why).send(&mut stream);
-                continue;
-            }
-            missing -= 1;
-            callers[hello.rank] = Some((stream, reachable(ip, &hello.addresses)));
-        }
-        Ok(callers)
-    }
-
     /// Reports the missing ranks to those that have connected.
-    fn too_late(&self, callers: Vec<Option<(TcpStream, String)>>, refused: &[String]) -> Error {
-        let absent = |rank: &usize| callers[*rank].is_none();
-        let missing: Vec<_> = (self.rank + 1..self.ranks).filter(absent).collect();
+    fn too_late(
+        &self,
+        callers: Vec<Option<Caller>>,
+        files: &[PathBuf],
+        last_rejection: Option<String>,
+    ) -> Error {
+        let higher = self.rendezvous.rank + 1..self.rendezvous.ranks;
+        let missing: Vec<_> = higher.filter(|rank| callers[*rank].is_none()).collect();
         let waited = self.timeout.as_secs_f64();
         let mut what = format!("{} did not connect within {waited:.1} s", ranks(&missing));
-        if let Some(last) = refused.last() {
-            what += &format!("; {} callers were rejected, the last: {last}", refused.len());
+        if let Some(rejection) = last_rejection {
+            what += &format!("; {rejection}");
         }
-        for (mut stream, _) in callers.into_iter().flatten() {
-            let _ = Reply::Refused(what.clone()).send(&mut stream);
+        if let Some(dir) = files.first().and_then(|path| path.parent()) {
+            what += &format!("; all hosts must share {}", dir.display());
+        }
+        for mut caller in callers.into_iter().flatten() {
+            let _ = handshake::send(&mut caller.stream, &Reply::Refused(what.clone()));
         }
         Error::Start { what }
     }
-}
 
-/// For rank 0: waits for all ranks, then sends the table of addresses to all.
-fn connect_as_rank_zero(
-    joining: &JoiningRank<'_>,
-    listener: &TcpListener,
-) -> Result<Connections, Error> {
-    let callers = joining.gather(listener)?;
-    let lines = callers.iter().map(|caller| caller.as_ref().map_or("", |(_, text)| text));
-    let table = lines.collect::<Vec<_>>().join("\n");
-    let welcome = |(rank, caller): (usize, Option<(TcpStream, String)>)| {
-        caller
-            .map(|(mut stream, _)| {
-                let sent = Reply::Welcome(table.clone()).send(&mut stream);
-                sent.map(|()| stream).map_err(|_| Error::Lost { rank })
-            })
-            .transpose()
-    };
-    callers.into_iter().enumerate().map(welcome).collect()
-}
-
-/// For all other ranks.
-fn connect_as_other_rank<'a>(
-    rendezvous: &Rendezvous,
-    joining: impl Fn(Token) -> JoiningRank<'a>,
-) -> Result<(Connections, Token), Error> {
-    let listener = listen()?;
-    let own: Vec<_> =
-        addresses::local_addresses(port_of(&listener)?).iter().map(ToString::to_string).collect();
-    let (stream, table, token) = call_rank_zero(rendezvous, &joining, &own.join(" "))?;
-    let joining = joining(token);
-    let mut connections: Connections = (0..joining.ranks).map(|_| None).collect();
-    connections[0] = Some(stream);
-    let lines: Vec<_> = table.lines().collect();
-    for (rank, place) in connections.iter_mut().enumerate().take(joining.rank).skip(1) {
-        let addresses = lines.get(rank).copied().unwrap_or_default();
-        *place = Some(call(&joining, rank, addresses)?);
-    }
-    for (rank, caller) in joining.gather(&listener)?.into_iter().enumerate() {
-        if let Some((mut stream, _)) = caller {
-            let welcomed = Reply::Welcome(String::new()).send(&mut stream);
-            welcomed.map_err(|_| Error::Lost { rank })?;
-            connections[rank] = Some(stream);
-        }
-    }
-    Ok((connections, token))
-}
-
-/// Connects to rank 0, retrying until it responds with the table.
-fn call_rank_zero<'a>(
-    rendezvous: &Rendezvous,
-    joining: &impl Fn(Token) -> JoiningRank<'a>,
-    own: &str,
-) -> Result<(TcpStream, String, Token), Error> {
-    let mut tried =
-        String::from("this host does not see it; is its directory shared by all hosts?");
-    loop {
-        let (token, found, whom) = match &rendezvous.endpoint {
-            Endpoint::Address(address) => {
-                (rendezvous.address_token(), resolve(address)?, address.clone())
-            }
-            Endpoint::File(place) => {
-                let path = rendezvous.file(place);
-                match rendezvous.look(&path)? {
-                    Some((token, RendezvousFile { addresses, host, .. })) => {
-                        (token, addresses, format!("{host}, as {} says,", path.display()))
+    /// Connects to rank 0, retrying until it responds with the table.
+    fn call_rank_zero(&self, own: &str) -> Result<Admission, Error> {
+        let mut tried = format!("this host does not see it; {IS_IT_SHARED}");
+        let mut secret = None;
+        let mut has_warned = false;
+        loop {
+            let (found, whom) = self.locate_rank_zero(&mut secret)?;
+            for address in found {
+                match self.try_rank_zero(address, own, &mut secret)? {
+                    Ok(admission) => return Ok(admission),
+                    Err(failure @ Failure::NoSecret(_)) => {
+                        tried = format!("{address}: {failure}");
+                        if !has_warned && self.timeout - self.left() > WARNING_DELAY {
+                            has_warned = true;
+                            tracing::warn!("waiting for rank 0 at {tried}");
+                        }
+                        break;
                     }
-                    None => ([0; 16], Vec::new(), format!("a file {}", path.display())),
+                    Err(failure) => tried = format!("{address}: {failure}"),
                 }
             }
+            if self.left().is_zero() {
+                let waited = self.timeout.as_secs_f64();
+                let what = format!(
+                    "rank 0 is missing: {whom} did not answer within {waited:.1} s ({tried})"
+                );
+                return Err(Error::Start { what });
+            }
+            thread::sleep(RETRY.min(self.left()));
+        }
+    }
+
+    /// The addresses of rank 0, and their source in words. A file also gives the `secret`.
+    fn locate_rank_zero(
+        &self,
+        secret: &mut Option<Secret>,
+    ) -> Result<(Vec<SocketAddr>, String), Error> {
+        let path = match &self.rendezvous.endpoint {
+            Endpoint::Address(address) => return Ok((resolve(address)?, address.clone())),
+            Endpoint::File(place) => self.rendezvous.file(place),
         };
-        let joining = joining(token);
-        for address in found {
-            match send_hello(&joining, address, own) {
-                Ok((stream, Reply::Welcome(table))) => return Ok((stream, table, token)),
-                Ok((_, Reply::Refused(why))) => {
-                    return Err(Error::Start { what: format!("rank 0 at {address} says: {why}") });
-                }
-                Err(failure) => tried = format!("{address}: {failure}"),
+        let Some((found, contents)) = self.rendezvous.look(&path)? else {
+            return Ok((Vec::new(), format!("a file {}", path.display())));
+        };
+        *secret = Some(found);
+        Ok((contents.addresses, format!("{}, as {} says,", contents.host, path.display())))
+    }
+
+    /// One call to rank 0. After a [`Failure`], another call may succeed. The `secret` is kept for
+    /// that, because reading it may take longer than a crowded listener waits.
+    fn try_rank_zero(
+        &self,
+        address: SocketAddr,
+        own: &str,
+        secret: &mut Option<Secret>,
+    ) -> Result<Result<Admission, Failure>, Error> {
+        // A given address may well be a tunnel.
+        let is_given = matches!(self.rendezvous.endpoint, Endpoint::Address(_));
+        let dialed = if is_given { Answer::dial(address) } else { dial_directly(address, 0) };
+        let answer = match dialed {
+            Ok(answer) => answer,
+            Err(failure) => return Ok(Err(failure)),
+        };
+        if is_given && !secret.as_ref().is_some_and(|secret| answer.knows(secret)) {
+            match self.read_secret(address, &answer)? {
+                Ok(found) => *secret = Some(found),
+                Err(failure) => return Ok(Err(failure)),
             }
         }
-        if joining.left().is_zero() {
-            let waited = joining.timeout.as_secs_f64();
-            let what =
-                format!("rank 0 is missing: {whom} did not answer within {waited:.1} s ({tried})");
+        let Some(secret) = secret.clone() else { return Ok(Err(Failure::Stranger)) };
+        match self.greet(answer, &secret, own) {
+            Ok((stream, Reply::Welcome(table))) => Ok(Ok(Admission { stream, table, secret })),
+            Ok((_, Reply::Refused(why))) => {
+                Err(Error::Start { what: format!("rank 0 at {address} says: {why}") })
+            }
+            Err(failure) => Ok(Err(failure)),
+        }
+    }
+
+    /// Reads the secret from the files that `answer` names. A file of another account is an error:
+    /// that account holds the address, so this job's rank 0 cannot listen there.
+    fn read_secret(
+        &self,
+        address: SocketAddr,
+        answer: &Answer,
+    ) -> Result<Result<Secret, Failure>, Error> {
+        let mut failure = Failure::Stranger;
+        let mut are_foreign = !answer.files().is_empty();
+        for named in answer.files().iter().take(MAX_COPIES).rev() {
+            let why = match self.rendezvous.read_named(named) {
+                Ok(Some(secret)) => return Ok(Ok(secret)),
+                Ok(None) => {
+                    are_foreign = false;
+                    format!("this host does not see it; {IS_IT_SHARED}")
+                }
+                Err(error) => {
+                    are_foreign &= error.kind() == ErrorKind::PermissionDenied;
+                    error.to_string()
+                }
+            };
+            let path = String::from_utf8_lossy(named);
+            failure = Failure::NoSecret(format!("its secret is in {path:?}, but {why}"));
+        }
+        if are_foreign {
+            let what = format!(
+                "the job at {address} is another account's ({failure}); start all ranks under one \
+                 account, or choose another port in NEUROSHARD_RENDEZVOUS"
+            );
             return Err(Error::Start { what });
         }
-        thread::sleep(RETRY.min(joining.left()));
+        Ok(Err(failure))
     }
-}
 
-/// Connects to a rank between rank 0 and this one. Addresses are separated by spaces.
-fn call(joining: &JoiningRank<'_>, rank: usize, addresses: &str) -> Result<TcpStream, Error> {
-    let mut tried = String::from("it sent no address");
-    loop {
-        for address in addresses.split(' ').filter_map(|a| a.parse::<SocketAddr>().ok()) {
-            match send_hello(joining, address, "") {
-                Ok((stream, Reply::Welcome(_))) => return Ok(stream),
-                Ok((_, Reply::Refused(why))) => tried = format!("{address}: {why}"),
-                Err(failure) => tried = format!("{address}: {failure}"),
-            }
-        }
-        if joining.left().is_zero() {
-            let waited = joining.timeout.as_secs_f64();
-            let what = format!("rank {rank} did not answer within {waited:.1} s ({tried})");
-            return Err(Error::Start { what });
-        }
-        thread::sleep(RETRY.min(joining.left()));
-    }
-}
-
-/// Sends a hello and waits for the reply, which arrives when the other rank is ready.
-fn send_hello(
-    joining: &JoiningRank<'_>,
-    address: SocketAddr,
-    own: &str,
-) -> Result<(TcpStream, Reply), Failure> {
-    let left = joining.left();
-    let mut stream = TcpStream::connect_timeout(&address, left.clamp(RETRY, CONNECT))?;
-    joining.hello(own.to_owned()).send(&mut stream)?;
-    // Rank 0's timeout started a little earlier or later than ours. It knows which ranks are
-    // missing.
-    let reply = within(left + joining.timeout.min(SLACK), &mut stream, Reply::receive);
-    if matches!(&reply, Err(Failure::Connection(it)) if it.kind() == io::ErrorKind::WouldBlock) {
-        joining.countdown.expire();
-    }
-    Ok((stream, reply?))
-}
-
-/// Receives a message. `timeout` limits the wait between its bytes.
-fn within<T>(
-    timeout: Duration,
-    stream: &mut TcpStream,
-    receive: fn(&mut TcpStream) -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    stream.set_read_timeout(Some(timeout.max(Duration::from_millis(1))))?;
-    let message = receive(stream)?;
-    stream.set_read_timeout(None)?;
-    Ok(message)
-}
-
-/// Accepts waiting callers. Each gets its own thread, so a silent caller does not delay the others.
-fn accept(
-    listener: &TcpListener,
-    hellos: &Sender<(Hello, TcpStream, IpAddr)>,
-) -> Result<(), Error> {
-    // Any error ends this pass: nobody waits, the caller hung up, or too many files are open now.
-    // Others may still connect.
-    while let Ok((mut stream, from)) = listener.accept() {
-        let hellos = hellos.clone();
-        let greet = move || {
-            let _ = stream.set_nonblocking(false);
-            match within(GREETING, &mut stream, Hello::receive) {
-                // The receiver is gone if all ranks have connected.
-                Ok(hello) => _ = hellos.send((hello, stream, from.ip().to_canonical())),
-                Err(failure @ (Failure::Version(_) | Failure::Garbage)) => {
-                    let _ = Reply::Refused(failure.to_string()).send(&mut stream);
+    /// Connects to a rank between rank 0 and this one. Addresses are separated by spaces.
+    fn call(&self, rank: usize, addresses: &str, secret: &Secret) -> Result<TcpStream, Error> {
+        let mut tried = String::from("it sent no address");
+        loop {
+            for address in addresses.split(' ').filter_map(|a| a.parse::<SocketAddr>().ok()) {
+                match dial_directly(address, rank).and_then(|it| self.greet(it, secret, "")) {
+                    Ok((stream, Reply::Welcome(_))) => return Ok(stream),
+                    Ok((_, Reply::Refused(why))) => tried = format!("{address}: {why}"),
+                    Err(failure) => tried = format!("{address}: {failure}"),
                 }
-                Err(Failure::Connection(_)) => {}
             }
-        };
-        let spawned = thread::Builder::new().name("greeting".into()).spawn(greet);
-        spawned.map_err(Error::system("starting a thread"))?;
+            if self.left().is_zero() {
+                let waited = self.timeout.as_secs_f64();
+                let what = format!("rank {rank} did not answer within {waited:.1} s ({tried})");
+                return Err(Error::Start { what });
+            }
+            thread::sleep(RETRY.min(self.left()));
+        }
     }
-    Ok(())
+
+    /// Sends a hello and waits for the reply, which arrives when the other rank is ready.
+    fn greet(
+        &self,
+        answer: Answer,
+        secret: &Secret,
+        own: &str,
+    ) -> Result<(TcpStream, Reply), Failure> {
+        let Rendezvous { rank, ranks, .. } = *self.rendezvous;
+        let hello = Hello { job: self.rendezvous.job.clone(), rank, ranks, addresses: own.into() };
+        // Rank 0's timeout started a little earlier or later than ours. It knows which ranks are
+        // missing.
+        answer.greet(secret, hello, self.left() + self.timeout.min(SLACK))?.ok_or_else(|| {
+            self.countdown.expire();
+            Failure::Connection(ErrorKind::TimedOut.into())
+        })
+    }
+}
+
+fn dial_directly(address: SocketAddr, rank: usize) -> Result<Answer, Failure> {
+    let answer = Answer::dial(address)?;
+    answer.check_direct(rank)?;
+    Ok(answer)
+}
+
+fn welcome(callers: Vec<Option<Caller>>, table: String) -> Result<Connections, Error> {
+    let reply = Reply::Welcome(table);
+    let welcome = |Caller { hello, mut stream, .. }| {
+        let sent = handshake::send(&mut stream, &reply);
+        sent.map(|()| stream).map_err(|_| Error::Lost { rank: hello.rank })
+    };
+    callers.into_iter().map(|caller| caller.map(welcome).transpose()).collect()
 }
 
 /// Where a caller can be reached: first the address of its connection, then those that it sent.
@@ -331,26 +360,19 @@ fn port_of(listener: &TcpListener) -> Result<u16, Error> {
     listener.local_addr().map(|a| a.port()).map_err(Error::system("listening"))
 }
 
-fn random_token() -> Result<Token, Error> {
-    let mut token = [0; 16];
-    let read = std::fs::File::open("/dev/urandom")
-        .and_then(|mut random| io::Read::read_exact(&mut random, &mut token));
-    read.map_err(Error::system("reading /dev/urandom"))?;
-    Ok(token)
-}
-
 fn ranks(which: &[usize]) -> String {
     let word = if which.len() == 1 { "rank" } else { "ranks" };
     format!("{word} {}", list(which))
 }
 
+const IS_IT_SHARED: &str = "is its directory shared by all hosts?";
+/// Rank 0 stores its secret in at most this many places.
+const MAX_COPIES: usize = 2;
 /// Time between checks of the listener.
-const LOOK: Duration = Duration::from_millis(10);
+const LOOK: Duration = Duration::from_millis(2);
 /// Time between attempts to connect.
 const RETRY: Duration = Duration::from_millis(100);
-/// Timeout for one attempt to connect.
-const CONNECT: Duration = Countdown::MAX_SLEEP;
-/// Timeout for a caller's hello.
-const GREETING: Duration = Duration::from_secs(5);
+/// A network file system usually shows a new file within this time.
+const WARNING_DELAY: Duration = Duration::from_secs(10);
 /// Grace period beyond the timeout, for rank 0's report of missing ranks.
 const SLACK: Duration = Duration::from_secs(5);

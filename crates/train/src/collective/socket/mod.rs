@@ -8,16 +8,19 @@
 
 mod addresses;
 mod connect;
+mod dial;
 pub mod handshake;
 mod peer;
+mod reception;
 mod rendezvous;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use std::{fmt, process, thread};
 
 use peer::PeerConnection;
-pub use rendezvous::{Endpoint, Rendezvous};
+pub use rendezvous::{Endpoint, Published, Rendezvous};
 
 use super::mailbox::Mailbox;
 use super::{Error, Link, Request};
@@ -36,12 +39,20 @@ impl Socket {
     /// Connects to the other ranks. If ranks are missing after `timeout`, all ranks that have
     /// connected get an error that lists them.
     pub fn start(rendezvous: &Rendezvous, timeout: Duration) -> Result<Arc<Self>, Error> {
+        Self::start_unless(&AtomicBool::new(false), rendezvous, timeout)
+    }
+
+    /// Like [`Self::start`], but fails soon after `is_cancelled` is set.
+    pub(super) fn start_unless(
+        is_cancelled: &AtomicBool,
+        rendezvous: &Rendezvous,
+        timeout: Duration,
+    ) -> Result<Arc<Self>, Error> {
         let rank = rendezvous.rank;
-        let (connections, token) = connect::connect_ranks(rendezvous, timeout)?;
+        let connections = connect::connect_ranks(rendezvous, timeout, is_cancelled)?;
         let mut peers = Vec::new();
         for (other, stream) in connections.into_iter().enumerate() {
-            let started =
-                stream.map(|stream| PeerConnection::start(other, stream, &token)).transpose();
+            let started = stream.map(|stream| PeerConnection::start(other, stream)).transpose();
             let failed = Error::system(format!("the connection to rank {other}"));
             peers.push(started.map_err(failed)?);
         }

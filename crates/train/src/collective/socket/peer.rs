@@ -1,7 +1,6 @@
 //! The connection to one other rank, with one thread that writes and one that reads.
 //!
-//! A frame is a header of 24 bytes (`NSRF`, version and kind, the token's first 4 bytes, tag,
-//! length), followed by the data.
+//! A frame is a header of 20 bytes (`NSRF`, version, kind, tag, length), followed by the data.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -11,7 +10,6 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use super::handshake::Token;
 use crate::collective::mailbox::Mailbox;
 use crate::collective::{Completer, Error, Request};
 
@@ -34,20 +32,19 @@ enum Outgoing {
 
 impl PeerConnection {
     /// The connection `stream` to rank `rank`.
-    pub fn start(rank: usize, stream: TcpStream, token: &Token) -> io::Result<Self> {
+    pub fn start(rank: usize, stream: TcpStream) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         let mailbox = Arc::new(Mailbox::new(rank));
         let (outgoing, queue) = channel();
-        let seal = [token[0], token[1], token[2], token[3]];
         let to = stream.try_clone()?;
         let from = stream.try_clone()?;
         let writer = thread::Builder::new()
             .name(format!("to rank {rank}"))
-            .spawn(move || write_all(rank, to, seal, &queue))?;
+            .spawn(move || write_all(rank, to, &queue))?;
         let box_of_reader = Arc::clone(&mailbox);
         let reader = thread::Builder::new().name(format!("from rank {rank}")).spawn(move || {
             // Closing the mailbox ends all waits, also after an error.
-            let _ = read_all(rank, from, seal, &box_of_reader);
+            let _ = read_all(rank, from, &box_of_reader);
             box_of_reader.close();
         })?;
         let outgoing = Some(outgoing);
@@ -110,11 +107,11 @@ impl Drop for PeerConnection {
 }
 
 /// Writes the queued messages until the queue is closed or the peer is gone.
-fn write_all(rank: usize, mut stream: TcpStream, seal: [u8; 4], queue: &Receiver<Outgoing>) {
+fn write_all(rank: usize, mut stream: TcpStream, queue: &Receiver<Outgoing>) {
     for outgoing in queue {
         match outgoing {
             Outgoing::Message { tag, bytes, completion } => {
-                let written = write_frame(&mut stream, seal, KIND_MESSAGE, tag, &bytes);
+                let written = write_frame(&mut stream, KIND_MESSAGE, tag, &bytes);
                 let failed = written.is_err();
                 let lost = |_| Error::Lost { rank };
                 completion.finish(written.map(|()| bytes).map_err(lost));
@@ -123,7 +120,7 @@ fn write_all(rank: usize, mut stream: TcpStream, seal: [u8; 4], queue: &Receiver
                 }
             }
             Outgoing::Abort { code } => {
-                let _ = write_frame(&mut stream, seal, KIND_ABORT, code.cast_unsigned(), &[]);
+                let _ = write_frame(&mut stream, KIND_ABORT, code.cast_unsigned(), &[]);
             }
         }
     }
@@ -131,14 +128,8 @@ fn write_all(rank: usize, mut stream: TcpStream, seal: [u8; 4], queue: &Receiver
     let _ = stream.shutdown(Shutdown::Write);
 }
 
-fn write_frame(
-    stream: &mut TcpStream,
-    seal: [u8; 4],
-    kind: u16,
-    tag: u32,
-    bytes: &[u8],
-) -> io::Result<()> {
-    let header = borsh::to_vec(&(MAGIC, VERSION, kind, seal, tag, bytes.len() as u64))?;
+fn write_frame(stream: &mut TcpStream, kind: u16, tag: u32, bytes: &[u8]) -> io::Result<()> {
+    let header = borsh::to_vec(&(MAGIC, VERSION, kind, tag, bytes.len() as u64))?;
     if bytes.len() <= SMALL {
         // One write avoids a second packet.
         return stream.write_all(&[&header[..], bytes].concat());
@@ -148,16 +139,11 @@ fn write_frame(
 }
 
 /// Reads frames into the mailbox until the peer or this rank closes the connection.
-fn read_all(
-    rank: usize,
-    mut stream: TcpStream,
-    seal: [u8; 4],
-    mailbox: &Mailbox,
-) -> io::Result<()> {
+fn read_all(rank: usize, mut stream: TcpStream, mailbox: &Mailbox) -> io::Result<()> {
     while mailbox.wait_for_room() {
         let mut header = [0; HEADER_BYTES];
         stream.read_exact(&mut header)?;
-        let Some(Header { kind, tag, len }) = Header::parse(&header, seal) else {
+        let Some(Header { kind, tag, len }) = Header::parse(&header) else {
             tracing::warn!("rank {rank} sent data that is not a message; closing its connection");
             let _ = stream.shutdown(Shutdown::Both);
             return Ok(());
@@ -187,11 +173,11 @@ struct Header {
 }
 
 impl Header {
-    /// `None` if the frame does not belong to this job.
-    fn parse(bytes: &[u8; HEADER_BYTES], seal: [u8; 4]) -> Option<Self> {
-        let (magic, version, kind, their_seal, tag, len): ([u8; 4], u16, u16, [u8; 4], u32, u64) =
+    /// `None` if the bytes are not a header.
+    fn parse(bytes: &[u8; HEADER_BYTES]) -> Option<Self> {
+        let (magic, version, kind, tag, len): ([u8; 4], u16, u16, u32, u64) =
             borsh::from_slice(bytes).ok()?;
-        let ours = magic == *MAGIC && version == VERSION && their_seal == seal;
+        let ours = magic == *MAGIC && version == VERSION;
         let known = kind == KIND_MESSAGE || kind == KIND_ABORT && len == 0;
         (ours && known && len <= MAX_BYTES).then_some(Self { kind, tag, len })
     }
@@ -199,7 +185,7 @@ impl Header {
 
 const MAGIC: &[u8; 4] = b"NSRF";
 const VERSION: u16 = 1;
-const HEADER_BYTES: usize = 24;
+const HEADER_BYTES: usize = 20;
 const KIND_MESSAGE: u16 = 0;
 /// The tag is the exit code.
 const KIND_ABORT: u16 = 1;
@@ -219,21 +205,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_of_other_jobs_versions_and_sizes_are_rejected() {
+    fn headers_of_other_versions_kinds_and_sizes_are_rejected() {
         let mut good = [0; HEADER_BYTES];
         good[0..4].copy_from_slice(MAGIC);
         good[4] = 1;
-        good[8..12].copy_from_slice(&[1, 2, 3, 4]);
-        good[12] = 7;
-        good[17] = 1;
-        let seal = [1, 2, 3, 4];
+        good[8] = 7;
+        good[13] = 1;
         let want = Header { kind: KIND_MESSAGE, tag: 7, len: 256 };
-        assert_eq!(Header::parse(&good, seal), Some(want));
-        assert_eq!(Header::parse(&good, [1, 2, 3, 5]), None);
-        for (at, value) in [(0, b'X'), (4, 2), (6, 9), (23, 1)] {
+        assert_eq!(Header::parse(&good), Some(want));
+        for (at, value) in [(0, b'X'), (4, 2), (6, 9), (19, 1)] {
             let mut bad = good;
             bad[at] = value;
-            assert_eq!(Header::parse(&bad, seal), None, "byte {at}");
+            assert_eq!(Header::parse(&bad), None, "byte {at}");
         }
     }
 }

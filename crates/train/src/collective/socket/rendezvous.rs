@@ -1,16 +1,21 @@
-//! Where rank 0 waits for the others: a TCP address, or a file that contains its addresses.
+//! Where rank 0 waits for the others, and the file that holds its addresses and the job's secret.
+//!
+//! Either all ranks know the path of that file, and learn the addresses from it. Or they know an
+//! address, and rank 0 names the file to whoever calls there.
 
-use std::fs;
-use std::io::Read;
+use std::ffi::OsStr;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::path::{Path, PathBuf};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{self, Path, PathBuf};
+use std::{env, fs, io};
 
 use neuroshard_base::files;
+use neuroshard_base::format::{self, Format};
 use serde::{Deserialize, Serialize};
 
-use super::handshake::Token;
-use crate::collective::Error;
+use super::handshake::Secret;
 use crate::collective::hosts::host_name;
+use crate::collective::{Error, own_file};
 
 /// The rendezvous point.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,26 +32,40 @@ pub enum Endpoint {
 pub struct Rendezvous {
     /// The rendezvous point.
     pub endpoint: Endpoint,
-    /// The job's name, unique to this job and this attempt, if there is one: from Slurm's job, step
-    /// and restart count, or from NEUROSHARD_JOB.
+    /// The run's directory, where rank 0 stores the secret of a job that meets at an address.
+    pub run_dir: PathBuf,
+    /// The job's name, unique to this job and this attempt, if there is one: from the launcher, or from
+    /// NEUROSHARD_JOB.
     pub job: Option<String>,
     pub rank: usize,
     pub ranks: usize,
 }
 
 /// The contents of the file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RendezvousFile {
-    version: u32,
+#[derive(Serialize, Deserialize)]
+pub(super) struct RendezvousFile {
     job: Option<String>,
-    ranks: usize,
-    /// In hexadecimal digits.
+    /// The secret, in hexadecimal digits.
     token: String,
     /// The name of rank 0's host, for error messages.
     pub host: String,
     /// Where rank 0 listens. Several addresses, because some hosts may not reach all of them.
     pub addresses: Vec<SocketAddr>,
+}
+
+/// A secret that rank 0 has stored. Dropping it removes the files.
+#[derive(Debug)]
+pub struct Published {
+    pub(super) secret: Secret,
+    pub(super) files: Vec<PathBuf>,
+}
+
+impl Drop for Published {
+    fn drop(&mut self) {
+        for path in &self.files {
+            let _ = fs::remove_file(path);
+        }
+    }
 }
 
 impl Endpoint {
@@ -71,57 +90,69 @@ impl Rendezvous {
         name.into()
     }
 
-    /// The token of a job that meets at an address. The ranks cannot exchange a random one first,
-    /// so it comes from the job's name.
-    pub fn address_token(&self) -> Token {
-        let named = blake3::hash(self.job.as_deref().unwrap_or_default().as_bytes());
-        let mut token = [0; 16];
-        token.copy_from_slice(&named.as_bytes()[..16]);
-        token
+    /// Draws a secret and stores it with rank 0's `addresses`, in mode 600.
+    pub fn publish(&self, addresses: Vec<SocketAddr>) -> Result<Published, Error> {
+        let secret = Secret::generate().map_err(Error::system("drawing a secret"))?;
+        let job = self.job.clone();
+        let contents = RendezvousFile { job, token: secret.to_hex(), host: host_name(), addresses };
+        let files = match &self.endpoint {
+            Endpoint::Address(_) => self.write_copies(&contents, env::home_dir())?,
+            Endpoint::File(place) => {
+                let path = self.file(place);
+                // This fails if the file is another job's.
+                self.look(&path)?;
+                vec![write(&path, &contents)?]
+            }
+        };
+        Ok(Published { secret, files })
     }
 
-    /// Publishes rank 0's addresses, atomically by rename.
-    pub fn publish(
+    /// Writes the file into the run's directory. That of an audit is the working directory, which
+    /// may be read-only or on rank 0's own disk, so in those cases `home` gets a copy.
+    fn write_copies(
         &self,
-        path: &Path,
-        token: &Token,
-        addresses: Vec<SocketAddr>,
-    ) -> Result<(), Error> {
-        let fail = |why: String| Error::File { path: path.to_owned(), why };
-        if let Some(old) = read(path)? {
-            self.check_job(path, &old)?;
-        }
-        let contents = RendezvousFile {
-            version: VERSION,
-            job: self.job.clone(),
-            ranks: self.ranks,
-            token: format!("{:032x}", u128::from_be_bytes(*token)),
-            host: host_name(),
-            addresses,
+        contents: &RendezvousFile,
+        home: Option<PathBuf>,
+    ) -> Result<Vec<PathBuf>, Error> {
+        let name = own_file::fresh_name(PREFIX).map_err(Error::system("drawing a name"))?;
+        let first = write(&self.run_dir.join(&name), contents);
+        let is_better = |home: &PathBuf| {
+            let is_local = |dir: &Path| files::is_on_local_disk(&dir.join(&name));
+            home.is_dir() && (first.is_err() || is_local(&self.run_dir) && !is_local(home))
         };
-        let text = serde_json::to_string_pretty(&contents).map_err(|e| fail(e.to_string()))?;
-        if let Some(parent) = path.parent() {
-            files::retry(parent, || fs::create_dir_all(parent))
-                .map_err(file_error(path, "cannot create its directory"))?;
+        let write_once = |home: PathBuf| write(&home.join(&name), contents).ok();
+        let second = files::without_retries(|| home.filter(is_better).and_then(write_once));
+        match (first, second) {
+            (Err(error), None) => Err(error),
+            (first, second) => Ok(first.into_iter().chain(second).collect()),
         }
-        let written = files::replace_private(path, text.as_bytes());
-        written.map_err(|error| file_error(path, "cannot be written")(error.source))
     }
 
     /// Reads what rank 0 has written, if the file exists.
-    pub fn look(&self, path: &Path) -> Result<Option<(Token, RendezvousFile)>, Error> {
-        let fail = |why: String| Error::File { path: path.to_owned(), why };
-        files::refresh(path);
-        let Some(contents) = read(path)? else { return Ok(None) };
+    pub(super) fn look(&self, path: &Path) -> Result<Option<(Secret, RendezvousFile)>, Error> {
+        let dir = path.parent().unwrap_or(path);
+        let bytes = files::retry(path, || own_file::read(path, dir));
+        let Some(bytes) = bytes.map_err(file_error(path, "cannot be used"))? else {
+            return Ok(None);
+        };
+        let (secret, contents) = parse(path, &bytes)?;
         self.check_job(path, &contents)?;
-        if contents.ranks != self.ranks {
-            let theirs = contents.ranks;
-            let ours = self.ranks;
-            return Err(fail(format!("it is for {theirs} ranks, this job has {ours}")));
-        }
-        let token = parse_token(&contents.token)
-            .ok_or_else(|| fail(format!("its token is not 32 hexadecimal digits; {REMOVE}")))?;
-        Ok(Some((token, contents)))
+        Ok(Some((secret, contents)))
+    }
+
+    /// Reads the secret in a file that a listener has `named`. That may be a stranger, so only a
+    /// private rendezvous file of this account is read. `None` if this host does not see it.
+    pub(super) fn read_named(&self, named: &[u8]) -> io::Result<Option<Secret>> {
+        let named = Path::new(OsStr::from_bytes(named));
+        let invalid = || io::Error::new(io::ErrorKind::InvalidData, "it is not a rendezvous file");
+        let is_ours = |name: &&OsStr| name.as_bytes().starts_with(PREFIX.as_bytes());
+        let name = named.file_name().filter(is_ours).ok_or_else(invalid)?;
+        // This host may have mounted the run's directory under another path.
+        let bytes = match own_file::read(&self.run_dir.join(name), &self.run_dir) {
+            Ok(Some(bytes)) => Some(bytes),
+            _ => own_file::read(named, &self.run_dir)?,
+        };
+        bytes.map(|bytes| parse(named, &bytes).map(|it| it.0).map_err(|_| invalid())).transpose()
     }
 
     fn check_job(&self, path: &Path, contents: &RendezvousFile) -> Result<(), Error> {
@@ -147,54 +178,55 @@ pub fn resolve(address: &str) -> Result<Vec<SocketAddr>, Error> {
     })
 }
 
-/// Reads the file. `None` if it does not exist.
-fn read(path: &Path) -> Result<Option<RendezvousFile>, Error> {
-    files::retry(path, || read_once(path))
-}
-
-fn read_once(path: &Path) -> Result<Option<RendezvousFile>, Error> {
-    let fail = |why: String| Error::File { path: path.to_owned(), why };
-    let file = match fs::File::open(path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(file_error(path, "cannot be opened")(error)),
-    };
-    let mut text = String::new();
-    file.take(MAX_BYTES).read_to_string(&mut text).map_err(file_error(path, "unreadable"))?;
-    let version = serde_json::from_str::<serde_json::Value>(&text)
-        .map_err(|e| fail(format!("it is not a rendezvous file ({e}); {REMOVE}")))?;
-    match version.get("version").and_then(serde_json::Value::as_u64) {
-        Some(version) if version == u64::from(VERSION) => {}
-        Some(version) => {
-            return Err(fail(format!("its version is {version}, not {VERSION}; {REMOVE}")));
-        }
-        None => return Err(fail(format!("it is not a rendezvous file; {REMOVE}"))),
+/// Writes atomically, and returns the absolute path.
+fn write(path: &Path, contents: &RendezvousFile) -> Result<PathBuf, Error> {
+    let path = path::absolute(path).map_err(file_error(path, "cannot be written"))?;
+    let text = FORMAT.to_text(contents);
+    let text = text.map_err(|why| Error::File { path: path.clone(), why: why.to_string() })?;
+    if let Some(parent) = path.parent() {
+        files::retry(parent, || fs::create_dir_all(parent))
+            .map_err(file_error(&path, "cannot create its directory"))?;
     }
-    let contents = serde_json::from_str(&text);
-    contents.map(Some).map_err(|e| fail(format!("it is not a rendezvous file ({e}); {REMOVE}")))
+    let written = files::replace_private(&path, text.as_bytes());
+    written.map_err(|error| file_error(&path, "cannot be written")(error.source))?;
+    Ok(path)
 }
 
-fn file_error(path: &Path, what: &str) -> impl FnOnce(std::io::Error) -> Error {
+fn parse(path: &Path, bytes: &[u8]) -> Result<(Secret, RendezvousFile), Error> {
+    let damaged = || Error::File {
+        path: path.to_owned(),
+        why: "it is not a rendezvous file; remove it and start again".into(),
+    };
+    let contents: RendezvousFile = FORMAT.parse(bytes).map_err(|error| match error {
+        format::Error::Version(versions) => Error::Version { path: path.to_owned(), versions },
+        format::Error::Damaged(_) => damaged(),
+    })?;
+    Ok((Secret::from_hex(&contents.token).ok_or_else(damaged)?, contents))
+}
+
+fn file_error(path: &Path, what: &str) -> impl FnOnce(io::Error) -> Error + use<> {
     Error::system(format!("{}: {what}", path.display()))
 }
 
-fn parse_token(text: &str) -> Option<Token> {
-    let number = u128::from_str_radix(text, 16).ok()?;
-    (text.len() == 32).then(|| number.to_be_bytes())
-}
-
-const VERSION: u32 = 1;
-/// Larger than any file that [`Rendezvous::publish`] writes.
-const MAX_BYTES: u64 = 256 << 10;
-const REMOVE: &str = "remove it and start again";
+const FORMAT: Format = Format::json(1, &[]);
+/// How the name begins of every file that rank 0 may name to a caller.
+const PREFIX: &str = "rendezvous.secret-";
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
+
+    use neuroshard_base::diagnostic::Diagnose;
+
     use super::*;
 
-    fn of_job(job: &str) -> Rendezvous {
-        let endpoint = Endpoint::File("/r/meet".into());
-        Rendezvous { endpoint, job: Some(job.into()), rank: 1, ranks: 4 }
+    fn by_file(dir: &Path, job: &str) -> Rendezvous {
+        let endpoint = Endpoint::File(dir.join("meet"));
+        Rendezvous { endpoint, run_dir: dir.into(), job: Some(job.into()), rank: 1, ranks: 4 }
+    }
+
+    fn by_address(dir: &Path) -> Rendezvous {
+        Rendezvous { endpoint: Endpoint::Address("n1:4000".into()), ..by_file(dir, "1") }
     }
 
     fn addresses() -> Vec<SocketAddr> {
@@ -213,59 +245,94 @@ mod tests {
 
     #[test]
     fn file_name_includes_job_and_attempt() {
-        let file = of_job("77.0.2").file(Path::new("/r/meet"));
-        assert_eq!(file, Path::new("/r/meet-77.0.2"));
-        assert_eq!(of_job("../x").file(Path::new("/r/meet")), Path::new("/r/meet-.._x"));
-        assert_ne!(of_job("77.0.2").address_token(), of_job("77.0.3").address_token());
+        let file = |job| by_file(Path::new("/r"), job).file(Path::new("/r/meet"));
+        assert_eq!(file("77.0.2"), Path::new("/r/meet-77.0.2"));
+        assert_eq!(file("../x"), Path::new("/r/meet-.._x"));
     }
 
     #[test]
-    fn addresses_published_by_rank_0_are_found() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("new/meet");
-        let job = of_job("1");
-        assert_eq!(job.look(&path).unwrap(), None);
-        job.publish(&path, &[0xa5; 16], addresses()).unwrap();
-        let (token, contents) = job.look(&path).unwrap().unwrap();
-        assert_eq!((token, contents.addresses), ([0xa5; 16], addresses()));
+    fn rank_0_publishes_its_addresses_and_a_new_private_secret() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("new");
+        let path = dir.join("meet-1");
+        let job = by_file(&dir, "1");
+        assert!(job.look(&path).unwrap().is_none());
+        let first = job.publish(addresses()).unwrap();
+        let (secret, contents) = job.look(&path).unwrap().unwrap();
+        assert_eq!((&secret, contents.addresses), (&first.secret, addresses()));
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
         // Republish, as after a crash of the same attempt.
-        job.publish(&path, &[1; 16], addresses()).unwrap();
-        assert_eq!(job.look(&path).unwrap().unwrap().0, [1; 16]);
-        assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 1, "temporary file left");
+        let second = job.publish(addresses()).unwrap();
+        assert_ne!(second.secret, first.secret);
+        assert_eq!(job.look(&path).unwrap().unwrap().0, second.secret);
+        drop(second);
+        assert_eq!(fs::read_dir(dir).unwrap().count(), 0);
     }
 
     #[test]
-    fn a_file_of_another_job_is_rejected_by_every_rank() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("meet");
-        of_job("1").publish(&path, &[1; 16], addresses()).unwrap();
-        for error in [
-            of_job("2").look(&path).unwrap_err(),
-            of_job("2").publish(&path, &[2; 16], addresses()).unwrap_err(),
-        ] {
-            let text = error.to_string();
-            assert!(text.contains("belongs to job 1") && text.contains("this job 2"), "{text}");
-            assert!(text.contains("meet") && text.contains("remove the file"), "{text}");
+    fn only_a_private_rendezvous_file_of_this_account_is_read_for_a_listener() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        let published = by_address(dir).publish(addresses()).unwrap();
+        let path = &published.files[0];
+        let other_dir = tempfile::tempdir().unwrap();
+        let caller = by_address(other_dir.path());
+        let read = |path: &Path| caller.read_named(path.as_os_str().as_bytes());
+        assert_eq!(read(path).unwrap().as_ref(), Some(&published.secret));
+        let named = |name: &str| dir.join(format!("{PREFIX}{name}"));
+        assert_eq!(read(&named("missing")).unwrap(), None);
+
+        fs::copy(path, dir.join("key")).unwrap();
+        symlink(path, named("link")).unwrap();
+        let mkfifo = std::process::Command::new("mkfifo").arg(named("fifo")).status();
+        assert!(mkfifo.unwrap().success());
+        files::replace_private(&named("text"), &[b'7'; 32]).unwrap();
+        fs::copy(path, named("public")).unwrap();
+        fs::set_permissions(named("public"), fs::Permissions::from_mode(0o640)).unwrap();
+        let mut wrong = Vec::from(["link", "fifo", "text", "public"].map(named));
+        wrong.push(dir.join("key"));
+        // Only root can create this file, and only root could open it.
+        fs::copy(path, named("foreign")).unwrap();
+        wrong.extend(chown(named("foreign"), Some(4321), None).map(|()| named("foreign")));
+        for path in wrong {
+            assert!(read(&path).is_err(), "{}", path.display());
         }
-        let other_size = Rendezvous { ranks: 8, ..of_job("1") };
-        let text = other_size.look(&path).unwrap_err().to_string();
-        assert!(text.contains("for 4 ranks, this job has 8"), "{text}");
+        assert_eq!(fs::read_dir(other_dir.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn the_secret_is_found_under_another_mount_point() {
+        let temp = tempfile::tempdir().unwrap();
+        let job = by_address(temp.path());
+        let published = job.publish(addresses()).unwrap();
+        let named = Path::new("/elsewhere").join(published.files[0].file_name().unwrap());
+        let found = job.read_named(named.as_os_str().as_bytes()).unwrap();
+        assert_eq!(found.as_ref(), Some(&published.secret));
+    }
+
+    #[test]
+    fn the_home_directory_stands_in_for_one_that_cannot_be_written() {
+        let home = tempfile::tempdir().unwrap();
+        let job = by_address(Path::new("/dev/null/run"));
+        let contents =
+            RendezvousFile { job: None, token: "7".into(), host: "a".into(), addresses: vec![] };
+        let files = job.write_copies(&contents, Some(home.path().into())).unwrap();
+        assert_eq!(Vec::from_iter(files.iter().map(|it| it.parent())), [Some(home.path())]);
+        assert!(job.write_copies(&contents, None).is_err());
     }
 
     #[test]
     fn malformed_rendezvous_files_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("meet");
-        let cases = [
-            ("", "not a rendezvous file"),
-            ("[1]", "not a rendezvous file"),
-            ("{\"version\": 9}", "its version is 9, not 1"),
-            ("{\"version\": 1, \"job\": \"1\"}", "not a rendezvous file"),
-        ];
-        for (text, want) in cases {
-            fs::write(&path, text).unwrap();
-            let error = of_job("1").look(&path).unwrap_err().to_string();
-            assert!(error.contains(want) && error.contains("remove it"), "{text}: {error}");
+        let error = |text: &str| {
+            files::replace_private(&path, text.as_bytes()).unwrap();
+            by_file(dir.path(), "1").look(&path).err().unwrap()
+        };
+        for text in ["", "[1]", r#"{"version": 1, "job": "1"}"#] {
+            let error = error(text).to_string();
+            assert!(error.contains("not a rendezvous file; remove it"), "{text}: {error}");
         }
+        assert!(error(r#"{"version": 9}"#).diagnose().is_from_other_release());
     }
 }

@@ -375,6 +375,6 @@ impl Trainer {
 }
 
 /// The tag of these messages.
-const TAG: u32 = 3_990;
+const TAG: u32 = 25;
 /// Bounds the buffers for reading a whole tensor (16 MiB).
 const MESSAGE_ELEMENTS: usize = 1 << 22;
