@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the collectives over Open MPI and MPICH: every case on 1 to 4 ranks, and the ways in which a job can fail.
+# Tests the collectives over Open MPI and MPICH, the ways in which a job can fail, and training under the MPIs of real sites.
 #
 #   scripts/lab/mpi.sh           with the default build, which loads MPI at run time
 #   scripts/lab/mpi.sh linked    with the cargo feature `mpi`, over Open MPI; both builds must train to the same bits
@@ -56,19 +56,21 @@ every_failure() {
   echo "$index failure cases are reported on every rank"
 }
 
+# cases LAUNCHER RANKS [VAR=VALUE...]: every case of the links and the collectives.
+cases() {
+  run "$1" "$2" cases "${@:3}"
+  [ "$code" = 0 ] && grep "^all cases ok on $2 ranks" "$output" || fail "$1 -n $2: cases, code $code"
+}
+
 # family LAUNCHER: runs the tests that every binding must pass, with $binary and $program.
 family() {
   local launcher=$1 ranks
   printf '\n-- %s\n' "$launcher"
-  for ranks in 1 2 3 4; do
-    run "$launcher" "$ranks" cases
-    [ "$code" = 0 ] && grep -q "^all cases ok on $ranks ranks" "$output" ||
-      fail "$launcher -n $ranks: cases, code $code"
-    grep "^all cases ok" "$output"
-  done
-  for ranks in 1 2 4; do
+  # Sums differ for a power of two. Open MPI binds up to two ranks to cores, and more to sockets or not at all.
+  for ranks in 3 4; do cases "$launcher" "$ranks"; done
+  for ranks in 2 4; do
     run "$launcher" "$ranks" start
-    [ "$code" = 0 ] && grep -q "^started $ranks ranks" "$output" ||
+    [ "$code" = 0 ] && grep -q "^started $ranks ranks over .*MPI" "$output" ||
       fail "$launcher -n $ranks: start, code $code"
     [ "$(grep -c "^rank [0-9] on host .*: core.* (NUMA node.*), .*1 thread$" "$output")" = "$ranks" ] ||
       fail "$launcher -n $ranks: not every rank reports its placement"
@@ -90,20 +92,60 @@ family() {
   interrupted "$launcher"
 }
 
-# wrong_library LAUNCHER OTHER-LIBRARY: the run-time loader is given no library, or one of another family.
-wrong_library() {
-  local launcher=$1 other=$2
-  run "$launcher" 2 cases NEUROSHARD_MPI_LIB=/nowhere/libmpi.so
-  [ "$code" != 0 ] && grep -q "no MPI library could be loaded.*NEUROSHARD_MPI_LIB" "$output" ||
-    fail "$launcher: no library, code $code"
-  if ldconfig -p 2>/dev/null | grep "$other" >/dev/null; then
-    run "$launcher" 2 cases NEUROSHARD_MPI_LIB="$other"
-    [ "$code" != 0 ] && grep -q "does not belong to this launcher" "$output" ||
-      fail "$launcher with $other: code $code"
-    echo "$other, from another MPI family, is rejected because of its world size"
-  else
-    skip mpi "$other is not installed, so a mismatched library was not tested"
+# train [LAUNCHER...]: trains with $program on the ranks that LAUNCHER starts, and sets $code and $state. With two
+# pipeline stages, the link between the ranks carries data even on one host.
+train() {
+  local dir sets NEUROSHARD=$program
+  dir=$(mktemp -d)
+  read -ra sets <<<"$(small_run_arguments) --set train.steps=50 --set parallel.stages=${stages:-2}"
+  code=0
+  timeout -k 5 "$TIMEOUT_S" "$@" "$program" train --out "$dir/run" "${sets[@]}" >"$output" 2>&1 || code=$?
+  state=$(state_hash "$dir/run" 50) || true
+  rm -rf "$dir"
+}
+
+# trains_over TRANSPORT LAUNCHER...: the ranks use TRANSPORT, and reach the state of one rank.
+trains_over() {
+  if [ -z "${one_rank:-}" ]; then
+    stages=1 train
+    [[ $code = 0 && $state ]] || fail "one rank: code $code"
+    one_rank=$state
   fi
+  train "${@:2}"
+  [ "$code" = 0 ] && grep "^ranks .*$1" "$output" || fail "${*:2}: did not train over $1, code $code"
+  [ "$state" = "$one_rank" ] || fail "${*:2}: reached the state $state, and one rank $one_rank"
+}
+
+# falls_back REASON LAUNCHER...: the ranks train without MPI, and say once why.
+falls_back() {
+  trains_over sockets "${@:2}"
+  [ "$(grep -c "the ranks do not use MPI: .*$1" "$output")" = 1 ] || fail "${*:2}: no warning with: $1"
+}
+
+# disagree LAUNCHER VARIABLE RANK: only RANK, by the launcher's VARIABLE, has no library, while the other is in MPI_Init.
+disagree() {
+  train "$1" -n 2 sh -c "[ \$$2 != $3 ] || export NEUROSHARD_MPI_LIB=/nowhere/libmpi.so; exec \"\$@\"" sh
+  [[ $code != 0 && $code != 124 ]] && grep -q "but rank $3 on host .* cannot use MPI" "$output" ||
+    fail "$1: a library on one rank only, code $code"
+  echo "$1: ranks that decide differently stop with the reason"
+}
+
+sites() {
+  # Open MPI chooses UCX by itself on InfiniBand. The last two let it do so without such a card.
+  local ucx=(OMPI_MCA_pml=ucx OMPI_MCA_pml_ucx_tls=any OMPI_MCA_pml_ucx_devices=any)
+  printf '\n-- training as at real sites\n'
+  trains_over "Open MPI" mpirun.openmpi -n 2
+  trains_over "Open MPI" env "${ucx[@]}" mpirun.openmpi -n 2
+  cases mpirun.openmpi 2 "${ucx[@]}"
+  if require intel-mpi; then
+    trains_over Intel mpirun.intel -n 2
+    cases mpirun.intel 2
+  fi
+  falls_back "no MPI library could be loaded" env NEUROSHARD_MPI_LIB=/nowhere/libmpi.so mpirun.openmpi -n 2
+  falls_back "does not belong to this launcher" env NEUROSHARD_MPI_LIB=libmpich.so.12 mpirun.openmpi -n 2
+  falls_back "does not belong to this launcher" env NEUROSHARD_MPI_LIB=libmpi.so.40 mpirun.mpich -n 2
+  disagree mpirun.openmpi OMPI_COMM_WORLD_RANK 1
+  disagree mpirun.mpich PMI_RANK 0
 }
 
 # interrupted LAUNCHER: Ctrl-C stops a run within seconds, with a checkpoint from which it resumes.
@@ -145,23 +187,6 @@ build_linked() {
   binary=$(grep -oP '"executable":"\K[^"]*/linked_mpi-[^"]*' "$output")
 }
 
-# same_bits STAGES [WRAPPER...]: on four ranks, each started through WRAPPER, $loading_program and $program train to the
-# same state.
-same_bits() {
-  local stages=$1 dir sets NEUROSHARD hashes=()
-  dir=$(mktemp -d)
-  read -ra sets <<<"$(small_run_arguments) --set train.steps=50 --set parallel.stages=$stages"
-  for NEUROSHARD in "$loading_program" "$program"; do
-    timeout -k 5 "$TIMEOUT_S" mpirun.openmpi -n 4 "${@:2}" "$NEUROSHARD" train --out "$dir/run" "${sets[@]}" >"$output" 2>&1 &&
-      grep "^ranks .*Open MPI" "$output" || fail "$NEUROSHARD did not train over MPI"
-    hashes+=("$(state_hash "$dir/run" 50)")
-    rm -rf "$dir/run"
-  done
-  rm -rf "$dir"
-  [[ ${hashes[0]} && ${hashes[0]} = "${hashes[1]}" ]] || fail "the state hashes differ: ${hashes[*]}"
-  echo "both builds reach the state ${hashes[0]}"
-}
-
 # has_binding PROGRAM WORDS: `doctor` names the binding of this build.
 has_binding() {
   "$1" doctor >"$output" 2>&1 && grep -q "^binding  *$2" "$output" || fail "$1: its MPI is not $2"
@@ -172,26 +197,25 @@ test_loader() {
   debug_program
   binary=$(test_program collective)
   family mpirun.openmpi
-  wrong_library mpirun.openmpi libmpich.so.12
   family mpirun.mpich
-  wrong_library mpirun.mpich libmpi.so.40
+  sites
 }
 
 test_linked() {
   require mpi-headers || exit 0
   debug_program
-  loading_program=$program
+  has_binding "$program" "loaded at run time"
+  # This also computes the state that the linked build must reach.
+  trains_over "Open MPI" mpirun.openmpi -n 4
   build_linked
-  has_binding "$loading_program" "loaded at run time"
   has_binding "$program" linked
   family mpirun.openmpi
-  run mpirun.mpich 2 cases
-  [ "$code" != 0 ] && grep -q "(linked) sees 1 rank.*MPICC" "$output" || fail "MPICH's launcher: code $code"
-  echo "a launcher from another MPI family is rejected because of its world size"
+  falls_back "(linked) does not belong to this launcher.*MPICC" mpirun.mpich -n 2
   # On one host, MPI carries only the activations between the stages. With a host name for each rank, it carries the sums.
-  same_bits 2
+  trains_over "Open MPI.*linked" mpirun.openmpi -n 4
   if unshare --uts true 2>/dev/null; then
-    same_bits 1 unshare --uts sh -c 'hostname "host$OMPI_COMM_WORLD_RANK" && exec "$@"' sh
+    stages=1 trains_over "Open MPI.*linked" mpirun.openmpi -n 4 \
+      unshare --uts sh -c 'hostname "host$OMPI_COMM_WORLD_RANK" && exec "$@"' sh
     ! grep -q "^ranks .*shared memory" "$output" || fail "ranks on different hosts shared memory"
   else
     skip mpi "private host names need root, so no gradients were summed over MPI in training"

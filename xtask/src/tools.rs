@@ -36,6 +36,7 @@ const TOOLS: &[(&str, Install)] = &[
     ("faketime", || apt_programs(&["faketime"], &["faketime"])),
     ("systemd", || apt_programs(&["systemd-analyze"], &["systemd"])),
     ("mpi", mpi),
+    ("intel-mpi", intel_mpi),
     ("mpi-headers", mpi_headers),
     ("slurm", slurm),
     ("network", network),
@@ -58,6 +59,7 @@ const PYTHON_CLIENTS: &[&str] = &[
 ];
 const CUTLASS_WHEEL: &str = "nvidia-cutlass==4.2.0.0";
 const TRITON_WHEELS: &[&str] = &["triton==3.9.0", "numpy==2.*"];
+const INTEL_MPI_WHEEL: &str = "impi_rt==2021.17.2";
 const NCCL_WHEEL: &str = "nvidia-nccl-cu12==2.32.3";
 
 /// `cargo xtask require NAME...`
@@ -299,6 +301,24 @@ fn chromium() -> Result {
 
 fn mpi() -> Result {
     apt_programs(&["mpirun.openmpi", "mpirun.mpich"], &["openmpi-bin", "mpich"])
+}
+
+/// Provides `mpirun.intel`, which puts only Intel's programs on the `PATH`, as many sites do.
+fn intel_mpi() -> Result {
+    install_into("intel-mpi", INTEL_MPI_WHEEL, |prefix| {
+        shell_function("require_pip").read()?;
+        // `--target` would lose the libraries, and Debian's pip would add `local/` to the prefix.
+        pip_install(Path::new("python3"))
+            .args([INTEL_MPI_WHEEL, "--no-deps", "--ignore-installed", "--prefix"])
+            .arg(prefix)
+            .env("DEB_PYTHON_INSTALL_LAYOUT", "deb_system")
+            .read()?;
+        let script = prefix.join("mpirun.intel");
+        let bin = prefix.join("bin").display().to_string();
+        fs::write(&script, format!("#!/bin/sh\nPATH='{bin}':$PATH exec '{bin}/mpirun' \"$@\"\n"))?;
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
+        expose("mpirun.intel", &script)
+    })
 }
 
 /// Provides what the cargo feature `mpi` needs to build: Open MPI's headers, and libclang.
