@@ -183,7 +183,9 @@ pub enum FederationError {
 impl Diagnose for FederationError {
     fn diagnose(&self) -> Diagnostic {
         match self {
+            Self::Invitation(error) => error.diagnose(),
             Self::Chain(error) => error.diagnose(),
+            Self::InvalidChain(path, error) => error.diagnose().at(path.display()),
             Self::Join(error) => error.diagnose(),
             Self::Node(error) => error.diagnose(),
             Self::Pool(error) => error.diagnose(),

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
 use neuroshard_node::invitation::{InvitationError, InvitationKind};
 use neuroshard_node::node::{Invitation, JoinAddress};
@@ -31,7 +32,7 @@ impl InvitationSummary {
         let bytes =
             files::read_regular(path, MAX_BYTES).map_err(files::Error::new("read", path))?;
         Self::parse(&String::from_utf8_lossy(&bytes))
-            .map_err(|error| Error::invalid(&path.display().to_string(), error))
+            .map_err(|error| error.diagnose().at(path.display()).into())
     }
 
     fn parse(text: &str) -> Result<Self, InvitationError> {

@@ -13,8 +13,8 @@ use neuroshard_diloco::genesis::is_plain_name;
 use neuroshard_protocol::CodeKind;
 
 use super::address::code_id;
+use super::record_file::RecordFile;
 use crate::node::Error;
-use crate::node::request::encode;
 
 /// The name of the code that admits anybody. Every other name is that of a personal code.
 pub const PUBLIC_CODE: &str = "public";
@@ -85,17 +85,13 @@ impl JoinCodes {
         code.key = key.or(code.key);
         code.issues = code.issues.wrapping_add(1);
         files::create_dir(&self.dir, 0o700)?;
-        files::replace_private(&path, &encode(&(VERSION, &code)))?;
+        FILE.write(&path, &code)?;
         Ok(code.secret)
     }
 
     /// The public code, if it has been issued and not revoked. This reads no personal code.
     pub fn public_code(&self) -> Result<Option<[u8; 12]>, Error> {
-        let bytes = files::read_start(&self.path(PUBLIC_CODE)?, MAX_FILE_BYTES)?;
-        Ok(match borsh::from_slice::<(u32, Code)>(&bytes.unwrap_or_default()) {
-            Ok((VERSION, code)) => Some(code.secret),
-            _ => None,
-        })
+        Ok(FILE.read(&self.path(PUBLIC_CODE)?)?.map(|code: Code| code.secret))
     }
 
     /// Revokes a code. The node drops its users from the line, and dismisses the seated ones.
@@ -111,7 +107,7 @@ impl JoinCodes {
     pub fn copy_from(&self, old: &Self) -> Result<(), Error> {
         for code in old.read()? {
             files::create_dir(&self.dir, 0o700)?;
-            files::replace_private(&self.path(&code.name)?, &encode(&(VERSION, code)))?;
+            FILE.write(&self.path(&code.name)?, &code)?;
         }
         if let Some(record) = files::read(&old.record)? {
             files::replace_private(&self.record, &record)?;
@@ -126,15 +122,9 @@ impl JoinCodes {
             let Some(name) = file.strip_suffix(SUFFIX).filter(|it| is_plain_name(it)) else {
                 continue;
             };
-            let bytes = files::read_start(&self.dir.join(&file), MAX_FILE_BYTES)?;
-            // It has just been revoked.
-            let Some(bytes) = bytes else { continue };
-            match borsh::from_slice(&bytes) {
-                Ok((VERSION, code)) => codes.push(Code { name: name.to_owned(), ..code }),
-                _ => tracing::warn!(
-                    "{} is damaged, so its address admits nobody; restore it, or invite again",
-                    self.dir.join(&file).display()
-                ),
+            // It may just have been revoked.
+            if let Some(code) = FILE.read(&self.dir.join(&file))? {
+                codes.push(Code { name: name.to_owned(), ..code });
             }
         }
         codes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -156,9 +146,11 @@ impl JoinCodes {
     }
 }
 
-/// The version of a code's file.
-const VERSION: u32 = 2;
+const FILE: RecordFile = RecordFile {
+    version: 2,
+    max_bytes: 256,
+    loss: "its address admits nobody; restore it, or invite again",
+};
 const SUFFIX: &str = ".code";
-const MAX_FILE_BYTES: u64 = 256;
 /// This also bounds the personal part of the line.
 const MAX_CODES: usize = 1024;

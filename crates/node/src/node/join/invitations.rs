@@ -8,8 +8,8 @@ use neuroshard_base::crypto::{Hash, PeerId, random_bytes};
 use neuroshard_base::files;
 use neuroshard_protocol::{Amendment, Grant, Ledger, Seat};
 
+use super::record_file::RecordFile;
 use crate::node::Error;
-use crate::node::request::encode;
 
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct InvitationRecord {
@@ -65,15 +65,13 @@ impl Invitations {
         Ok(id)
     }
 
-    /// `None` if the file is missing, damaged or of another version.
+    /// `None` if the file is missing or damaged.
     pub fn find(&self, id: Hash) -> Result<Option<InvitationRecord>, Error> {
-        let bytes = files::read(&self.path(id))?.unwrap_or_default();
-        let stored = borsh::from_slice::<(u32, InvitationRecord)>(&bytes).ok();
-        Ok(stored.filter(|(version, _)| *version == VERSION).map(|(_, record)| record))
+        FILE.read(&self.path(id))
     }
 
     pub fn write(&self, id: Hash, record: &InvitationRecord) -> Result<(), Error> {
-        Ok(files::replace_private(&self.path(id), &encode(&(VERSION, record)))?)
+        FILE.write(&self.path(id), record)
     }
 
     /// Compares the invitations of the member on `seat` with a current ledger at Unix time `now`,
@@ -118,7 +116,7 @@ impl Invitations {
         Ok(())
     }
 
-    /// The readable records. Removes the others, and those that have expired long ago.
+    /// The readable records. Removes those that have expired long ago.
     fn all(&self, now: u64) -> Result<Vec<(Hash, InvitationRecord)>, Error> {
         let mut records = Vec::new();
         for name in files::list_names(&self.dir)? {
@@ -127,10 +125,11 @@ impl Invitations {
                 let may_be_backed = it.used_by.is_some() && !it.is_closed;
                 may_be_backed || now <= it.expires.saturating_add(KEPT_SECONDS)
             };
-            match self.find(id)?.filter(is_kept) {
-                Some(record) => records.push((id, record)),
+            match self.find(id)? {
+                Some(record) if is_kept(&record) => records.push((id, record)),
                 // A failed removal is retried later.
-                None => _ = fs::remove_file(self.path(id)),
+                Some(_) => _ = fs::remove_file(self.path(id)),
+                None => {}
             }
         }
         Ok(records)
@@ -148,8 +147,11 @@ pub(crate) fn key_replacement(ledger: &Ledger, inviter: Seat, key: PeerId) -> Op
     backed.find(|amendment| amendment.members.values().any(|change| change.key == Some(key)))
 }
 
-/// The version of a record's file.
-const VERSION: u32 = 4;
+const FILE: RecordFile = RecordFile {
+    version: 4,
+    max_bytes: 256,
+    loss: "its invitation admits nobody; restore it, or invite again",
+};
 /// A backing that was on its way when the invitation expired has reached a block after this time.
 const CLOSE_SECONDS: u64 = 60;
 /// How long an expired invitation is kept, to report that it has expired.

@@ -19,6 +19,7 @@ pub(super) mod host_messages;
 pub(super) mod invitation;
 pub(super) mod invitations;
 pub(super) mod preflight;
+pub(super) mod record_file;
 pub(super) mod spending;
 
 use std::path::{Path, PathBuf};

@@ -11,7 +11,7 @@ use neuroshard_protocol::participant::{Line, Turns};
 use neuroshard_protocol::{CodeKind, Ledger, Member};
 
 use crate::node::join::codes::Code;
-use crate::node::request::encode;
+use crate::node::join::record_file::RecordFile;
 use crate::node::{CodeRefusal, Error, JoinCodes};
 
 /// The operator's codes, and the node's record of their users.
@@ -48,30 +48,18 @@ pub struct HostRecord {
 impl HostRecord {
     /// `None` if the bytes are damaged, or of another version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (version, record): (u32, Self) = borsh::from_slice(bytes).ok()?;
-        (version == VERSION).then_some(record)
+        FILE.decode(bytes).ok()?
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        encode(&(VERSION, self))
+        FILE.encode(self)
     }
 }
 
 impl Register {
     pub fn open(dir: &Path) -> Result<Self, Error> {
         let files = JoinCodes::new(dir);
-        let path = files.record_path();
-        let record = files::read_start(path, MAX_RECORD_BYTES)?.map(|bytes| {
-            HostRecord::decode(&bytes).unwrap_or_else(|| {
-                tracing::warn!(
-                    "{} is damaged, so the line starts anew, and each personal address admits the \
-                     next key that uses it",
-                    path.display()
-                );
-                HostRecord::default()
-            })
-        });
-        let record = record.unwrap_or_default();
+        let record: HostRecord = FILE.read(files.record_path())?.unwrap_or_default();
         let saved = record.encode();
         let named = BTreeMap::new();
         let mut register =
@@ -215,10 +203,12 @@ impl Register {
     }
 }
 
-/// The version of the record's file.
-const VERSION: u32 = 1;
-/// Three times the size of a full record.
-const MAX_RECORD_BYTES: u64 = 1 << 20;
+const FILE: RecordFile = RecordFile {
+    version: 1,
+    // Three times the size of a full record.
+    max_bytes: 1 << 20,
+    loss: "the line starts anew, and each personal address admits the next key that uses it",
+};
 const MAX_VETERANS: usize = 2048;
 /// Covers a file server whose clock is a little behind.
 const TIME_RESOLUTION: Duration = Duration::from_secs(5);
