@@ -33,7 +33,9 @@ pub(super) const GENESIS_SECTIONS: &[Section] = &[
 
 /// Loads and validates a genesis file with `overrides` (`section.key=value`).
 pub fn load_genesis(file: &GenesisFile, overrides: &[String]) -> Result<Genesis, Error> {
-    file.load(overrides, |_, _| {})
+    file.load(overrides, |table, encoding, _| {
+        Ok(Genesis { encoding, ..Genesis::from_table(table)? })
+    })
 }
 
 #[cfg(test)]

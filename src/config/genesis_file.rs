@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use neuroshard_diloco::genesis::Genesis;
-use serde::Deserialize;
+use neuroshard_base::format;
+use neuroshard_diloco::genesis::{Encoding, Genesis};
+use toml::Table;
 
 use super::document::Document;
 use super::genesis::GENESIS_SECTIONS;
@@ -42,24 +43,36 @@ impl GenesisFile {
         self
     }
 
-    /// The settings in this file overlaid by `overrides`, or all mistakes at once. Before
-    /// validation, `fit` may change the keys that are not set.
+    /// The settings in this file overlaid by `overrides`, or all mistakes at once. `read` gets the
+    /// keys that are set, as tables and by name, and decides the others.
     pub(super) fn load(
         &self,
         overrides: &[String],
-        fit: impl Fn(&mut Genesis, &BTreeSet<String>),
+        read: impl Fn(Table, Encoding, &BTreeSet<String>) -> Result<Genesis, toml::de::Error>,
     ) -> Result<Genesis, Error> {
         let mut document = Document::with_overrides(&self.name, &self.text, overrides)?;
+        let (encoding, damage) = match Encoding::detect(&self.text) {
+            Ok(encoding) => (encoding, None),
+            Err(format::Error::Damaged(why)) => (Encoding::default(), Some(why)),
+            Err(format::Error::Version(versions)) => {
+                return Err(Error::OtherVersion { place: self.name.clone(), versions });
+            }
+        };
         for text in &self.defaults {
             document.fill_from(Document::parse("the built-in defaults", text)?, |_| true);
         }
         let mut mistakes = Vec::new();
         let table = validate(&document, GENESIS_SECTIONS, &mut mistakes);
-        let mut settings = Genesis::deserialize(toml::Value::Table(table))
+        mistakes.retain(|it| it.line.is_none() || !Encoding::KEYS.contains(&it.key.as_str()));
+        let settings = read(table, encoding, &document.keys())
             .map_err(|e| Error::invalid_file(&self.name, e.message().to_owned()))?;
-        fit(&mut settings, &document.keys());
         let errors = settings.validate().err().unwrap_or_default();
         mistakes.extend(errors.iter().map(|e| document.locate(&e.key, e.reason.clone())));
-        if mistakes.is_empty() { Ok(settings) } else { Err(Error::Invalid(mistakes)) }
+        // A mistake names its line, and may well be the cause of the damage.
+        match damage {
+            _ if !mistakes.is_empty() => Err(Error::Invalid(mistakes)),
+            Some(why) => Err(Error::invalid_file(&self.name, why.message().to_owned())),
+            None => Ok(settings),
+        }
     }
 }

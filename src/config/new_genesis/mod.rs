@@ -42,7 +42,11 @@ pub fn load_new_genesis_for(
     overrides: &[String],
     founding: Founding,
 ) -> Result<Genesis, Error> {
-    file.load(overrides, |genesis, given| complete(genesis, given, founding))
+    file.load(overrides, |table, _, given| {
+        let mut genesis = table.try_into()?;
+        complete(&mut genesis, given, founding);
+        Ok(genesis)
+    })
 }
 
 /// Derives the tables that a genesis file shares with a run, and its rounds.

@@ -153,7 +153,7 @@ fn a_later_member_fetches_the_given_model_when_a_rollback_restores_it() {
     federation.wait_for_rounds(0, 6);
     federation.trainers.fill_with(|| None);
     federation.check_agreement();
-    let genesis: Genesis = toml::from_str(&fs::read_to_string(&file).unwrap()).unwrap();
+    let genesis = Genesis::parse(&fs::read_to_string(&file).unwrap()).unwrap();
     assert!(federation.history(invitee).has_bundle(genesis.federation.initial_weights.unwrap()));
     let export = federation.file("export");
     ok(&["export", &founder, &export]);
@@ -176,7 +176,7 @@ fn continue_with_the_mixture(federation: &Federation) {
     ]);
     assert_eq!(shown.matches("restore the mixture").count(), 2, "{shown}");
     let bundle = |path: &str| {
-        let genesis: Genesis = toml::from_str(&fs::read_to_string(path).unwrap()).unwrap();
+        let genesis = Genesis::parse(&fs::read_to_string(path).unwrap()).unwrap();
         genesis.federation.data_bundle.unwrap()
     };
     assert_eq!(bundle(&file), bundle(&federation.genesis()));

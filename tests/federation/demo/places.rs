@@ -83,7 +83,7 @@ impl Federation {
 }
 
 fn read_genesis(host: &Federation) -> Genesis {
-    toml::from_str(&fs::read_to_string(host.genesis()).unwrap()).unwrap()
+    Genesis::parse(&fs::read_to_string(host.genesis()).unwrap()).unwrap()
 }
 
 fn rules(genesis: &Genesis) -> Rules {

@@ -47,7 +47,7 @@ impl Federation {
     }
 
     fn read_genesis(&self) -> Genesis {
-        toml::from_str(&fs::read_to_string(self.genesis()).unwrap()).unwrap()
+        Genesis::parse(&fs::read_to_string(self.genesis()).unwrap()).unwrap()
     }
 
     /// The weights in a snapshot of the first member.

@@ -1,7 +1,7 @@
 //! Damaged and forged proof files.
 
 use neuroshard_base::crypto::Domain;
-use neuroshard_diloco::dispute::FraudProof;
+use neuroshard_diloco::dispute::{Error, FraudProof};
 
 use super::games::{PlantedFault, convict};
 use super::*;
@@ -38,13 +38,16 @@ fn no_mutated_proof_is_accepted() {
         let fraud = proof.verify(kernels.clone()).unwrap();
         let mut damaged = bytes.clone();
         damaged[random.below(bytes.len())] ^= 1;
-        assert!(FraudProof::from_bytes(&damaged).unwrap_err().is_verdict());
+        // A mutation can hit a version, which only another release could judge.
+        let is_refused =
+            |error: &Error| error.is_verdict() || matches!(error, Error::OtherRelease(_));
+        assert!(is_refused(&FraudProof::from_bytes(&damaged).unwrap_err()));
         for _ in 0..(mutations / 50).max(1000) {
             let mutated = mutate(&bytes, &mut random);
             match FraudProof::from_bytes(&mutated)
                 .and_then(|it| Ok((it.verify(kernels.clone())?, it)))
             {
-                Err(error) => assert!(error.is_verdict(), "{error}"),
+                Err(error) => assert!(is_refused(&error), "{error}"),
                 // Names are labels: neither the federation's hash nor a signature covers them.
                 Ok((found, mut same)) => {
                     assert_eq!(

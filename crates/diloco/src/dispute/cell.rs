@@ -81,6 +81,8 @@ pub(super) struct LoaderPlace {
     /// The index of the first one in that step.
     pub first: usize,
     pub seq_len: usize,
+    /// The synthetic language of old proofs has no boundaries, so they do not open it for those.
+    pub is_synthetic: bool,
 }
 
 impl LoaderPlace {
@@ -91,6 +93,9 @@ impl LoaderPlace {
         io: &mut dyn Operands,
         sequences: Range<usize>,
     ) -> Result<Vec<Range<usize>>, Error> {
+        if self.is_synthetic {
+            return Ok(document_rows(&vec![self.seq_len; sequences.len()]).collect());
+        }
         let mut lengths = Vec::new();
         for index in sequences {
             let inputs = io.sequence(self.step, self.first + index)?.inputs;

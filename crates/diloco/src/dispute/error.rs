@@ -12,8 +12,11 @@ use crate::history;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The file is not a fraud proof.
-    #[error("it is not a fraud proof of this version of neuroshard")]
+    #[error("it is not a fraud proof")]
     NotAProof,
+    /// Only another release can judge the proof.
+    #[error(transparent)]
+    OtherRelease(Diagnostic),
     /// The proof does not convict the author, for this reason.
     #[error("the proof does not hold: {0}")]
     Invalid(&'static str),
@@ -45,6 +48,7 @@ pub enum Error {
 impl Diagnose for Error {
     fn diagnose(&self) -> Diagnostic {
         match self {
+            Self::OtherRelease(why) => why.clone(),
             Self::Op(error) => error.diagnose(),
             Self::History(error) => error.diagnose(),
             Self::Data(error) => error.diagnose(),

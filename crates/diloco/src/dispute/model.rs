@@ -411,7 +411,12 @@ impl MicroBatchCell<'_> {
         let program = self.cell.program;
         let MicroBatchIndex { shard, micro, .. } = self.index;
         let first = shard * program.micro_batches_per_shard() + micro;
-        LoaderPlace { step: self.index.loader_step, first, seq_len: program.plan.train.seq_len }
+        LoaderPlace {
+            step: self.index.loader_step,
+            first,
+            seq_len: program.plan.train.seq_len,
+            is_synthetic: program.span.is_synthetic,
+        }
     }
 
     /// A weight of the model itself, whether that is trained or frozen.

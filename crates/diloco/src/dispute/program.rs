@@ -45,6 +45,8 @@ pub(super) struct Span {
     pub federation: Hash,
     pub id: SpanId,
     pub rounds: Vec<ClaimedRound>,
+    /// Whether it has trained on the synthetic language of an older release.
+    pub is_synthetic: bool,
     /// The first stage of each round, and then the number of stages.
     first_stages: Vec<usize>,
 }
@@ -128,6 +130,7 @@ impl TraceProgram {
             settings: genesis.outer_settings()?,
             federation: genesis.hash(),
             id: span,
+            is_synthetic: first.plan.sources.is_empty() && genesis.has_synthetic_data(),
             rounds,
             first_stages,
         };

@@ -8,8 +8,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use neuroshard_base::bounded_toml;
 use neuroshard_base::crypto::{Domain, Hash, PeerId};
+use neuroshard_base::diagnostic::Diagnose;
+use neuroshard_base::format;
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::tensor::Tensor;
@@ -23,7 +24,7 @@ use super::state::state_hash;
 use super::value::{Window, bytes, decode_record};
 use super::{DisputedPart, Error, TraceProgram, tiles};
 use crate::genesis::Genesis;
-use crate::history::{InitialOpening, OuterOpening, SequenceOpening};
+use crate::history::{InitialOpening, OuterOpening, SequenceOpening, check_tag};
 
 /// A self-contained proof that the author of a span signed a false claim.
 #[derive(Clone, Debug)]
@@ -103,6 +104,7 @@ impl FraudProof {
 
     /// Decodes a file.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
+        check_tag(bytes, TAG).map_err(|versions| Error::OtherRelease(versions.diagnose()))?;
         let (body, checksum) = bytes.split_last_chunk().ok_or(Error::NotAProof)?;
         let contents = body.strip_prefix(TAG).ok_or(Error::NotAProof)?;
         if Hash::digest(Domain::Dispute, body).0 != *checksum {
@@ -110,8 +112,10 @@ impl FraudProof {
         }
         let ProofFile { genesis: text, transcript, witness } =
             borsh::from_slice(contents).map_err(|_| Error::Invalid("the file is malformed"))?;
-        let parsed =
-            (text.len() <= Genesis::MAX_BYTES).then(|| bounded_toml::from_str::<Genesis>(&text));
+        let parsed = (text.len() <= Genesis::MAX_BYTES).then(|| Genesis::parse(&text));
+        if let Some(Err(format::Error::Version(versions))) = parsed {
+            return Err(Error::OtherRelease(versions.diagnose().at("its genesis file")));
+        }
         // The hash omits addresses, so a challenger could add any number to the true genesis.
         let is_canonical = |genesis: &Genesis| genesis.without_locations().to_toml() == text;
         let genesis = parsed.and_then(Result::ok).filter(is_canonical);
@@ -307,10 +311,16 @@ impl Operands for Judge<'_> {
     }
 
     fn sequence(&mut self, step: u64, index: usize) -> Result<Batch, Error> {
+        if self.program.span.is_synthetic {
+            self.genesis.require_stored_text().map_err(Error::OtherRelease)?;
+        }
         let opening =
             SequenceOpening::deserialize(&mut self.witness).map_err(|_| Error::TRUNCATED)?;
         let sources = &self.program.span.rounds[0].plan.sources;
         let batch = opening.verify(self.genesis, sources, step, index);
+        if batch.is_none() {
+            opening.check_versions().map_err(Error::OtherRelease)?;
+        }
         batch.ok_or(Error::Invalid("its tokens are not those of the dataset"))
     }
 }

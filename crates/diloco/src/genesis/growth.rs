@@ -15,7 +15,7 @@ impl Genesis {
     /// The model's dimensions, initially and after each growth.
     pub fn model_sizes(&self) -> Result<Vec<Dims>, ValidationErrors> {
         let first = self.model.dims()?;
-        let sizes = std::iter::successors(Some(first), |dims| Some(dims.next_larger()));
+        let sizes = std::iter::successors(Some(first), |dims| Some(self.next_larger(dims)));
         // `validate` rejects more.
         Ok(sizes.take(1 + self.max_growths().min(MAX_MODEL_SIZES as usize)).collect())
     }

@@ -1,6 +1,7 @@
 //! The genesis file: the founding members, training job and rules of a federation.
 
 mod datasets;
+mod file;
 mod forecast;
 mod growth;
 mod members;
@@ -11,14 +12,15 @@ mod validate;
 
 use std::collections::BTreeMap;
 
+pub use file::Encoding;
 pub use forecast::{NodeFootprint, TrafficForecast, VolunteerForecast, frozen_file_bytes};
 pub use members::GenesisMember;
-use neuroshard_base::crypto::{Domain, Hash, PeerId};
+use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data as data;
 use neuroshard_protocol::{Amount, BlobRef, Economy, VolunteerTotals};
 use neuroshard_train::train::Plan;
-use neuroshard_train::{checkpoint, model, optim, parallel, train};
+use neuroshard_train::{model, optim, parallel, train};
 pub use round_times::{ENOUGH_ROUNDS, RoundTimes, SHORTEST_ROUND, SlowestMember};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -60,6 +62,9 @@ pub struct Genesis {
     /// The initial accounts of a federation that continues another.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub balances: BTreeMap<PeerId, Amount>,
+    /// How its file is written and hashed. Only [`Self::parse`] reads that from a text.
+    #[serde(skip)]
+    pub encoding: Encoding,
 }
 
 /// `[federation]`: name and rules.
@@ -180,42 +185,6 @@ impl Genesis {
         self.federation.initial_weights.filter(|_| self.model.lora_rank.unwrap_or(0) > 0)
     }
 
-    /// The maximum size of its text, in bytes. Every fraud proof contains it.
-    pub(crate) const MAX_BYTES: usize = 1 << 20;
-
-    /// The federation's identity: a hash of the file without names and addresses, which may change.
-    pub fn hash(&self) -> Hash {
-        // Programs with different bits must not meet, or honest members would convict each other.
-        let text = format!("{}\n{}", checkpoint::ARITHMETIC, self.hashed_text());
-        Hash::digest(Domain::Genesis, text.as_bytes())
-    }
-
-    /// The genesis file as its hash covers it: without names, addresses and paths.
-    pub fn hashed_text(&self) -> String {
-        let mut genesis = self.without_locations();
-        genesis.federation.name = String::new();
-        for member in &mut genesis.members {
-            member.name = String::new();
-        }
-        genesis.to_toml()
-    }
-
-    /// The same federation without its members' addresses and its dataset's path.
-    pub fn without_locations(&self) -> Self {
-        let mut genesis = self.clone();
-        genesis.data.dir = None;
-        for member in &mut genesis.members {
-            member.addresses.clear();
-        }
-        genesis
-    }
-
-    /// All settings, as the text of a genesis file.
-    pub fn to_toml(&self) -> String {
-        // The tables contain only numbers and strings, so this cannot fail.
-        toml::to_string(self).unwrap_or_default()
-    }
-
     /// The inner training of a member.
     pub fn parts<'a>(&'a self, run: &'a train::Run) -> train::PlanSections<'a> {
         train::PlanSections {
@@ -290,7 +259,7 @@ mod tests {
         other = genesis();
         other.balances.insert(PeerId::from_index(1), Amount(1));
         assert_ne!(first.hash(), other.hash());
-        assert_eq!(toml::from_str(&other.to_toml()), Ok(other));
+        assert_eq!(Genesis::parse(&other.to_toml()).unwrap(), other);
         assert!(!first.to_toml().contains("balances"));
     }
 }

@@ -26,6 +26,7 @@ mod setup;
 mod slab_file;
 mod snapshot;
 mod step_file;
+mod tag;
 
 pub use bundle::{Bundle, BundleFile, BundleState};
 pub use directory::History;
@@ -39,6 +40,7 @@ pub use round::{Locator, OuterStep, verify_blob};
 pub use sequence_opening::SequenceOpening;
 pub use setup::OuterSetup;
 pub use snapshot::SnapshotWriter;
+pub use tag::check_tag;
 
 pub use crate::diloco::OuterSource;
 pub use crate::genesis::frozen_file_bytes;

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::ByteSlice;
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_data::{self as data, Batch, Corpus, DataError, Loader, Manifest};
 use neuroshard_protocol::{BlobRef, DataSource};
@@ -47,6 +48,14 @@ impl SequenceOpening {
     /// The size of its manifests and bundle indexes, which is the same for every sequence.
     pub fn manifest_bytes(&self) -> u64 {
         self.datasets.iter().map(|files| (files.manifest.len() + files.index.len()) as u64).sum()
+    }
+
+    /// Fails if only another release can read one of its manifests.
+    pub fn check_versions(&self) -> Result<(), Diagnostic> {
+        let parse =
+            |files: &DatasetFiles| Manifest::parse(&files.manifest, Manifest::FILE.as_ref());
+        let mut errors = self.datasets.iter().filter_map(|it| Some(parse(it).err()?.diagnose()));
+        errors.find(Diagnostic::is_from_other_release).map_or(Ok(()), Err)
     }
 
     /// Sequence `index` of the loader's `step`, if this is its opening. `sources` are those of the

@@ -4,7 +4,9 @@ use std::fs;
 use std::path::PathBuf;
 
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
+use neuroshard_diloco::history::check_tag;
 use neuroshard_node::billing::CustomerKey;
 use neuroshard_node::node;
 use neuroshard_protocol::{Amount, Ledger, Payload, Recipient, Seat, Transaction};
@@ -249,6 +251,7 @@ pub fn customer_key(args: &CustomerKeyArgs, out: &mut Stdout) -> Result<CommandS
 pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let shown = args.file.display();
     let bytes = fs::read(&args.file).map_err(|error| Failure::from(error).at(&shown))?;
+    check_tag(&bytes, MAGIC).map_err(|versions| versions.diagnose().at(&shown))?;
     let transaction = bytes.strip_prefix(MAGIC).and_then(|bytes| borsh::from_slice(bytes).ok());
     let transaction: Transaction = transaction
         .ok_or_else(|| format!("{shown} is not a transaction signed by `neuroshard ledger`"))?;

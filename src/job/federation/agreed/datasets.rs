@@ -70,7 +70,7 @@ pub fn add_dataset(
 }
 
 /// Commits a new `genesis` to the dataset of its `[data]`, which must suit the initial `model`.
-/// The founder's `node`, if given, gets a copy to serve.
+/// The founder's `node`, if given, gets a copy to serve. Its file gets the newest version.
 pub fn set_dataset(
     genesis: &mut Genesis,
     model: Option<&InitialModel>,
@@ -105,6 +105,7 @@ pub fn set_dataset(
             Some(Bundle::from_dataset(corpus.dir(), corpus.manifest())?.id())
         }
     };
+    genesis.use_newest_version();
     Ok(())
 }
 

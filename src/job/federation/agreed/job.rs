@@ -36,6 +36,7 @@ impl FederatedJob {
 
     /// Like [`Self::open`], with a member's own settings, which must not affect results.
     pub fn with_settings(genesis: &Genesis, config: &RunConfig) -> Result<Self, Error> {
+        genesis.require_stored_text()?;
         let dims = genesis.model.dims()?;
         let dataset = Arc::new(Dataset::open(&config.data)?);
         if let Some(expected) = genesis.federation.dataset.filter(|hash| *hash != dataset.hash()) {

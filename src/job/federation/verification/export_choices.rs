@@ -71,7 +71,8 @@ fn report_settings(genesis: &Genesis, report: &mut AuditReport) {
     default.federation.model_files = shown.federation.model_files;
     // Through text, which gives an f32 its shortest digits.
     let [shown, mut default] = [shown, default].map(|it| {
-        let Ok(tables) = it.to_toml().parse::<toml::Table>() else { unreachable!("it is TOML") };
+        let text = toml::to_string(&it).unwrap_or_default();
+        let Ok(tables) = text.parse::<toml::Table>() else { unreachable!("it is TOML") };
         json!(tables)
     });
     for pointer in ALWAYS_SHOWN {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::diagnostic::Diagnose;
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_diloco::dispute::{self, Fraud, FraudProof};
 use neuroshard_diloco::genesis::Genesis;
@@ -38,7 +38,14 @@ pub enum FraudProofError {
     Invalid(#[from] dispute::Error),
 }
 
-impl Diagnose for FraudProofError {}
+impl Diagnose for FraudProofError {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Invalid(error) => error.diagnose(),
+            _ => Diagnostic::from_error(self),
+        }
+    }
+}
 
 impl FraudProofError {
     /// Whether the proof is at fault. If not, it could not be checked.

@@ -182,12 +182,17 @@ impl Verifier {
     }
 
     fn check(&self, bytes: &[u8], transcript: Option<&Transcript>) -> Result<Fraud, Rejection> {
-        let proof = FraudProof::from_bytes(bytes)?;
+        // A federation keeps its formats, and an undecided proof would stall its dispute.
+        let decide = |error| match error {
+            dispute::Error::OtherRelease(_) => dispute::Error::NotAProof,
+            error => error,
+        };
+        let proof = FraudProof::from_bytes(bytes).map_err(decide)?;
         let is_other = transcript.is_some_and(|transcript| *transcript != proof.transcript);
         if is_other || proof.genesis.hash() != self.genesis.hash() {
             return Err(Rejection::OtherDispute);
         }
-        Ok(proof.verify(self.cpu.clone())?.with_name_from(&self.genesis))
+        Ok(proof.verify(self.cpu.clone()).map_err(decide)?.with_name_from(&self.genesis))
     }
 }
 
