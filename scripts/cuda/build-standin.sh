@@ -12,7 +12,7 @@ scripts/cuda/build-emulator.sh "$emulator"
 include=${CUDA_HOME:-}/include
 [ -f "$include/cuda.h" ] || include=target/cuda/nvidia/cu13/include
 out=$emulator/standin
-library=$out/libcuda.so
+library=$out/libcuda.so.1
 mkdir -p $out
 if [ ! -f $library ] || [ -n "$(find tests/emulator/standin tests/emulator/sass/sass.h "$0" -newer $library)" ]; then
   g++ -std=c++17 -O1 -g1 -fPIC -shared -Wall -Wextra -Wno-missing-field-initializers -Wno-unknown-pragmas \
@@ -21,5 +21,5 @@ if [ ! -f $library ] || [ -n "$(find tests/emulator/standin tests/emulator/sass/
   mv $library.new $library
 fi
 # One library under both names, so that NCCL sees the driver's streams.
-ln -sf libcuda.so $out/libnccl.so.2
+ln -sf libcuda.so.1 $out/libnccl.so.2
 echo "built $library"

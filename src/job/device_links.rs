@@ -5,7 +5,7 @@ use neuroshard_train::collective::{self, Communicator, DeviceTransport};
 use neuroshard_train::parallel::{
     Forecast, MachineSpeeds, MemoryBudget, Mesh, PlacementInput, place,
 };
-use neuroshard_train::train::Plan;
+use neuroshard_train::train::{Plan, all_reduce_or};
 
 use super::{Error, Rank};
 
@@ -17,6 +17,8 @@ pub(super) fn link_devices(
     kernels: &dyn Kernels,
 ) -> Result<(Mesh, Option<String>), Error> {
     let transport = plan.parallel.device_link;
+    let free_bytes = || kernels.memory().map_or(0, |memory| memory.free_bytes);
+    let free_before = free_bytes();
     let mut description = None;
     let mut failure = None;
     let mut connect = |comm: &dyn Communicator| {
@@ -32,6 +34,9 @@ pub(super) fn link_devices(
         description = connection.description;
         failure = connection.nccl_failure;
         mesh = mesh.without_links();
+    }
+    if all_reduce_or(rank.world.as_ref(), mesh.has_links().into())? != 0 {
+        mesh = mesh.with_nccl(free_before.saturating_sub(free_bytes()));
     }
     // NCCL may be missing only in another stage than that of rank 0.
     let first = |a: Option<String>, b| Ok(a.or(b));

@@ -98,16 +98,21 @@ pub fn attachments(dataset: &Dataset) -> Vec<Attachment> {
 
 /// Assigns layers to pipeline stages according to the memory of all ranks. Collective.
 pub fn place_layers(plan: &Plan, mesh: &Mesh, kernels: &dyn Kernels) -> Result<Placement, Error> {
-    place_in_memory(plan, HostState::CheckpointCopy, memory_of_ranks(plan, mesh, kernels)?)
+    let job = JobShape { uses_nccl: mesh.nccl_bytes().is_some(), ..plan.job_shape() };
+    place_job(job, plan.parallel.stages, memory_of_ranks(plan, mesh, kernels)?)
 }
 
-/// The memory that each rank may use. Collective.
+/// The memory that each rank may use, for its tensors and for NCCL. Collective.
 pub fn memory_of_ranks(
     plan: &Plan,
     mesh: &Mesh,
     kernels: &dyn Kernels,
 ) -> Result<Vec<MemoryBudget>, Error> {
-    Ok(parallel::memory_of_ranks(mesh.world().as_ref(), &plan.parallel, kernels.memory().as_ref())?)
+    let mut device = kernels.memory();
+    if let Some(device) = &mut device {
+        device.free_bytes += mesh.nccl_bytes().unwrap_or(0);
+    }
+    Ok(parallel::memory_of_ranks(mesh.world().as_ref(), &plan.parallel, device.as_ref())?)
 }
 
 /// [`place_layers`] for ranks with these budgets, which keep `host_state` besides the model.
@@ -116,8 +121,11 @@ pub fn place_in_memory(
     host_state: HostState,
     memory: Vec<MemoryBudget>,
 ) -> Result<Placement, Error> {
-    let job = JobShape { host_state, ..plan.job_shape() };
-    let input = PlacementInput::new(job, plan.parallel.stages, memory);
+    place_job(JobShape { host_state, ..plan.job_shape() }, plan.parallel.stages, memory)
+}
+
+fn place_job(job: JobShape, stages: usize, memory: Vec<MemoryBudget>) -> Result<Placement, Error> {
+    let input = PlacementInput::new(job, stages, memory);
     let input = input.map_err(|reason| Error::invalid("parallel.stages", reason))?;
     Ok(parallel::place(&input.with_save_mode_that_fits()).map_err(Box::new)?)
 }

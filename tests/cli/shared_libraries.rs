@@ -63,6 +63,56 @@ fn doctor_finds_nccl_by_its_soname_or_in_a_wheel_or_says_why_not() {
 }
 
 #[test]
+fn versions_of_nccl_that_can_crash_at_the_end_are_passed_over() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let wheel = dir.join("venv/lib/python3.12/site-packages/nvidia/nccl/lib");
+    fs::create_dir_all(&wheel).unwrap();
+    build_nccl(&wheel, 22_709);
+    let in_venv = format!("PATH={:?}", dir.join("venv/bin"));
+    for (code, used) in
+        [(22_203, "2.22.3"), (22_602, "2.26.2"), (22_300, "2.27.9"), (22_501, "2.27.9")]
+    {
+        build_nccl(dir, code);
+        assert!(doctor_line(dir, &in_venv, "NCCL ").ends_with(used), "{code}");
+    }
+    let later = format!("PATH= LD_LIBRARY_PATH={dir:?}:{wheel:?}");
+    assert!(doctor_line(dir, &later, "NCCL ").ends_with("2.27.9"));
+    let alone = doctor_line(dir, "PATH=", "NCCL ");
+    assert!(alone.contains("version 2.25.1, which can crash"), "{alone}");
+}
+
+/// Compiles a CUDA 12.8 driver without GPUs, all of whose functions return `code`.
+fn build_driver(dir: &Path, file: &str, code: u32) {
+    let source = format!(
+        "int cuDriverGetVersion(int* version) {{ *version = 12080; return {code}; }}
+         int cuInit(unsigned flags) {{ return {code}; }}
+         int cuDeviceGetCount(int* count) {{ *count = 0; return {code}; }}"
+    );
+    fs::create_dir_all(dir).unwrap();
+    build_library(dir, file, &source, "");
+}
+
+#[test]
+fn the_stub_of_the_cuda_toolkit_does_not_hide_the_driver() {
+    const STUB_LIBRARY: u32 = 34;
+    let temp = tempfile::tempdir().unwrap();
+    let [driver, stubs] = ["driver", "stubs"].map(|name| temp.path().join(name));
+    build_driver(&driver, "libcuda.so.1", 0);
+    // Containers often give the stub the driver's name too.
+    for name in ["libcuda.so", "libcuda.so.1"] {
+        build_driver(&stubs, name, STUB_LIBRARY);
+        let line = doctor_line(&stubs, &format!("LD_LIBRARY_PATH={stubs:?}:{driver:?}"), "driver ");
+        assert!(line.contains("12.8") && !line.contains("missing"), "{name}: {line}");
+        // A machine with a driver of its own uses that one.
+        let report = run_with(&stubs, "", &["doctor"]).ok().stdout;
+        let plain = run_with(temp.path(), "", &["doctor"]).stdout;
+        let has_driver = !plain.contains("no NVIDIA driver");
+        assert_eq!(report.contains("only the CUDA toolkit's stub"), !has_driver, "{report}");
+    }
+}
+
+#[test]
 #[cfg(not(feature = "mpi"))]
 fn an_mpi_with_an_unknown_abi_needs_the_cargo_feature() {
     let _transcript = Transcript::start();

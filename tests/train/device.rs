@@ -83,12 +83,15 @@ fn run_rank(
     let loader = Loader::new(dataset, plan.seed, seq_len, batch).unwrap();
     let mesh = Mesh::new(world, plan.parallel.stages, plan.parallel.shards).unwrap();
     let kernels = kernels(device);
+    let busy = Arc::default();
+    let link =
+        |comm: &dyn Communicator| FakeDeviceGroup::new(comm, kernels.clone(), Arc::clone(&busy));
     let linked = (device == Device::Linked && mesh.dp_group().size() > 1)
-        .then(|| FakeDeviceGroup::new(mesh.dp_group().as_ref(), kernels.clone()));
+        .then(|| link(mesh.dp_group().as_ref()));
     let mesh = mesh.with_devices(linked.clone().map(|linked| linked as Arc<_>));
     let connect = |pair: &dyn Communicator| {
         let is_linked = device == Device::Linked;
-        Ok(is_linked.then(|| FakeDeviceGroup::new(pair, kernels.clone()) as Arc<_>))
+        Ok(is_linked.then(|| link(pair) as Arc<_>))
     };
     let mesh = mesh.with_stage_links(connect).unwrap();
     let layers =
@@ -224,6 +227,24 @@ fn device_collectives_match_the_host() {
             assert_eq!(got, want, "{sets:?}");
             assert_eq!(metrics(&dir), metrics(&host), "{sets:?}");
         }
+    }
+}
+
+/// A stage in the middle has five groups. There are more micro-batches than stages, and fewer.
+#[test]
+fn the_groups_of_pipeline_stages_launch_in_one_order() {
+    let train = |ranks, device, layout: &str| {
+        let temp = tempfile::tempdir().unwrap();
+        let sets = format!("model.layers=4 model.vocab=300 train.steps=2 train.seq_len=2 {layout}");
+        let sets: Vec<_> = sets.split_whitespace().collect();
+        hash(&run(ranks, device, temp.path(), &sets, StartMode::New))
+    };
+    let want = train(1, Device::Host, "");
+    for (stages, replicas, zero) in
+        [(4, 1, 1), (3, 2, 0), (4, 2, 1), (3, 4, 1), (3, 2, 2), (4, 2, 3)]
+    {
+        let layout = format!("parallel.stages={stages} parallel.zero={zero}");
+        assert_eq!(train(stages * replicas, Device::Linked, &layout), want, "{replicas} {layout}");
     }
 }
 

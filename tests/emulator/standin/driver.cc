@@ -63,10 +63,6 @@ const Model& model() {
 }
 
 int driver_version() { return stoi(setting("STANDIN_DRIVER", "13000")); }
-uint64_t total_bytes() {
-  static const char* limit = getenv("STANDIN_MEMORY");
-  return limit ? atoll(limit) : is_dry() ? 1ull << 44 : uint64_t(model().memory_gib) << 30;
-}
 
 // One for each visible GPU. Never destroyed: other threads may still run at exit.
 std::vector<Context>& contexts() {
@@ -283,6 +279,11 @@ CUresult enqueue_copy(void* to, const void* from, size_t bytes, CUstream stream)
 }  // namespace
 
 bool Context::owns(uint64_t address, uint64_t bytes) const { return contains(allocations, address, bytes); }
+
+uint64_t total_bytes() {
+  static const char* limit = getenv("STANDIN_MEMORY");
+  return limit ? atoll(limit) : is_dry() ? 1ull << 44 : uint64_t(model().memory_gib) << 30;
+}
 
 bool is_dry() {
   static const bool is_set = getenv("STANDIN_DRY");

@@ -3,14 +3,21 @@
 // The unique id names a directory, and a message is a file in it. A send completes only when its
 // receiver has taken the file, so a schedule that relies on buffering hangs, as it may with NCCL.
 // A group reaches its stream only when a poll reports that the call is complete.
+//
+// A GPU takes the groups of one communicator at a time. As each ends only if its peers have launched
+// theirs, a run ends only if all ranks launch in one global order.
+//
+// A peer takes the GPU memory that it takes on NVLink: 12 MiB for each of up to 32 channels.
 #include <unistd.h>
 
+#include <algorithm>
 #include <climits>
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
 #include <filesystem>
 #include <fstream>
+#include <set>
 #include <utility>
 
 #include "standin.h"
@@ -41,6 +48,8 @@ struct Communicator {
   fs::path directory;
   int rank, size;
   Context* context;
+  uint64_t peer_bytes;
+  std::set<int> peers;
   // The messages so far, by peer.
   std::map<int, uint64_t> sent, received;
   // Polls until the last call is complete. No other call may come before that.
@@ -114,15 +123,19 @@ Result add(bool is_send, const void* memory, size_t bytes, int type, int peer, H
     return refuse(INVALID_USAGE, "a transfer needs a group with one communicator and one stream");
   if (it->pending_polls) return refuse(INVALID_USAGE, "the previous call is still in progress");
   if (it->is_finalized || it->error) return refuse(INVALID_USAGE, "the communicator is finalized or has failed");
-  // NCCL's user guide, "Thread Safety".
+  // NCCL's user guide, "Thread Safety" and "Using multiple NCCL communicators concurrently".
   for (const auto& [_, other] : communicators.live)
-    if (other != it && other->context == current && other->is_issuing)
-      crash("NCCL: two threads issue operations on one GPU at the same time");
+    if (other != it && other->context == current && (other->is_issuing || other->queued_groups))
+      crash("NCCL: the operations of two communicators on one GPU are not serialized");
   if (type != UINT8 || peer < 0 || peer >= it->size) return refuse(INVALID_ARGUMENT, "an invalid type or peer");
   if (it->context != current || !current->owns((uint64_t)memory, bytes))
     return refuse(INVALID_ARGUMENT, "a buffer that is not allocated on the communicator's GPU");
   // NCCL would connect, and allocate, now.
   if (getenv("STANDIN_NCCL_FAILS")) return SYSTEM_ERROR;
+  if (peer != it->rank && it->peers.insert(peer).second) {
+    current->used_bytes += it->peer_bytes;
+    if (current->used_bytes > total_bytes()) return SYSTEM_ERROR;
+  }
   if (it->has_transferred && !(is_send ? it->sent : it->received).count(peer))
     fputs("stand-in: NCCL connects a peer after the communicator's first group\n", stderr);
   const fs::path file = is_send ? it->message_file(it->rank, peer, it->sent[peer]++)
@@ -146,6 +159,7 @@ bool has_all_ranks(Communicator& it) {
 // Queued transfers keep the object alive.
 Result destroy(Handle handle) {
   const auto it = communicators.remove(handle);
+  it->context->used_bytes -= it->peers.size() * it->peer_bytes;
   std::error_code not_the_last;
   fs::remove(it->rank_file(it->rank), not_the_last);
   return fs::remove(it->directory, not_the_last), SUCCESS;
@@ -172,7 +186,8 @@ int ncclCommInitRankConfig(Handle* handle, int size, UniqueId id, int rank, cons
   if (config->size != sizeof(Config) || config->magic != 0xcafebeef || config->blocking)
     return refuse(INVALID_ARGUMENT, "not the config of a non-blocking communicator");
   if (config->traffic_class != INT_MIN) return refuse(INVALID_ARGUMENT, "the config's padding sets trafficClass");
-  *handle = communicators.add({id.directory, rank, size, current});
+  const uint64_t channels = config->max_ctas == INT_MIN ? 32 : std::min(config->max_ctas, 32);
+  *handle = communicators.add({id.directory, rank, size, current, channels * (12 << 20)});
   const std::string gpu = std::to_string(current->gpu);
   return publish(communicators.at(*handle)->rank_file(rank), gpu.data(), gpu.size()), IN_PROGRESS;
 }

@@ -1,4 +1,4 @@
-// A stand-in for libcuda.so and libnccl.so.2, in front of the emulator. The unchanged program loads
+// A stand-in for libcuda.so.1 and libnccl.so.2, in front of the emulator. The unchanged program loads
 // it through LD_LIBRARY_PATH. It exports only what a CUDA 12.0 driver has.
 //
 // It checks each call against the limits of a GPU model and the metadata of the loaded cubins. A
@@ -126,5 +126,8 @@ extern int queued_nccl_groups;
 
 // Whether this is a dry run.
 bool is_dry();
+
+// The memory of each GPU.
+uint64_t total_bytes();
 
 }  // namespace standin

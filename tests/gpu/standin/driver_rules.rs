@@ -1,7 +1,7 @@
 //! The rules of the driver and of NCCL for lifetimes, threads and stream capture. The stand-in
 //! checks them, so a case only has to provoke the situation.
 
-use std::sync::{Arc, Barrier};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{env, thread};
 
@@ -44,6 +44,23 @@ fn ranks_train_through_the_host_and_close_their_gpus_under_random_delays() {
     }
 }
 
+/// A stage in the middle has five communicators, each with a thread of its own.
+#[test]
+fn pipeline_stages_launch_in_one_order_under_random_delays() {
+    let Some(host) = Host::new("a100", 8) else { return };
+    for (seed, (stages, replicas, zero)) in
+        [(4, 1, 1), (3, 2, 0), (4, 2, 1), (3, 2, 2), (3, 2, 3)].into_iter().enumerate()
+    {
+        let layout = format!(
+            "--ranks {} --set parallel.stages={stages} --set parallel.zero={zero}",
+            stages * replicas
+        );
+        let sets = "--set model.layers=4 --set train.steps=2 --set train.micro_batch_sequences=1";
+        let train = format!("STANDIN_DRY=1 STANDIN_SEED={seed}1 {TRAIN} --out run{seed} {sets}");
+        host.run(&format!("{train} {layout}")).expect(0, &["from device to device"]);
+    }
+}
+
 #[test]
 fn nothing_is_used_after_its_end() {
     let Some(host) = Host::new("a100", 2) else { return };
@@ -54,7 +71,7 @@ fn nothing_is_used_after_its_end() {
 #[test]
 fn threads_share_a_gpu_under_random_delays() {
     let Some(host) = Host::new("a100", 2) else { return };
-    host.run(&child("threads::")).expect(0, &["2 passed"]);
+    host.run(&child("threads::")).expect(0, &["1 passed"]);
 }
 
 /// The negative control of all tests on the stand-in, which would fail on such a violation.
@@ -68,6 +85,7 @@ fn the_standin_notices_violations() {
     let rule = |call| format!("{call}_v2 requires queued_nccl_groups == 0");
     run("allocate").expect(0, &["1 passed", &rule("cuMemAlloc"), &rule("cuMemFree")]);
     run("free").expect(0, &["freed while queued work uses it"]).without("passed");
+    run("launch").expect(0, &["are not serialized"]).without("passed");
     run("close").expect(0, &["outlasts its context"]).without("passed");
 }
 
@@ -179,30 +197,6 @@ mod threads {
         });
         gpu.free(buffer);
     }
-
-    /// As the links of a pipeline stage do.
-    #[test]
-    #[ignore = "child-process: a test above starts it"]
-    fn each_transfers_on_its_own_communicator() {
-        let gpu = open_gpu();
-        let barrier = Barrier::new(2);
-        let transfer = || {
-            let link = nccl::connect(single_rank().as_ref(), &gpu, 0).unwrap();
-            let stream = gpu.new_stream().unwrap();
-            let buffer = stream.alloc(8).unwrap();
-            for _ in 0..30 {
-                barrier.wait();
-                let _transfer = begin_transfer();
-                link.exchange(stream.as_ref(), &to_itself(buffer)).unwrap();
-                stream.synchronize().unwrap();
-            }
-            stream.free(buffer);
-        };
-        thread::scope(|scope| {
-            scope.spawn(transfer);
-            transfer();
-        });
-    }
 }
 
 mod violations {
@@ -221,6 +215,17 @@ mod violations {
         stream.synchronize().unwrap();
         gpu.free(gpu.alloc(8).unwrap());
         gpu.free(buffer);
+    }
+
+    #[test]
+    #[ignore = "child-process: a test above starts it"]
+    fn launch_during_the_transfer_of_another_communicator() {
+        let gpu = open_gpu();
+        let links = [(); 2].map(|()| nccl::connect(single_rank().as_ref(), &gpu, 0).unwrap());
+        let buffer = gpu.alloc(8).unwrap();
+        for link in &links {
+            link.exchange(gpu.as_ref(), &to_itself(buffer)).unwrap();
+        }
     }
 
     #[test]

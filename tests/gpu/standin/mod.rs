@@ -35,7 +35,7 @@ struct Output {
 impl Host {
     /// `None` if there is no stand-in, or the program has no kernels.
     fn new(model: &'static str, gpus: usize) -> Option<Self> {
-        if !library_dir().join("libcuda.so").exists() || embedded::FATBINS.is_empty() {
+        if !library_dir().join("libcuda.so.1").exists() || embedded::FATBINS.is_empty() {
             assert!(env::var_os("NEUROSHARD_EMULATOR").is_none(), "the stand-in cannot run");
             println!(
                 "SKIPPED no-emulator: scripts/cuda/build-standin.sh has not run, or no kernels"
@@ -77,10 +77,10 @@ impl Host {
             .state_hash()
     }
 
-    /// The state hash of `run.toml` in `bf16` on one GPU, with more `arguments`.
+    /// The state hash of `run.toml` on one GPU, with more `arguments`.
     fn single_gpu_hash(&self, arguments: &str) -> String {
         let ran = self.run(&format!("rm -rf single; {TRAIN} --out single {arguments}"));
-        ran.expect(0, &["profile bf16"]).state_hash()
+        ran.expect(0, &["cuda:0 stand-in"]).state_hash()
     }
 
     /// The kernels that the last script has `loaded` or `launched`.
@@ -131,6 +131,7 @@ fn is_full_run() -> bool {
 }
 
 const TRAIN: &str = "neuroshard train --config run.toml";
+const BF16: &str = "--set numerics.profile=bf16";
 /// The smallest model for the warpgroup kernels and for eight ranks. From step 2 on, graphs run.
 const CONFIG: &str = "
 model = { width = 24, layers = 1, heads = 1, kv_heads = 1, head_dim = 64, ffn = 24, vocab = 264 }

@@ -96,10 +96,10 @@ impl StepTrace {
         }
     }
 
-    /// The forecast without the reserve, because the recorder has no pages.
+    /// The forecast without the reserve and NCCL, because the recorder has neither.
     fn tensor_bytes(&self, stage: usize) -> u64 {
         let memory = &self.placement.memory[stage];
-        memory.on_device() - memory.gpu_reserve
+        memory.on_device() - memory.gpu_reserve - memory.gpu_nccl
     }
 }
 

@@ -1,8 +1,11 @@
 //! Collectives between fake devices. Their group in host memory is hidden, so trainers use only
 //! device memory.
+//!
+//! A call ends only when all its ranks have made it, and a device takes one call at a time. So a
+//! run ends only if its calls have one global order, as NCCL demands.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, MemMut, Shape, View, ViewMut};
@@ -15,15 +18,21 @@ use neuroshard_train::collective::{
 pub struct FakeDeviceGroup {
     kernels: Arc<dyn Kernels>,
     comm: Arc<dyn Communicator>,
+    /// Locked during a call. All groups of a device share it.
+    busy: Arc<Mutex<()>>,
     /// Number of calls so far.
     pub calls: AtomicUsize,
 }
 
 impl FakeDeviceGroup {
     /// The devices of the ranks of `comm`. Collective.
-    pub fn new(comm: &dyn Communicator, kernels: Arc<dyn Kernels>) -> Arc<Self> {
+    pub fn new(
+        comm: &dyn Communicator,
+        kernels: Arc<dyn Kernels>,
+        busy: Arc<Mutex<()>>,
+    ) -> Arc<Self> {
         let comm = comm.split(0).unwrap();
-        Arc::new(Self { kernels, comm, calls: AtomicUsize::new(0) })
+        Arc::new(Self { kernels, comm, busy, calls: AtomicUsize::new(0) })
     }
 
     /// Copies the bytes of each tensor to host memory, runs `work` on them, and copies them back.
@@ -32,6 +41,8 @@ impl FakeDeviceGroup {
         tensors: Vec<PartitionedTensor<'_>>,
         mut work: impl FnMut(&mut [u8], DType, &PartitionedTensor<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
+        let _busy = self.busy.try_lock().expect("two groups use one device at the same time");
+        self.comm.barrier()?;
         self.calls.fetch_add(1, Ordering::Relaxed);
         for mut share in tensors {
             let dtype = share.data.dtype();
@@ -67,6 +78,10 @@ impl DeviceCommunicator for FakeDeviceGroup {
 
     fn record_event(&self) -> Result<DeviceEvent, Error> {
         Ok(DeviceEvent::default())
+    }
+
+    fn barrier(&self, _: &DeviceEvent) -> Result<(), Error> {
+        self.comm.barrier()
     }
 
     fn reduce_scatter(

@@ -1,5 +1,15 @@
 //! Function tables of shared libraries that are loaded at run time (`dlopen`).
 
+use std::env;
+use std::path::PathBuf;
+
+/// The files called `name` in the directories of `LD_LIBRARY_PATH`. The dynamic loader stops at the
+/// first, even if that one is of no use.
+pub fn search_path_files(name: &str) -> Vec<PathBuf> {
+    let path = env::var_os("LD_LIBRARY_PATH").unwrap_or_default();
+    env::split_paths(&path).map(|dir| dir.join(name)).filter(|file| file.exists()).collect()
+}
+
 /// A library does not export this symbol.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 #[error("it lacks `{0}`")]

@@ -9,7 +9,7 @@ use super::config::Zero;
 use super::matrices::muon_bytes;
 use super::tree::tree_values;
 use super::zero::BLOCK_ELEMENTS;
-use crate::collective::RECEIVE_BUFFER_BYTES;
+use crate::collective::{RECEIVE_BUFFER_BYTES, nccl};
 use crate::model::{ActivationMode, ActivationSizes, BlockParams, Dims, KvCache, WeightSizes};
 use crate::optim::InnerOptimizer;
 
@@ -44,6 +44,8 @@ pub struct JobShape {
     /// The extra micro-batches in flight per later stage, which hide the latency of the links:
     /// twice the time of a hop, divided by that of a micro-batch. 0 within a cluster.
     pub pipeline_slack: f64,
+    /// Whether ranks with GPUs exchange tensors over NCCL.
+    pub uses_nccl: bool,
 }
 
 /// The state that a rank keeps in host memory on any device.
@@ -113,6 +115,8 @@ pub struct RankMemory {
     pub communication: u64,
     /// What a GPU's receive buffer adds to that. It is part of [`Self::on_device`] only.
     pub gpu_communication: u64,
+    /// NCCL's buffers and kernels. It is part of [`Self::on_device`] only.
+    pub gpu_nccl: u64,
     /// Copies of the weights and moments that the rank writes to checkpoints; on the host.
     pub checkpoint: u64,
     /// A federation member's slice of the outer state; on the host.
@@ -135,6 +139,12 @@ impl RankPosition {
 
     pub(super) fn is_last(&self) -> bool {
         self.stage + 1 == self.stages
+    }
+
+    /// For the data-parallel communicator, and for the two of each link to another stage.
+    pub(super) fn nccl_bytes(&self) -> u64 {
+        let [before, after] = [!self.is_first(), !self.is_last()].map(usize::from);
+        nccl::memory_bytes(&[self.dp_size.saturating_sub(1), before, before, after, after])
     }
 }
 
@@ -286,7 +296,8 @@ impl RankMemory {
             let logits = if position.is_last() { one.logits } else { 0 };
             memory.evaluation = bounded(alone.activation_bytes(position, one) + logits);
         }
-        memory.with_gpu_reserve(job, position, acts)
+        let gpu_nccl = if job.uses_nccl { position.nccl_bytes() } else { 0 };
+        Self { gpu_nccl, ..memory.with_gpu_reserve(job, position, acts) }
     }
 
     /// Predicts what one process needs to generate text. `positions` is the largest number of
@@ -413,8 +424,13 @@ impl RankMemory {
     /// The rest of [`Self::total`], and what only a GPU needs.
     pub fn on_device(&self) -> u64 {
         let shared = Self { checkpoint: 0, outer_state: 0, ..*self }.total();
-        let gpu_only =
-            [self.gpu_rounding, self.gpu_logits, self.gpu_communication, self.gpu_reserve];
+        let gpu_only = [
+            self.gpu_rounding,
+            self.gpu_logits,
+            self.gpu_communication,
+            self.gpu_nccl,
+            self.gpu_reserve,
+        ];
         gpu_only.into_iter().fold(shared, u64::saturating_add)
     }
 

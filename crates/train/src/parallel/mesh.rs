@@ -8,6 +8,8 @@ use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_kernels::ops::{Kernels, OpError};
 use neuroshard_kernels::tensor::DType;
 
+use super::launch_order::LaunchOrder;
+use super::memory::RankPosition;
 use crate::collective::{
     Communicator, DeviceCommunicator, Error, Partition, PartitionedTensor, merge_outcomes,
 };
@@ -25,10 +27,12 @@ pub struct Mesh {
     devices: Option<DeviceGroup>,
     /// With the previous stage and with the next.
     stage_links: [Option<StageLink>; 2],
+    launch_order: LaunchOrder,
+    nccl_bytes: Option<u64>,
 }
 
 /// Direct links between the devices of two neighboring stages, of which the earlier is rank 0.
-/// Each direction has its own, so that neither waits for the other.
+/// Each direction has its own, so that neither waits for the other's data.
 #[derive(Clone, Debug)]
 pub(crate) struct StageLink {
     pub pair: Arc<dyn Communicator>,
@@ -45,20 +49,23 @@ impl Mesh {
             .map_err(|e| Error::Group { what: e.to_string() })?;
         let dp_group =
             if stages == 1 { world.clone() } else { world.split(world.rank() / dp_size)? };
-        Ok(Self { world, dp_group, stages, shards, devices: None, stage_links: [None, None] })
+        Ok(Self::unlinked(world, dp_group, stages, shards))
     }
 
     /// A mesh with one rank, which computes `shards` shards.
     pub fn single(shards: usize) -> Self {
         let world = crate::collective::single_rank();
-        Self {
-            dp_group: world.clone(),
-            world,
-            stages: 1,
-            shards,
-            devices: None,
-            stage_links: [None, None],
-        }
+        Self::unlinked(world.clone(), world, 1, shards)
+    }
+
+    fn unlinked(
+        world: Arc<dyn Communicator>,
+        dp_group: Arc<dyn Communicator>,
+        stages: usize,
+        shards: usize,
+    ) -> Self {
+        let (devices, stage_links, launch_order, nccl_bytes) = Default::default();
+        Self { world, dp_group, stages, shards, devices, stage_links, launch_order, nccl_bytes }
     }
 
     /// All ranks.
@@ -74,7 +81,12 @@ impl Mesh {
     /// The same mesh, where the ranks of [`Self::dp_group`] use `devices`, if given, to exchange
     /// tensors in device memory.
     pub fn with_devices(self, devices: Option<DeviceGroup>) -> Self {
-        Self { devices, ..self }
+        // Without stages, a device has no other group.
+        let ordered = |group| match self.stages {
+            1 => group,
+            _ => self.launch_order.apply_to(group),
+        };
+        Self { devices: devices.map(ordered), ..self }
     }
 
     /// Collectives of [`Self::dp_group`] in device memory. `None` if tensors go through host
@@ -101,6 +113,8 @@ impl Mesh {
             match (connect(pair.as_ref()), connect(pair.as_ref())) {
                 (Ok(Some(activations)), Ok(Some(gradients))) => {
                     let side = 1 - pair.rank();
+                    let activations = self.launch_order.apply_to(activations);
+                    let gradients = self.launch_order.apply_to(gradients);
                     self.stage_links[side] = Some(StageLink { pair, activations, gradients });
                 }
                 (Err(error), _) | (_, Err(error)) => outcome = Err(error),
@@ -113,6 +127,29 @@ impl Mesh {
     /// The same mesh, where all tensors go through host memory.
     pub fn without_links(self) -> Self {
         Self { devices: None, stage_links: [None, None], ..self }
+    }
+
+    /// Whether this rank's device is linked to any other.
+    pub fn has_links(&self) -> bool {
+        self.devices.is_some() || self.stage_links.iter().any(Option::is_some)
+    }
+
+    /// The same mesh, in which some rank uses NCCL, and linking has taken `taken_bytes` of this
+    /// rank's device.
+    pub fn with_nccl(self, taken_bytes: u64) -> Self {
+        let position = RankPosition {
+            stages: self.stages,
+            stage: self.stage(),
+            layers: 0,
+            dp_size: self.dp_group.size(),
+        };
+        Self { nccl_bytes: Some(taken_bytes.min(position.nccl_bytes())), ..self }
+    }
+
+    /// How much of this rank's [`super::RankMemory::gpu_nccl`] is in use already, and so is missing
+    /// from its free memory. `None` if no rank uses NCCL.
+    pub fn nccl_bytes(&self) -> Option<u64> {
+        self.nccl_bytes
     }
 
     /// Sends a first message to every peer. If that fails on any link, all ranks get the cause, and

@@ -16,6 +16,7 @@ mod budget;
 mod config;
 mod forecast;
 mod frozen;
+mod launch_order;
 mod matrices;
 mod memory;
 mod mesh;

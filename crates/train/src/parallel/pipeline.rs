@@ -140,7 +140,7 @@ impl Pipeline {
 
     fn input(&self, job: &JobShape, pipeline_slack: f64) -> PlacementInput {
         PlacementInput {
-            job: JobShape { pipeline_slack, ..job.clone() },
+            job: JobShape { pipeline_slack, uses_nccl: false, ..job.clone() },
             stages: self.machines.len(),
             budgets: self.machines.iter().map(|machine| machine.budget).collect(),
             speeds: self.machines.iter().map(|machine| machine.flops_per_s).collect(),

@@ -6,9 +6,8 @@ use std::iter::successors;
 
 use neuroshard_kernels::ops::Precision;
 
-use super::budget::MemoryBudget;
 use super::config::{Zero, default_shards, largest_divisor};
-use super::forecast::{Forecast, MachineSpeeds};
+use super::forecast::{Forecast, MachineSpeeds, gpu_slowdown};
 use super::memory::JobShape;
 use super::mesh::can_divide_shards;
 use super::placement::{Placement, PlacementInput};
@@ -38,15 +37,11 @@ pub struct LayoutSearch<'a> {
 }
 
 impl LayoutSearch<'_> {
-    /// The layout for a run: the best that leaves memory for connecting the ranks, or else the best
-    /// that fits. If none fits, it is about the smallest, so that an error can show what the run
-    /// needs. `None` if no layout matches the ranks.
+    /// The layout for a run: the best that fits. If none fits, it is about the smallest, so that an
+    /// error can show what the run needs. `None` if no layout matches the ranks.
     pub fn choose(&self) -> Option<PlacementInput> {
-        let larger = successors(Some(1.0), |scale| (*scale < 1e9).then_some(scale * 1.25));
-        let least = MemoryBudget::smallest(&self.usual.budgets).bytes as f64;
-        let spare = (CONNECTING_BYTES / least).min(MAX_CONNECTING_SHARE);
-        let connected = (self.usual.budgets.len() > 1).then_some(1.0 - spare);
-        let best = connected.into_iter().chain(larger).find_map(|scale| {
+        let mut scales = successors(Some(1.0), |scale| (*scale < 1e9).then_some(scale * 1.25));
+        let best = scales.find_map(|scale| {
             let mut usual = self.usual.clone();
             for budget in &mut usual.budgets {
                 budget.bytes = (budget.bytes as f64 * scale) as u64;
@@ -61,6 +56,20 @@ impl LayoutSearch<'_> {
     /// The best layout that fits.
     pub fn best(&self) -> Option<Layout> {
         self.best_of(self.fitting_layouts())
+    }
+
+    /// The best layout that fits if the GPUs compute in `precision` instead.
+    pub fn best_in(&self, precision: Precision) -> Option<Layout> {
+        let mut usual = self.usual.clone();
+        let slowdown = |precision| gpu_slowdown(precision, self.usual.job.dims.width);
+        let mut machine = *self.machine;
+        machine.flops_per_s *= slowdown(usual.job.precision) / slowdown(precision);
+        usual.job.precision = precision;
+        let input = LayoutSearch { usual: &usual, machine: &machine, ..*self }.choose()?;
+        let input = input.with_save_mode_that_fits();
+        let placement = input.fitting()?;
+        let forecast = Forecast::new(&input, &placement, &machine);
+        Some(Layout { input, placement, forecast })
     }
 
     /// For each combination of stages, shards, ZeRO stage and recomputation that can fit, the
@@ -218,9 +227,6 @@ const SHARDS: &str = "parallel.shards";
 const ACCUMULATION: &str = "train.accumulation_steps";
 const MICRO_BATCH: &str = "train.micro_batch_sequences";
 
-/// A layout is chosen before the ranks connect, for which NCCL takes some of the free memory.
-const CONNECTING_BYTES: f64 = 2e9;
-const MAX_CONNECTING_SHARE: f64 = 0.05;
 /// The share of a step that a change must save, besides [`CHANGE_S`].
 const CHANGE_SHARE: f64 = 0.015;
 /// Shorter times are dominated by what the forecast leaves out, such as launching kernels.

@@ -37,6 +37,7 @@ impl Placement {
                 "more communication",
                 row(&|budget, need| budget.host_bytes.and(nonzero(need.gpu_communication))),
             ),
+            ("NCCL", row(&|budget, need| budget.host_bytes.and(nonzero(need.gpu_nccl)))),
             ("reserve", row(&|budget, need| budget.host_bytes.map(|_| need.gpu_reserve))),
             (total, row(&|budget, need| Some(budget.used(need)))),
             ("available", row(&|budget, _| Some(budget.bytes))),

@@ -41,6 +41,7 @@ pub fn job(dims: Dims) -> JobShape {
         is_private: false,
         host_state: HostState::CheckpointCopy,
         pipeline_slack: 0.0,
+        uses_nccl: true,
     }
 }
 
@@ -522,6 +523,7 @@ fn huge_dimensions_do_not_overflow() {
     };
     let huge = JobShape {
         pipeline_slack: 0.0,
+        uses_nccl: true,
         dims: model.dims().unwrap(),
         batch_sequences: 1 << 20,
         accumulation_steps: 1,

@@ -7,7 +7,7 @@
 use std::any::Any;
 use std::fmt;
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A device address. Null for an empty tensor.
@@ -236,8 +236,6 @@ pub struct Stream {
     pub bus_id: String,
     /// The GPU's UUID, which also tells the MIG instances of a card apart.
     pub uuid: u128,
-    /// Shared by all streams of the device, on which NCCL lets one thread at a time issue work.
-    pub nccl_lock: Arc<Mutex<()>>,
 }
 
 /// Why a device is not available, or failed.
@@ -249,6 +247,13 @@ pub enum CudaError {
          device.kind = \"cpu\""
     )]
     NoDriver,
+    /// The only library with the driver's name is the CUDA toolkit's stub.
+    #[error(
+        "there is no NVIDIA driver, only the CUDA toolkit's stub, which is for linking; install a \
+         driver, put the directory of its libcuda.so.1 in LD_LIBRARY_PATH, or use \
+         device.kind = \"cpu\""
+    )]
+    StubDriver,
     /// The driver is older than the kernels need.
     #[error(
         "the NVIDIA driver supports CUDA {}.{}, but this program's kernels need {}.{}; update the \

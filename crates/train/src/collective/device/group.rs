@@ -2,9 +2,10 @@
 //! timeout.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use neuroshard_kernels::backend::cuda::device::Event;
 use neuroshard_kernels::backend::cuda::{CommStream, Cuda, PreparedSums, driver};
 use neuroshard_kernels::tensor::DType;
 
@@ -68,6 +69,13 @@ struct State {
 }
 
 impl Group {
+    /// Locks the group, unless it is broken.
+    fn state(&self) -> Result<MutexGuard<'_, State>, Error> {
+        // A panic while the lock is held is a bug here. The sequence number is still right.
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.broken.clone().map_or(Ok(state), Err)
+    }
+
     fn make(
         &self,
         operation: Operation,
@@ -75,11 +83,7 @@ impl Group {
         tensors: Vec<PartitionedTensor<'_>>,
         plan: impl FnOnce(&mut CommStream, &[DeviceTensor]) -> Result<Vec<TransferStep>, Error>,
     ) -> Result<(), Error> {
-        // A panic while the lock is held is a bug here. The sequence number is still right.
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(error) = &state.broken {
-            return Err(error.clone());
-        }
+        let mut state = self.state()?;
         // An error here reaches no other rank, so the group can still be used.
         let placed =
             tensors.into_iter().map(|share| self.place(operation, &state.comm_stream, share));
@@ -195,18 +199,23 @@ impl Group {
             }
             comm_stream.add(sums).map_err(|error| failed(&error))?;
         }
-        self.wait(comm_stream, steps)
+        let end = comm_stream.device().record_event().map_err(|error| failed(&error))?;
+        self.wait(comm_stream, &end, || self.partners(steps))
     }
 
-    /// Waits until the device has finished the work of this call.
-    fn wait(&self, comm_stream: &CommStream, steps: &[TransferStep]) -> Result<(), Error> {
+    /// Waits until the device has passed `end`, which depends on the `awaited` ranks.
+    fn wait(
+        &self,
+        comm_stream: &CommStream,
+        end: &Event,
+        awaited: impl Fn() -> Vec<usize>,
+    ) -> Result<(), Error> {
         let device = comm_stream.device();
-        let end = device.record_event().map_err(|error| failed(&error))?;
         let started = Instant::now();
         let mut wait = RankWait::new(self.control.timeout());
         let mut pause = SHORTEST_PAUSE;
         loop {
-            let passed = device.query_event(&end).map_err(|error| failed(&error))?;
+            let passed = device.query_event(end).map_err(|error| failed(&error))?;
             self.link.check()?;
             if passed {
                 return Ok(());
@@ -217,7 +226,7 @@ impl Group {
             {
                 return Err(Error::Lost { rank: self.names[rank] });
             }
-            wait.next_sleep(|| self.partners(steps))?;
+            wait.next_sleep(&awaited)?;
             std::thread::sleep(pause);
             pause = (pause * 2).min(LONGEST_PAUSE);
         }
@@ -247,6 +256,12 @@ impl DeviceCommunicator for Group {
 
     fn record_event(&self) -> Result<DeviceEvent, Error> {
         Ok(DeviceEvent(self.cuda.device().record_event().map_err(|error| failed(&error))?))
+    }
+
+    fn barrier(&self, after: &DeviceEvent) -> Result<(), Error> {
+        let state = self.state()?;
+        self.wait(&state.comm_stream, &after.0, || vec![self.names[self.rank()]])?;
+        self.control.barrier()
     }
 
     fn reduce_scatter(

@@ -40,6 +40,8 @@ pub trait DeviceCommunicator: Debug + Send + Sync {
     fn describe(&self) -> String;
     /// Records an event after all compute work enqueued so far, for the communication thread.
     fn record_event(&self) -> Result<DeviceEvent, Error>;
+    /// Returns once the device of every rank has passed its event `after`. It launches nothing.
+    fn barrier(&self, after: &DeviceEvent) -> Result<(), Error>;
     /// In place, after the event `after`: of each f32 tensor, `tensor.parts.range_of(rank)` becomes
     /// its sum over all ranks, in tree order. The other elements are undefined afterwards.
     fn reduce_scatter(
@@ -92,7 +94,8 @@ pub trait DeviceLink: Debug + Send + Sync {
     /// Its name, for logs.
     fn describe(&self) -> String;
     /// Adds `exchanges` to `stream`. All their transfers run at the same time. The i-th send of one
-    /// rank is the i-th receive of its peer, with the same length. No range is empty.
+    /// rank is the i-th receive of its peer, with the same length. No range is empty. No other link
+    /// of the device may have unfinished transfers.
     fn exchange(&self, stream: &dyn CudaDevice, exchanges: &[SendRecv]) -> Result<(), Error>;
     /// Returns a failure that happened since the last call and was not yet reported.
     fn check(&self) -> Result<(), Error>;

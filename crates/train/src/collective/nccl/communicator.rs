@@ -49,7 +49,7 @@ impl NcclCommunicator {
         id: ncclUniqueId,
         rank: usize,
         size: usize,
-        max_ctas: Option<u16>,
+        max_ctas: u16,
         timeout: Duration,
     ) -> Result<Self, Error> {
         const CALL: &str = "ncclCommInitRankConfig";
@@ -83,8 +83,6 @@ impl NcclCommunicator {
         let Some(stream) = device.stream() else {
             return Err(Error::NoGpu { device: device.describe() });
         };
-        // Held until the group is on its stream. That waits for no peer once all are connected.
-        let _issuing = stream.nccl_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = &self.nccl.calls;
         let stream = pointer(stream.handle);
         let handle = self.lock();
@@ -209,11 +207,11 @@ impl fmt::Debug for NcclCommunicator {
     }
 }
 
-/// The config of a non-blocking communicator, limited to `max_ctas` thread blocks if given.
+/// The config of a non-blocking communicator, limited to `max_ctas` thread blocks.
 ///
 /// NCCL reads `size` bytes and keeps its defaults for the rest. The size is that of version 2.18,
 /// because a later NCCL would take the padding at the end of the whole struct for a field.
-fn non_blocking_config(max_ctas: Option<u16>) -> ncclConfig_t {
+fn non_blocking_config(max_ctas: u16) -> ncclConfig_t {
     /// `NCCL_CONFIG_UNDEF_INT`.
     const UNDEFINED: c_int = c_int::MIN;
     // SAFETY: all fields are integers or raw pointers, for which zero is valid.
@@ -225,7 +223,7 @@ fn non_blocking_config(max_ctas: Option<u16>) -> ncclConfig_t {
         blocking: 0,
         cgaClusterSize: UNDEFINED,
         minCTAs: UNDEFINED,
-        maxCTAs: max_ctas.map_or(UNDEFINED, c_int::from),
+        maxCTAs: max_ctas.into(),
         splitShare: UNDEFINED,
         trafficClass: UNDEFINED,
         ..zeroed

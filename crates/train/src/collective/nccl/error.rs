@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 
-use super::library::{OLDEST, Version};
+use super::library::{CRASHING, Version};
 use crate::collective;
 use crate::collective::error::list;
 
@@ -15,7 +15,7 @@ pub enum Error {
         /// The dynamic loader's message.
         cause: String,
     },
-    /// The library is too old, or not NCCL.
+    /// The library has an unsuitable version, or is not NCCL.
     #[error("{} cannot be used, because {cause}; {}", .file.display(), how_to_install())]
     Unusable { file: PathBuf, cause: String },
     /// The ranks have different NCCL versions.
@@ -90,7 +90,8 @@ impl Error {
 fn how_to_install() -> String {
     format!(
         "run `pip install nvidia-nccl-cu12` in the active Python environment, or put the directory \
-         of NCCL {OLDEST} or newer first in LD_LIBRARY_PATH"
+         of NCCL {} or newer in LD_LIBRARY_PATH",
+        CRASHING.end
     )
 }
 

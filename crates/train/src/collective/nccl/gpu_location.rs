@@ -6,6 +6,7 @@
 
 use super::error::Error;
 use super::library::Version;
+use super::memory::max_ctas_for;
 use crate::collective::Communicator;
 
 /// What a rank sends to the others.
@@ -57,13 +58,15 @@ pub(super) fn gather(
     all.chunks_exact(LOCATION_BYTES).map(GpuLocation::parse).collect()
 }
 
-/// The limit on NCCL's thread blocks, if ranks share a GPU; an error if the layout is unsupported.
-/// All ranks with the same environment reach the same result.
+/// The limit on NCCL's thread blocks; an error if the layout is unsupported. All ranks with the
+/// same environment reach the same result. NCCL gives `NCCL_MAX_CTAS` precedence over it.
 pub(super) fn max_ctas(
     locations: &[GpuLocation],
     environment: &dyn Fn(&str) -> Option<String>,
-) -> Result<Option<u16>, Error> {
-    let Some(first) = locations.first() else { return Ok(None) };
+) -> Result<u16, Error> {
+    let hosts = locations.iter().map(|it| locations.iter().filter(|other| other.host == it.host));
+    let usual = max_ctas_for(hosts.map(Iterator::count).max().unwrap_or(1));
+    let Some(first) = locations.first() else { return Ok(usual) };
     if let Some(other) = locations.iter().find(|location| location.version != first.version) {
         let rank = other.name;
         let theirs = other.version;
@@ -77,9 +80,9 @@ pub(super) fn max_ctas(
         .iter()
         .map(|location| (location, together(location)))
         .max_by_key(|(_, r)| r.len());
-    let Some((GpuLocation { bus_id, version, .. }, ranks)) = most else { return Ok(None) };
+    let Some((GpuLocation { bus_id, version, .. }, ranks)) = most else { return Ok(usual) };
     if ranks.len() == 1 {
-        return Ok(None);
+        return Ok(usual);
     }
     let bus_id = bus_id.clone();
     if *version < SHARES_GPUS {
@@ -93,8 +96,7 @@ pub(super) fn max_ctas(
     if setting("NCCL_NVLS_ENABLE") == "1" {
         return Err(Error::SharedGpuSetting { ranks, bus_id, setting: "NCCL_NVLS_ENABLE=0" });
     }
-    // NCCL also gives the variable precedence.
-    Ok(setting("NCCL_MAX_CTAS").is_empty().then_some(FEW_CTAS))
+    Ok(FEW_CTAS.min(usual))
 }
 
 /// Size of one rank's record.
@@ -128,8 +130,10 @@ mod tests {
         let old = Version(2, 18, 3);
         let apart =
             [location(0, "a", "1", old), location(1, "a", "2", old), location(2, "b", "1", old)];
-        assert_eq!(max_ctas(&apart, &|_| None), Ok(None));
-        assert_eq!(max_ctas(&[], &|_| None), Ok(None));
+        assert_eq!(max_ctas(&apart, &|_| None), Ok(16));
+        assert_eq!(max_ctas(&[], &|_| None), Ok(16));
+        let large = Vec::from_iter((0..16).map(|gpu| location(gpu, "a", &gpu.to_string(), old)));
+        assert_eq!(max_ctas(&large, &|_| None), Ok(4));
     }
 
     #[test]
@@ -148,12 +152,10 @@ mod tests {
             unset.contains("ranks 4, 5 share GPU 1: start every rank with NCCL_MULTI"),
             "{unset}"
         );
-        assert_eq!(max_ctas(&shared(NEW), &on), Ok(Some(FEW_CTAS)));
+        assert_eq!(max_ctas(&shared(NEW), &on), Ok(FEW_CTAS));
         let nvls = with(&[("NCCL_MULTI_RANK_GPU_ENABLE", "1"), ("NCCL_NVLS_ENABLE", "1")]);
         let nvls = max_ctas(&shared(NEW), &nvls).unwrap_err().to_string();
         assert!(nvls.contains("NCCL_NVLS_ENABLE=0"), "{nvls}");
-        let own = with(&[("NCCL_MULTI_RANK_GPU_ENABLE", "1"), ("NCCL_MAX_CTAS", "1")]);
-        assert_eq!(max_ctas(&shared(NEW), &own), Ok(None));
     }
 
     #[test]

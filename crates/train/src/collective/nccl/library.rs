@@ -2,10 +2,12 @@
 
 use std::error::Error as _;
 use std::ffi::{CStr, c_char, c_int};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::{env, fmt, fs, mem, ptr};
 
 use cudarc::nccl::sys::{ncclComm_t, ncclResult_t};
+use neuroshard_kernels::backend::dynamic_library::search_path_files;
 
 use super::calls::Calls;
 use super::error::Error;
@@ -22,12 +24,17 @@ pub struct Library {
 pub struct Version(pub u32, pub u32, pub u32);
 
 impl Library {
-    /// Loads the system's NCCL, or else the first usable one in a Python environment. Does not
-    /// initialize CUDA.
+    /// Loads the system's NCCL, or else the first usable one on `LD_LIBRARY_PATH` or in a Python
+    /// environment. Does not initialize CUDA.
     pub fn load() -> Result<Self, Error> {
         let mut outcome = Self::open(Path::new(FILE_NAME));
-        for file in wheel_files() {
-            outcome = outcome.or_else(|_| Self::open(&file));
+        for file in search_path_files(FILE_NAME).into_iter().chain(wheel_files()) {
+            outcome = outcome.or_else(|earlier| match (Self::open(&file), earlier) {
+                // The first library that was found explains the failure.
+                (Err(_), earlier @ Error::Unusable { .. })
+                | (Err(Error::NotFound { .. }), earlier) => Err(earlier),
+                (outcome, _) => outcome,
+            });
         }
         outcome
     }
@@ -52,6 +59,10 @@ impl Library {
         let version = Version::from_code(code);
         if version < OLDEST {
             return Err(unusable(file, format!("it is version {version}")));
+        }
+        if CRASHING.contains(&version) {
+            let cause = format!("it is version {version}, which can crash at the end of a run");
+            return Err(unusable(file, cause));
         }
         Ok(Self { calls, version })
     }
@@ -145,7 +156,10 @@ pub(super) fn pointer<T>(address: u64) -> *mut T {
 /// The library's soname. Only development packages also have `libnccl.so`.
 const FILE_NAME: &str = "libnccl.so.2";
 /// The first version in which all calls used here are non-blocking.
-pub(super) const OLDEST: Version = Version(2, 18, 0);
+const OLDEST: Version = Version(2, 18, 0);
+/// In these versions, every group leaves a pointer to its thread's local storage in the
+/// communicator (`group.cc`), which `ncclCommFinalize` follows after that thread has ended.
+pub(super) const CRASHING: Range<Version> = Version(2, 23, 0)..Version(2, 26, 0);
 
 #[cfg(test)]
 mod tests {

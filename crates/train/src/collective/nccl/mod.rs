@@ -17,6 +17,7 @@ mod error;
 mod fake;
 mod gpu_location;
 mod library;
+mod memory;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +31,7 @@ pub use error::Error;
 use gpu_location::GpuLocation;
 pub(crate) use library::Library;
 pub use library::Version;
+pub(crate) use memory::memory_bytes;
 use neuroshard_kernels::backend::cuda::device::CudaDevice;
 
 use super::Communicator;

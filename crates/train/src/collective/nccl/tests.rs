@@ -32,7 +32,7 @@ fn alone(behavior: FakeBehavior) -> Result<NcclCommunicator, Error> {
         FakeBehavior::NeverReady => Duration::from_millis(50),
         _ => Duration::from_secs(30),
     };
-    NcclCommunicator::start(&library()?, gpu, id, 0, 1, None, timeout)
+    NcclCommunicator::start(&library()?, gpu, id, 0, 1, 1, timeout)
 }
 
 /// Runs `body` on ranks with a GPU each, whose 16 bytes are their rank's number.
@@ -164,7 +164,7 @@ fn the_installed_library_responds() {
     assert!(id.internal.iter().any(|byte| *byte != 0));
     // Without a GPU this fails with NCCL's message; with one it creates a single-rank group.
     let gpu = fake_gpu(vec![0; 64], "0");
-    let started = NcclCommunicator::start(&library, gpu, id, 0, 1, None, Duration::from_secs(60));
+    let started = NcclCommunicator::start(&library, gpu, id, 0, 1, 1, Duration::from_secs(60));
     match started {
         Ok(communicator) => communicator.check().unwrap(),
         Err(Error::Call { cause, .. }) => {

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::ffi::CString;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
+use cudarc::driver::sys;
 use cudarc::driver::sys::CUfunction_attribute as Attribute;
-use cudarc::driver::{result, sys};
 
+use super::calls::{self, output};
 use super::detect::{GpuInfo, device, error_without_context, usable_gpu};
-use super::error::{error_text, lock};
+use super::error::lock;
 use super::gate;
 use crate::backend::cuda::device::CudaError;
 use crate::backend::cuda::embedded;
@@ -17,7 +18,6 @@ use crate::backend::cuda::embedded;
 #[derive(Debug)]
 pub(super) struct Context {
     pub gpu: GpuInfo,
-    pub nccl_lock: Arc<Mutex<()>>,
     device: sys::CUdevice,
     context: sys::CUcontext,
     modules: Vec<sys::CUmodule>,
@@ -46,11 +46,10 @@ impl Context {
         let device = device(index)?;
         let _gate = gate::begin_allocation();
         // SAFETY: the driver has returned this device.
-        let context = unsafe { result::primary_ctx::retain(device) };
+        let context = unsafe { output(|out| calls::cuDevicePrimaryCtxRetain(out, device)) };
         let context = context.map_err(|e| error_without_context("cuDevicePrimaryCtxRetain", e))?;
         let mut opened = Self {
             gpu,
-            nccl_lock: Arc::default(),
             device,
             context,
             modules: Vec::new(),
@@ -60,10 +59,11 @@ impl Context {
         opened.bind()?;
         for (file, fatbin) in embedded::FATBINS {
             // SAFETY: a complete fatbin from the compiler; the driver reads its sizes.
-            let module = unsafe { result::module::load_data(fatbin.as_ptr().cast()) };
+            let module =
+                unsafe { output(|out| calls::cuModuleLoadData(out, fatbin.as_ptr().cast())) };
             opened.modules.push(module.map_err(|e| CudaError::Driver {
                 call: "cuModuleLoadData",
-                cause: format!("kernels/{file}.cu: {}", error_text(e)),
+                cause: format!("kernels/{file}.cu: {e}"),
             })?);
         }
         Ok(opened)
@@ -72,7 +72,7 @@ impl Context {
     /// Makes this the context of the calling thread.
     pub fn bind(&self) -> Result<(), CudaError> {
         // SAFETY: the context is retained while `self` lives.
-        let bound = unsafe { result::ctx::set_current(self.context) };
+        let bound = unsafe { calls::cuCtxSetCurrent(self.context) };
         bound.map_err(|e| self.error("cuCtxSetCurrent", e))
     }
 
@@ -88,13 +88,8 @@ impl Context {
         if shared_bytes > function.allowed_bytes {
             let limit = Attribute::CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES;
             // SAFETY: the function belongs to a loaded module.
-            let set = unsafe {
-                result::function::set_function_attribute(
-                    function.handle,
-                    limit,
-                    shared_bytes as i32,
-                )
-            };
+            let set =
+                unsafe { calls::cuFuncSetAttribute(function.handle, limit, shared_bytes as i32) };
             set.map_err(|e| self.launch_error(name, e))?;
             functions.insert(name, Function { allowed_bytes: shared_bytes, ..function });
         }
@@ -117,7 +112,7 @@ impl Context {
         let handle = self.find(name)?;
         let size = Attribute::CU_FUNC_ATTRIBUTE_SHARED_SIZE_BYTES;
         // SAFETY: the function belongs to a loaded module.
-        let bytes = unsafe { result::function::get_function_attribute(handle, size) };
+        let bytes = unsafe { output(|out| calls::cuFuncGetAttribute(out, size, handle)) };
         let static_bytes = bytes.map_err(|e| self.error("cuFuncGetAttribute", e))?.max(0) as u32;
         let allowed_bytes = DEFAULT_SHARED_BYTES.saturating_sub(static_bytes);
         let function = Function { handle, static_bytes, allowed_bytes };
@@ -125,12 +120,13 @@ impl Context {
     }
 
     fn find(&self, name: &'static str) -> Result<sys::CUfunction, CudaError> {
+        let c_name = CString::new(name).map_err(|_| CudaError::NoKernel(name.into()))?;
         for &module in &self.modules {
-            let c_name = CString::new(name).map_err(|_| CudaError::NoKernel(name.into()))?;
             // SAFETY: the module is loaded while `self` lives.
-            match unsafe { result::module::get_function(module, c_name) } {
+            match unsafe { output(|out| calls::cuModuleGetFunction(out, module, c_name.as_ptr())) }
+            {
                 Ok(function) => return Ok(function),
-                Err(e) if e.0 == sys::CUresult::CUDA_ERROR_NOT_FOUND => {}
+                Err(e) if e.is(sys::CUresult::CUDA_ERROR_NOT_FOUND) => {}
                 Err(e) => return Err(self.error("cuModuleGetFunction", e)),
             }
         }
@@ -156,10 +152,10 @@ impl Drop for Context {
         unsafe {
             if bound.is_ok() {
                 for &module in &self.modules {
-                    let _ = result::module::unload(module);
+                    let _ = calls::cuModuleUnload(module);
                 }
             }
-            let _ = result::primary_ctx::release(self.device);
+            let _ = calls::cuDevicePrimaryCtxRelease_v2(self.device);
         }
     }
 }

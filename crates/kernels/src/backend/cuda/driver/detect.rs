@@ -3,10 +3,11 @@
 use std::ffi::{c_char, c_int};
 use std::path::Path;
 
+use cudarc::driver::sys;
 use cudarc::driver::sys::CUdevice_attribute as Attribute;
-use cudarc::driver::{DriverError, result, sys};
 
-use super::error::error_text;
+use super::calls::{self, DriverError, output};
+use super::library;
 use crate::backend::cuda::device::CudaError;
 use crate::backend::cuda::embedded;
 
@@ -40,17 +41,16 @@ pub fn detect_gpus() -> Result<(u32, Vec<GpuInfo>), CudaError> {
     for index in 0..count()? {
         let device = device(index)?;
         // SAFETY: the driver has just returned this device.
-        let memory = unsafe { result::device::total_mem(device) };
+        let memory = unsafe { output(|out| calls::cuDeviceTotalMem_v2(out, device)) };
         gpus.push(GpuInfo {
             index,
-            bus_id: bus_id(device)?,
+            bus_id: text(device, "cuDeviceGetPCIBusId", calls::cuDeviceGetPCIBusId)?.to_lowercase(),
             uuid: uuid(device)?,
             shared_bytes: attribute(
                 device,
                 Attribute::CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_BLOCK_OPTIN,
             )?,
-            name: result::device::get_name(device)
-                .map_err(|e| error_without_context("cuDeviceGetName", e))?,
+            name: text(device, "cuDeviceGetName", calls::cuDeviceGetName)?,
             capability: capability(device)?,
             memory_bytes: memory.map_err(|e| error_without_context("cuDeviceTotalMem", e))? as u64,
             multiprocessors: attribute(
@@ -103,48 +103,31 @@ fn required_version(compiler: &str, capability: u32) -> u32 {
 
 /// Loads and starts the driver. Returns the CUDA version that it supports.
 fn init_driver() -> Result<u32, CudaError> {
-    if !find_driver() {
-        return Err(CudaError::NoDriver);
-    }
-    let mut version: c_int = 0;
-    // SAFETY: there is space for one number; this call needs no initialization.
-    let status = unsafe { sys::cuDriverGetVersion(&mut version) }.result();
-    status.map_err(|e| error_without_context("cuDriverGetVersion", e))?;
-    match result::init() {
+    library::driver()?;
+    // SAFETY: it only writes the number, and needs no initialization.
+    let version = unsafe { output(|out| calls::cuDriverGetVersion(out)) };
+    let version = version.map_err(|e| error_without_context("cuDriverGetVersion", e))?;
+    // SAFETY: allowed at any time.
+    match unsafe { calls::cuInit(0) } {
         Ok(()) => Ok(version.max(0) as u32),
-        Err(e) if e.0 == sys::CUresult::CUDA_ERROR_NO_DEVICE => {
+        Err(e) if e.is(sys::CUresult::CUDA_ERROR_NO_DEVICE) => {
             Err(CudaError::NoDevice { index: 0, count: 0 })
         }
         Err(e) => Err(error_without_context("cuInit", e)),
     }
 }
 
-/// Whether the driver's library can be loaded.
-fn find_driver() -> bool {
-    // SAFETY: opens the library and closes it again.
-    let is_present = || unsafe { sys::is_culib_present() };
-    if is_present() {
-        return true;
-    }
-    // Not every distribution has WSL's directory on its search path. Once a library is loaded, the
-    // loader also finds it by its name alone. The driver needs libdxcore to reach Windows.
-    for name in ["libdxcore.so", "libcuda.so.1"] {
-        // SAFETY: these are the system's GPU libraries, and they are never unloaded.
-        if let Ok(library) = unsafe { libloading::Library::new(Path::new(WSL_DIR).join(name)) } {
-            std::mem::forget(library);
-        }
-    }
-    is_present()
-}
-
 fn count() -> Result<usize, CudaError> {
-    let count =
-        result::device::get_count().map_err(|e| error_without_context("cuDeviceGetCount", e))?;
+    // SAFETY: it only writes the number.
+    let count = unsafe { output(|out| calls::cuDeviceGetCount(out)) };
+    let count = count.map_err(|e| error_without_context("cuDeviceGetCount", e))?;
     Ok(usize::try_from(count).unwrap_or(0))
 }
 
 pub(super) fn device(index: usize) -> Result<sys::CUdevice, CudaError> {
-    result::device::get(index as c_int).map_err(|e| error_without_context("cuDeviceGet", e))
+    // SAFETY: it only writes the device, and refuses an invalid index.
+    let device = unsafe { output(|out| calls::cuDeviceGet(out, index as c_int)) };
+    device.map_err(|e| error_without_context("cuDeviceGet", e))
 }
 
 fn capability(device: sys::CUdevice) -> Result<(u32, u32), CudaError> {
@@ -155,37 +138,37 @@ fn capability(device: sys::CUdevice) -> Result<(u32, u32), CudaError> {
 
 fn attribute(device: sys::CUdevice, which: Attribute) -> Result<u32, CudaError> {
     // SAFETY: the driver has returned this device.
-    let value = unsafe { result::device::get_attribute(device, which) };
+    let value = unsafe { output(|out| calls::cuDeviceGetAttribute(out, which, device)) };
     Ok(value.map_err(|e| error_without_context("cuDeviceGetAttribute", e))?.max(0) as u32)
 }
 
-fn bus_id(device: sys::CUdevice) -> Result<String, CudaError> {
-    let mut text = [0u8; 32];
-    let buffer = text.as_mut_ptr().cast::<c_char>();
-    let length = text.len() as c_int;
-    // SAFETY: there is space for `length` bytes, and the driver has returned this device.
-    let status = unsafe { sys::cuDeviceGetPCIBusId(buffer, length, device) }.result();
-    status.map_err(|e| error_without_context("cuDeviceGetPCIBusId", e))?;
+/// The text that the driver's function `get`, whose name is `call`, has for `device`.
+fn text(
+    device: sys::CUdevice,
+    call: &'static str,
+    get: unsafe fn(*mut c_char, c_int, sys::CUdevice) -> Result<(), DriverError>,
+) -> Result<String, CudaError> {
+    let mut text = [0u8; 256];
+    // SAFETY: there is space for that many bytes, and the driver has returned this device.
+    let status = unsafe { get(text.as_mut_ptr().cast(), text.len() as c_int, device) };
+    status.map_err(|e| error_without_context(call, e))?;
     let end = text.iter().position(|&byte| byte == 0).unwrap_or(text.len());
-    Ok(String::from_utf8_lossy(&text[..end]).to_lowercase())
+    Ok(String::from_utf8_lossy(&text[..end]).into_owned())
 }
 
 fn uuid(device: sys::CUdevice) -> Result<u128, CudaError> {
     let mut uuid = sys::CUuuid { bytes: [0; 16] };
     // SAFETY: there is space for one UUID, and the driver has returned this device. Only this
     // version of the call tells MIG instances apart.
-    let status = unsafe { sys::cuDeviceGetUuid_v2(&mut uuid, device) }.result();
+    let status = unsafe { calls::cuDeviceGetUuid_v2(&mut uuid, device) };
     status.map_err(|e| error_without_context("cuDeviceGetUuid", e))?;
     Ok(bytemuck::cast(uuid.bytes))
 }
 
 /// The error of a call before there is a context.
 pub(super) fn error_without_context(call: &'static str, error: DriverError) -> CudaError {
-    CudaError::Driver { call, cause: error_text(error) }
+    CudaError::Driver { call, cause: error.to_string() }
 }
-
-/// Where the Windows Subsystem for Linux mounts the libraries of the Windows driver.
-const WSL_DIR: &str = "/usr/lib/wsl/lib";
 
 /// The version of the driver API in use: cudarc's feature in Cargo.toml.
 const OLDEST_DRIVER: u32 = 12_000;

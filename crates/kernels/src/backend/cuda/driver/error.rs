@@ -1,9 +1,8 @@
-//! Converts the driver's errors to [`CudaError`]. Use it only after the driver was found.
+//! Converts the driver's errors to [`CudaError`].
 
 use std::sync::{Mutex, MutexGuard};
 
-use cudarc::driver::DriverError;
-
+use super::calls::DriverError;
 use super::context::Context;
 use crate::backend::cuda::device::CudaError;
 
@@ -11,9 +10,9 @@ impl Context {
     pub(super) fn error(&self, call: &'static str, error: DriverError) -> CudaError {
         if is_sticky(error) {
             let after_kernel = self.last_kernel();
-            return CudaError::Sticky { after_kernel, cause: error_text(error) };
+            return CudaError::Sticky { after_kernel, cause: error.to_string() };
         }
-        CudaError::Driver { call, cause: error_text(error) }
+        CudaError::Driver { call, cause: error.to_string() }
     }
 
     /// The error of a launch. It can also come from earlier work of the device.
@@ -21,20 +20,14 @@ impl Context {
         if is_sticky(error) {
             return self.error("cuLaunchKernel", error);
         }
-        CudaError::Launch { kernel, cause: error_text(error) }
+        CudaError::Launch { kernel, cause: error.to_string() }
     }
-}
-
-pub(super) fn error_text(error: DriverError) -> String {
-    let text = error.error_string().map(|text| text.to_string_lossy().into_owned());
-    let text = text.unwrap_or_else(|_| "unknown error".into());
-    format!("{text} (CUDA error {})", error.0 as u32)
 }
 
 /// Whether the context is unusable after this error (CUDA driver API, `CUresult`).
 fn is_sticky(error: DriverError) -> bool {
     // ECC (214), hardware and launch failures (700, 702, 709 to 720).
-    matches!(error.0 as u32, 214 | 700 | 702 | 709 | 710 | 714..=720)
+    matches!(error.0, 214 | 700 | 702 | 709 | 710 | 714..=720)
 }
 
 /// Locks the mutex, ignoring poisoning.

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use cudarc::driver::{result, sys};
+use cudarc::driver::sys;
 
+use super::calls::{self, output};
 use super::context::Context;
 use super::handle::Handle;
 use super::{DEFAULT_PRIORITY, Gpu, gate};
@@ -28,27 +29,26 @@ impl Graph {
         let stream = gpu.stream.raw();
         let mode = sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_THREAD_LOCAL;
         // SAFETY: the stream is alive.
-        let begun = unsafe { result::stream::begin_capture(stream, mode) };
+        let begun = unsafe { calls::cuStreamBeginCapture_v2(stream, mode) };
         begun.map_err(|e| context.error("cuStreamBeginCapture", e))?;
         let outcome = gpu.run(work);
         // End the capture even after an error: until then the stream accepts no other work.
         // SAFETY: the stream is alive, and in capture.
-        let captured = unsafe { result::stream::end_capture(stream) };
+        let captured = unsafe { output(|out| calls::cuStreamEndCapture(stream, out)) };
         // SAFETY: the graph has just been created in this context.
-        let graph =
-            captured.map(|raw| unsafe { Handle::new(context, raw, result::graph::destroy) });
+        let graph = captured.map(|raw| unsafe { Handle::new(context, raw, calls::cuGraphDestroy) });
         outcome?;
         let graph = graph.map_err(|e| context.error("cuStreamEndCapture", e))?;
         let mut exec = std::ptr::null_mut();
         // SAFETY: there is space for one handle, and the graph is alive.
-        let made = unsafe { sys::cuGraphInstantiateWithFlags(&mut exec, graph.raw(), 0) };
-        made.result().map_err(|e| context.error("cuGraphInstantiate", e))?;
+        let made = unsafe { calls::cuGraphInstantiateWithFlags(&mut exec, graph.raw(), 0) };
+        made.map_err(|e| context.error("cuGraphInstantiate", e))?;
         // SAFETY: it has just been created in this context. The driver finishes a running launch
         // before it destroys it.
         Ok(Self(unsafe {
             Handle::new(context, exec, |exec| {
                 let _gate = gate::begin_allocation();
-                result::graph::exec_destroy(exec)
+                calls::cuGraphExecDestroy(exec)
             })
         }))
     }
@@ -57,7 +57,7 @@ impl Graph {
     pub fn launch(&self, stream: sys::CUstream) -> Result<(), CudaError> {
         // SAFETY: graph and stream are alive. The launchers guaranteed the memory accesses when the
         // work first ran.
-        let launched = unsafe { result::graph::launch(self.0.raw(), stream) };
+        let launched = unsafe { calls::cuGraphLaunch(self.0.raw(), stream) };
         let context = self.0.context();
         context.note_launch("(in a graph)");
         launched.map_err(|e| context.error("cuGraphLaunch", e))

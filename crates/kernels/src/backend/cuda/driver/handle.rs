@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use cudarc::driver::DriverError;
-
+use super::calls::DriverError;
 use super::context::Context;
 
 /// An object of the driver. Destroyed when dropped.

@@ -4,12 +4,14 @@
 //! that is a [`CudaError`]. It is tested against a stand-in (`tests/emulator/standin`), and has not
 //! run on a GPU yet.
 
+mod calls;
 mod context;
 mod detect;
 mod error;
 mod gate;
 mod graph;
 mod handle;
+mod library;
 mod parameter;
 mod staging;
 
@@ -19,9 +21,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use calls::output;
 use context::Context;
-
-use cudarc::driver::{result, sys};
+use cudarc::driver::sys;
 pub use detect::{GpuInfo, detect_gpus};
 pub(crate) use detect::{is_gpu_present, usable_gpu};
 use error::lock;
@@ -57,10 +59,10 @@ impl Gpu {
         let flags = sys::CUstream_flags::CU_STREAM_NON_BLOCKING as u32;
         let mut handle = std::ptr::null_mut();
         // SAFETY: there is space for one handle, and the context is bound.
-        let created = unsafe { sys::cuStreamCreateWithPriority(&mut handle, flags, priority) };
-        created.result().map_err(|e| context.error("cuStreamCreateWithPriority", e))?;
+        let created = unsafe { calls::cuStreamCreateWithPriority(&mut handle, flags, priority) };
+        created.map_err(|e| context.error("cuStreamCreateWithPriority", e))?;
         // SAFETY: the stream has just been created in this context.
-        let stream = unsafe { Handle::new(&context, handle, result::stream::destroy) };
+        let stream = unsafe { Handle::new(&context, handle, calls::cuStreamDestroy_v2) };
         Ok(Self {
             context,
             stream,
@@ -89,8 +91,10 @@ impl CudaDevice for Gpu {
 
     fn memory(&self) -> Result<Memory, CudaError> {
         self.context.bind()?;
-        let (free, total) =
-            result::mem_get_info().map_err(|e| self.context.error("cuMemGetInfo", e))?;
+        let [mut free, mut total] = [0; 2];
+        // SAFETY: there is space for both numbers, and the context is bound.
+        let asked = unsafe { calls::cuMemGetInfo_v2(&mut free, &mut total) };
+        asked.map_err(|e| self.context.error("cuMemGetInfo", e))?;
         Ok(Memory { free_bytes: free as u64, total_bytes: total as u64 })
     }
 
@@ -101,9 +105,9 @@ impl CudaDevice for Gpu {
         self.context.bind()?;
         let _gate = begin_allocation();
         // SAFETY: the memory is cleared before anyone can read it.
-        let address = match unsafe { result::malloc_sync(bytes) } {
+        let address = match unsafe { output(|out| calls::cuMemAlloc_v2(out, bytes)) } {
             Ok(address) => DeviceAddress(address),
-            Err(e) if e.0 == sys::CUresult::CUDA_ERROR_OUT_OF_MEMORY => {
+            Err(e) if e.is(sys::CUresult::CUDA_ERROR_OUT_OF_MEMORY) => {
                 let memory = self.memory()?;
                 let free = memory.free_bytes;
                 let total = memory.total_bytes;
@@ -125,7 +129,7 @@ impl CudaDevice for Gpu {
         let _gate = begin_allocation();
         // SAFETY: `alloc` returned it, its owner frees it once, and the work that used it is done.
         // The next call returns an error if this failed.
-        let _ = unsafe { result::free_sync(address.0) };
+        let _ = unsafe { calls::cuMemFree_v2(address.0) };
     }
 
     fn write(&self, to: DeviceAddress, from: &[u8]) -> Result<(), CudaError> {
@@ -144,7 +148,7 @@ impl CudaDevice for Gpu {
         }
         self.context.bind()?;
         // SAFETY: both ranges are in live allocations, because they are views of tensors.
-        let copied = unsafe { result::memcpy_dtod_async(to.0, from.0, bytes, self.stream.raw()) };
+        let copied = unsafe { calls::cuMemcpyDtoDAsync_v2(to.0, from.0, bytes, self.stream.raw()) };
         copied.map_err(|e| self.context.error("cuMemcpyDtoDAsync", e))
     }
 
@@ -154,7 +158,7 @@ impl CudaDevice for Gpu {
         }
         self.context.bind()?;
         // SAFETY: the range is in a live allocation, because it is a view of a tensor.
-        let cleared = unsafe { result::memset_d8_async(to.0, 0, bytes, self.stream.raw()) };
+        let cleared = unsafe { calls::cuMemsetD8Async(to.0, 0, bytes, self.stream.raw()) };
         cleared.map_err(|e| self.context.error("cuMemsetD8Async", e))
     }
 
@@ -172,11 +176,11 @@ impl CudaDevice for Gpu {
         // that the kernel accesses only live allocations. The emulator checks both for every
         // launcher.
         let launched = unsafe {
-            let grid = (gx, gy, gz);
-            let block = (bx, by, bz);
             let shared = launch.shared_bytes;
             let stream = self.stream.raw();
-            result::launch_kernel(function, grid, block, shared, stream, &mut parameters)
+            let args = parameters.as_mut_ptr();
+            let extra = std::ptr::null_mut();
+            calls::cuLaunchKernel(function, gx, gy, gz, bx, by, bz, shared, stream, args, extra)
         };
         launched.map_err(|e| self.context.launch_error(launch.kernel, e))?;
         self.context.note_launch(launch.kernel);
@@ -191,7 +195,7 @@ impl CudaDevice for Gpu {
     fn synchronize(&self) -> Result<(), CudaError> {
         self.context.bind()?;
         // SAFETY: the stream lives as long as `self`.
-        let done = unsafe { result::stream::synchronize(self.stream.raw()) };
+        let done = unsafe { calls::cuStreamSynchronize(self.stream.raw()) };
         done.map_err(|e| self.context.error("cuStreamSynchronize", e))
     }
 
@@ -204,7 +208,8 @@ impl CudaDevice for Gpu {
         end.record(self.stream.raw())?;
         self.synchronize()?;
         // SAFETY: both events are alive, record times, and have happened.
-        let ms = unsafe { result::event::elapsed(start.0.raw(), end.0.raw()) };
+        let ms =
+            unsafe { output(|out| calls::cuEventElapsedTime(out, start.0.raw(), end.0.raw())) };
         let ms = ms.map_err(|e| self.context.error("cuEventElapsedTime", e))?;
         Ok(Duration::from_secs_f64(f64::from(ms).max(0.0) / 1e3))
     }
@@ -242,9 +247,9 @@ impl CudaDevice for Gpu {
     fn wait_event(&self, event: &Event) -> Result<(), CudaError> {
         let Some(event) = event.0.downcast_ref::<DriverEvent>() else { return Ok(()) };
         self.context.bind()?;
-        let flags = sys::CUevent_wait_flags::CU_EVENT_WAIT_DEFAULT;
+        let flags = sys::CUevent_wait_flags::CU_EVENT_WAIT_DEFAULT as u32;
         // SAFETY: stream and event are alive.
-        let waits = unsafe { result::stream::wait_event(self.stream.raw(), event.0.raw(), flags) };
+        let waits = unsafe { calls::cuStreamWaitEvent(self.stream.raw(), event.0.raw(), flags) };
         waits.map_err(|e| self.context.error("cuStreamWaitEvent", e))
     }
 
@@ -252,9 +257,9 @@ impl CudaDevice for Gpu {
         let Some(event) = event.0.downcast_ref::<DriverEvent>() else { return Ok(true) };
         self.context.bind()?;
         // SAFETY: the event is alive.
-        match unsafe { result::event::query(event.0.raw()) } {
+        match unsafe { calls::cuEventQuery(event.0.raw()) } {
             Ok(()) => Ok(true),
-            Err(e) if e.0 == sys::CUresult::CUDA_ERROR_NOT_READY => Ok(false),
+            Err(e) if e.is(sys::CUresult::CUDA_ERROR_NOT_READY) => Ok(false),
             Err(e) => Err(self.context.error("cuEventQuery", e)),
         }
     }
@@ -264,7 +269,6 @@ impl CudaDevice for Gpu {
             handle: self.stream.raw() as u64,
             bus_id: self.context.gpu.bus_id.clone(),
             uuid: self.context.gpu.uuid,
-            nccl_lock: self.context.nccl_lock.clone(),
         })
     }
 
@@ -288,21 +292,23 @@ impl DriverEvent {
     }
 
     fn with_flags(context: &Arc<Context>, flags: sys::CUevent_flags) -> Result<Self, CudaError> {
-        let event = result::event::create(flags).map_err(|e| context.error("cuEventCreate", e))?;
+        // SAFETY: it only writes the handle.
+        let event = unsafe { output(|out| calls::cuEventCreate(out, flags as u32)) };
+        let event = event.map_err(|e| context.error("cuEventCreate", e))?;
         // SAFETY: the event has just been created in this context. It may be destroyed before it
         // has happened.
-        Ok(Self(unsafe { Handle::new(context, event, result::event::destroy) }))
+        Ok(Self(unsafe { Handle::new(context, event, calls::cuEventDestroy_v2) }))
     }
 
     fn record(&self, stream: sys::CUstream) -> Result<(), CudaError> {
         // SAFETY: event and stream are alive, and in one context.
-        let recorded = unsafe { result::event::record(self.0.raw(), stream) };
+        let recorded = unsafe { calls::cuEventRecord(self.0.raw(), stream) };
         recorded.map_err(|e| self.0.context().error("cuEventRecord", e))
     }
 
     fn wait(&self) -> Result<(), CudaError> {
         // SAFETY: the event is alive.
-        let done = unsafe { result::event::synchronize(self.0.raw()) };
+        let done = unsafe { calls::cuEventSynchronize(self.0.raw()) };
         done.map_err(|e| self.0.context().error("cuEventSynchronize", e))
     }
 }

@@ -4,6 +4,7 @@ use std::ffi::c_void;
 
 use cudarc::driver::sys;
 
+use super::calls;
 use super::context::Context;
 use crate::backend::cuda::device::{Arg, CudaError, Matrix};
 
@@ -37,7 +38,7 @@ fn encode_tensor_map(
     // SAFETY: `map` has the size and alignment of a `CUtensorMap`. The arrays have as many elements
     // as a map of three dimensions needs. The address is only stored.
     let made = unsafe {
-        sys::cuTensorMapEncodeTiled(
+        calls::cuTensorMapEncodeTiled(
             (&raw mut *map).cast(),
             sys::CUtensorMapDataType::CU_TENSOR_MAP_DATA_TYPE_BFLOAT16,
             3,
@@ -52,5 +53,5 @@ fn encode_tensor_map(
             sys::CUtensorMapFloatOOBfill::CU_TENSOR_MAP_FLOAT_OOB_FILL_NONE,
         )
     };
-    made.result().map_err(|e| context.error("cuTensorMapEncodeTiled", e))
+    made.map_err(|e| context.error("cuTensorMapEncodeTiled", e))
 }

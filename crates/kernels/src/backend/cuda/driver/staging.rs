@@ -3,8 +3,9 @@
 use std::ffi::c_void;
 use std::sync::Arc;
 
-use cudarc::driver::{result, sys};
+use cudarc::driver::sys;
 
+use super::calls::{self, output};
 use super::context::Context;
 use super::handle::Handle;
 use super::{DriverEvent, gate};
@@ -43,9 +44,8 @@ impl StagingBuffers {
                     buffer.memory.raw().cast(),
                     piece.len(),
                 );
-                let pinned =
-                    std::slice::from_raw_parts(buffer.memory.raw().cast::<u8>(), piece.len());
-                result::memcpy_htod_async(to.plus(i * BUFFER_BYTES).0, pinned, stream)
+                let to = to.plus(i * BUFFER_BYTES).0;
+                calls::cuMemcpyHtoDAsync_v2(to, buffer.memory.raw(), piece.len(), stream)
             };
             copied.map_err(|e| context.error("cuMemcpyHtoDAsync", e))?;
             buffer.copied.record(stream)?;
@@ -67,9 +67,8 @@ impl StagingBuffers {
             // SAFETY: nothing else uses this buffer (`next_buffer` waited), the part fits, and the
             // device's range is in a live allocation, because it is a view of a tensor.
             let copied = unsafe {
-                let pinned =
-                    std::slice::from_raw_parts_mut(buffer.memory.raw().cast::<u8>(), piece.len());
-                result::memcpy_dtoh_async(pinned, from.plus(i * BUFFER_BYTES).0, stream)
+                let from = from.plus(i * BUFFER_BYTES).0;
+                calls::cuMemcpyDtoHAsync_v2(buffer.memory.raw(), from, piece.len(), stream)
             };
             copied.map_err(|e| context.error("cuMemcpyDtoHAsync", e))?;
             buffer.copied.record(stream)?;
@@ -89,14 +88,14 @@ impl StagingBuffers {
         if self.buffers.len() < 2 {
             let _gate = gate::begin_allocation();
             // SAFETY: plain memory, which is written before it is read.
-            let memory = unsafe { result::malloc_host(BUFFER_BYTES, 0) };
+            let memory = unsafe { output(|out| calls::cuMemHostAlloc(out, BUFFER_BYTES, 0)) };
             let memory = memory.map_err(|e| context.error("cuMemAllocHost", e))?;
             // SAFETY: it has just been allocated in this context, and `Gpu` waits for all copies
             // before it drops its buffers.
             let memory = unsafe {
                 Handle::new(context, memory, |memory| {
                     let _gate = gate::begin_allocation();
-                    result::free_host(memory)
+                    calls::cuMemFreeHost(memory)
                 })
             };
             self.buffers.push(PinnedBuffer { memory, copied: DriverEvent::new(context)? });
