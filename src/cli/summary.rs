@@ -217,8 +217,17 @@ fn device_lines(job: &Job) -> Result<Vec<ScreenLine>, Failure> {
     let device = format!("{}, profile {}", job.device.kernels.describe(), precision.name());
     let mut lines = vec![ScreenLine::field("device", device)];
     if precision == Precision::Bf16 {
-        let text = "bf16 repeats bit for bit on this kind of GPU, and grid also on CPUs";
-        lines.push(routine("profile", text));
+        let text =
+            "a run in bf16 can be audited only on this kind of GPU, and one in grid anywhere";
+        lines.push(ScreenLine::field("profile", text));
+    }
+    if let Some(saving) = job.bf16_saving() {
+        let text = format!(
+            "any machine can audit this run. --set numerics.profile=bf16 would save about {:.0}% \
+             of its time, but then only this kind of GPU could",
+            100.0 * saving
+        );
+        lines.push(ScreenLine::field("profile", text));
     }
     let config = &job.config().device;
     if let (Some(tuning), Some(path)) = (backend::load_tuning(config)?, &config.tuning) {

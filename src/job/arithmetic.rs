@@ -1,13 +1,14 @@
-//! Which profiles the devices of a job can compute.
+//! Which profiles the devices of a job can compute, and what `bf16` would save.
 //!
 //! `grid` runs everywhere, `bf16` on GPUs of one kind, and `f32` on CPUs.
 
 use neuroshard_kernels::backend::cuda::{BF16_HEAD_DIMS, Cuda, MAX_GRID_HEAD};
 use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_train::parallel::{Forecast, LayoutSearch, MachineSpeeds, PlacementInput};
 use neuroshard_train::train;
 use neuroshard_train::train::Plan;
 
-use super::{Error, Rank};
+use super::{Error, Job, Rank};
 use crate::config::{Devices, RunConfig};
 
 impl Devices {
@@ -22,6 +23,28 @@ impl Devices {
             (_, 0) => Self::GpusOfOneKind,
             _ => Self::Mixed,
         })
+    }
+}
+
+impl Job {
+    /// The predicted share of its time that a new run in `grid` would save in `bf16`, with the
+    /// layout that it would then get. `None` if it has no such choice.
+    pub(crate) fn bf16_saving(&self) -> Option<f64> {
+        let Self { resolved, plan, placement, .. } = self;
+        let hardware = resolved.hardware;
+        if !resolved.is_new() || hardware.is_pool || plan.precision != Precision::Grid {
+            return None;
+        }
+        check_devices(Precision::Bf16, plan.dims.head_dim, hardware.devices, SET_GRID).ok()?;
+        let budgets = placement.available.iter().flat_map(|it| vec![*it; placement.dp_size]);
+        let stages = placement.stages.len();
+        let usual = PlacementInput::new(plan.job_shape(), stages, budgets.collect()).ok()?;
+        let machine = MachineSpeeds::gpu_cluster(&usual.job, plan.parallel.device_link);
+        let is_free = |key: &str| !resolved.config.given.contains(key);
+        let search = LayoutSearch { usual: &usual, is_free: &is_free, machine: &machine };
+        let bf16_s = search.best_in(Precision::Bf16)?.forecast.step_s;
+        let grid_s = Forecast::new(&usual, placement, &machine).step_s;
+        Some((1.0 - bf16_s / grid_s).max(0.0))
     }
 }
 

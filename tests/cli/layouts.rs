@@ -69,11 +69,11 @@ fn every_choice_and_every_remedy_fits_and_is_accepted() {
     for (ranks, memory, run) in [
         (1, "24GB", "--size 1b --batch 64"),
         (3, "24GB", "--size 3b"),
-        (6, "40GB", "--size 7b --batch 64 --set numerics.profile=grid"),
+        (6, "40GB", "--size 7b --batch 64 --set numerics.profile=bf16"),
         (2, "24GB", "--size 7b --batch 48"),
         (8, "40GB", "--size 7b --seq-len 16384 --set model.tied=true"),
         (4, "24GB", "--size 3b --sequences 100000 --batch 64 --set privacy.noise=1"),
-        (64, "80GB", "--size 70b --batch 512 --seq-len 8192 --set numerics.profile=grid"),
+        (64, "80GB", "--size 70b --batch 512 --seq-len 8192 --set numerics.profile=bf16"),
         (
             16,
             "80GB",
@@ -106,7 +106,8 @@ fn every_choice_and_every_remedy_fits_and_is_accepted() {
 
 #[test]
 fn the_reference_describes_zero_3_with_stages() {
-    let run = "--size 70b --memory 80GB --batch 256 --seq-len 32768 --set parallel.zero=3";
+    let run = "--size 70b --memory 80GB --batch 256 --seq-len 32768 --set parallel.zero=3 \
+               --set numerics.profile=bf16";
     assert_trainable(512, "80GB", &plan(512, &format!("{run} --set parallel.stages=2")));
     let reference = neuroshard(&["settings"]).ok().stdout;
     assert!(reference.contains("combine them only if nothing else fits"));

@@ -145,11 +145,11 @@ fn a_plan_lists_every_memory_class_and_cost() {
         "--set=parallel.stages=2",
         "--set=parallel.zero=1",
         "--memory",
-        "1GiB,512MiB",
+        "3GiB,2GiB",
         "--verbose",
     ];
     let printed = neuroshard(&args).shown().stdout;
-    assert!(printed.contains("512.0 MiB"), "{printed}");
+    assert!(printed.contains("2048.0 MiB"), "{printed}");
 }
 
 #[test]
@@ -190,6 +190,36 @@ fn a_run_without_memory_for_the_copy_saves_the_same_state_synchronously() {
     assert!(short.contains("synchronous") && !ample.contains("synchronous"), "{short}");
     assert_eq!(hash, expected);
     assert!(ample.contains("writes:") && !short.contains("writes:"), "it copies the weights");
+}
+
+#[test]
+fn a_plan_for_gpus_shows_the_times_of_grid_and_bf16() {
+    let plan = |more: &str| -> Value {
+        let line = format!("plan --json --memory 80GB --size 7b --ranks 8 --batch 64 {more}");
+        serde_json::from_str(&neuroshard(&words(&line)).ok().stdout).unwrap()
+    };
+    let [grid, bf16] = ["", "--set numerics.profile=bf16"].map(plan);
+    assert_eq!([&grid["profile"], &bf16["profile"]], ["grid", "bf16"]);
+    // Each predicts what the other's own plan says.
+    for (name, own, other) in [("grid", &grid, &bf16), ("bf16", &bf16, &grid)] {
+        assert_eq!(own["seconds_by_profile"][name], own["seconds"]);
+        let predicted = other["seconds_by_profile"][name].as_f64().unwrap();
+        assert!((predicted / own["seconds"].as_f64().unwrap() - 1.0).abs() < 0.03, "{name}");
+    }
+    assert!(bf16["seconds"].as_f64() < grid["seconds"].as_f64());
+    assert_eq!(plan("--set model.head_dim=96")["seconds_by_profile"], serde_json::json!({}));
+}
+
+#[test]
+fn nccl_counts_only_where_gpus_use_it() {
+    let mib = |more: &str| {
+        let line = format!("plan --json --memory 80GB --size 1b {more}");
+        let plan: Value = serde_json::from_str(&neuroshard(&words(&line)).ok().stdout).unwrap();
+        plan["layout"]["placement"]["memory"][0]["gpu_nccl"].as_u64().unwrap() >> 20
+    };
+    let cases =
+        ["--ranks 1", "--ranks 2", "--ranks 8", "--ranks 8 --set parallel.device_link=host"];
+    assert_eq!(cases.map(mib), [0, 512 + 16 * 12, 512 + 7 * 16 * 12, 0]);
 }
 
 #[test]

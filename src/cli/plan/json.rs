@@ -3,7 +3,7 @@
 use neuroshard_train::model::{ActivationMode, Params};
 use neuroshard_train::parallel::{Layout, RankMemory, RankPosition};
 use neuroshard_train::train::Plan;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::PlannedRun;
 use crate::cli::Failure;
@@ -15,6 +15,7 @@ pub fn describe(planned: &PlannedRun) -> Result<Value, Failure> {
         let remedies = Vec::from_iter(why.remedies.iter().map(|remedy| &remedy.changes));
         json!({ "needed_bytes": why.needed_bytes, "remedies": remedies })
     });
+    let profiles = planned.profiles.iter().map(|(it, seconds)| (it.name().into(), json!(seconds)));
     Ok(json!({
         "model": describe_model(plan),
         "from": preview.config.run.parent,
@@ -23,6 +24,7 @@ pub fn describe(planned: &PlannedRun) -> Result<Value, Failure> {
         "tokens": preview.steps_left.saturating_mul(plan.tokens_per_step),
         "seconds": planned.seconds(),
         "profile": plan.precision.name(),
+        "seconds_by_profile": Map::from_iter(profiles),
         "fits": layout.is_ok(),
         "layout": layout.as_ref().ok().map(describe_layout),
         "shortage": shortage,

@@ -8,6 +8,7 @@ mod report;
 mod scaling;
 
 use hardware::{MachineArgs, PlannedMachine};
+use neuroshard_kernels::ops::Precision;
 use neuroshard_train::parallel::{
     DoesNotFit, Forecast, Layout, LayoutSearch, MachineSpeeds, PlacementInput, place,
 };
@@ -18,7 +19,7 @@ use super::run_args::RunArgs;
 use super::settings::key_of;
 use super::{CommandStatus, Failure, dataset_report};
 use crate::config::RunConfig;
-use crate::job::{JobConfig, PreparationLevel, RunPreview};
+use crate::job::{JobConfig, PreparationLevel, RunPreview, check_gpu_heads};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -66,6 +67,8 @@ struct PlannedRun {
     chosen: Vec<String>,
     /// Why more GPUs would not help, if they would not.
     scaling_limit: Option<String>,
+    /// The predicted seconds in each profile, if it fits. Empty unless the run has that choice.
+    profiles: Vec<(Precision, Option<f64>)>,
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -179,7 +182,18 @@ impl PlannedRun {
         let has_fixed_batch = !is_new || preview.config.given.contains("train.batch_sequences");
         let fitting = layout.as_ref().ok().filter(|_| has_fixed_batch);
         let scaling_limit = fitting.and_then(|it| scaling::limit(it, is_new, &speeds));
-        Ok(Self { preview, machine: machine.describe(), speeds, layout, chosen, scaling_limit })
+        let seconds = |layout: &Layout| preview.steps_left as f64 * layout.forecast.step_s;
+        let in_profile = |precision| match precision == usual.job.precision {
+            true => (precision, layout.as_ref().ok().map(seconds)),
+            false => (precision, search.best_in(precision).as_ref().map(seconds)),
+        };
+        let has_choice = is_new
+            && machine.hardware().devices.has_gpus()
+            && check_gpu_heads(Precision::Bf16, usual.job.dims.head_dim).is_ok();
+        let profiles = [Precision::Grid, Precision::Bf16].into_iter().filter(|_| has_choice);
+        let profiles = profiles.map(in_profile).collect();
+        let machine = machine.describe();
+        Ok(Self { preview, machine, speeds, layout, chosen, scaling_limit, profiles })
     }
 
     /// The predicted seconds until the run ends, if it fits.

@@ -3,6 +3,7 @@
 use neuroshard_base::units::{
     format_bytes, format_duration, format_number, format_quantity, format_si,
 };
+use neuroshard_kernels::ops::Precision;
 use neuroshard_train::model::ActivationMode;
 use neuroshard_train::parallel::{Layout, MachineSpeeds, RankMemory, SaveMode, gpu_slowdown};
 
@@ -19,6 +20,7 @@ pub fn print(planned: &PlannedRun, is_verbose: bool, out: &mut Stdout) -> Result
     print_model(preview, out)?;
     print_data(preview, out)?;
     print_cost(planned, out)?;
+    print_profiles(planned, out)?;
     if let Ok(layout) = &planned.layout {
         print_placement(layout, is_verbose, out)?;
     }
@@ -106,6 +108,27 @@ fn print_cost(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure> {
         ))?;
     }
     out.line(format_args!("machine     {}", planned.machine))
+}
+
+/// Prints how long the run takes in each profile, and who can audit it then.
+fn print_profiles(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure> {
+    for (nth, &(precision, seconds)) in planned.profiles.iter().enumerate() {
+        let label = if nth == 0 { "profile" } else { "" };
+        let name = precision.name();
+        let choice = if precision == planned.preview.plan.precision {
+            format!("{name}, as planned")
+        } else {
+            format!("--set numerics.profile={name}")
+        };
+        let auditors =
+            if precision == Precision::Grid { "any machine" } else { "only the same kind of GPU" };
+        let outcome = match seconds {
+            Some(seconds) => format!("about {}; {auditors} can audit it", format_duration(seconds)),
+            None => "it does not fit".to_owned(),
+        };
+        out.line(format_args!("{label:12}{choice}: {outcome}"))?;
+    }
+    Ok(())
 }
 
 fn print_privacy(budget: Option<&PrivacyBudget>, out: &mut Stdout) -> Result<(), Failure> {

@@ -1,6 +1,5 @@
 //! The default of `numerics.profile`.
 
-use neuroshard_kernels::backend::cuda::BF16_HEAD_DIMS;
 use neuroshard_train::defaults::Choice;
 use neuroshard_train::train::Profile;
 use serde::{Deserialize, Serialize};
@@ -27,32 +26,19 @@ impl Devices {
 }
 
 impl Derivation<'_> {
+    /// No run gets `bf16` unasked, because hardly anybody could audit it.
     pub(super) fn derive_arithmetic(&mut self) {
-        let parent = self.parent().map(|parent| parent.config.numerics.profile);
-        let choice =
-            profile_of_plain_run(self.context.hardware.devices, self.dims.head_dim, parent);
+        let choice = match self.parent().map(|parent| parent.config.numerics.profile) {
+            Some(Profile::F32) => Choice::new(Profile::F32, "It is the parent's."),
+            Some(Profile::Bf16) => Choice::announced(
+                Profile::Grid,
+                "The parent's bf16 repeats only on one kind of GPU, so it is not inherited.",
+            ),
+            Some(Profile::Grid) | None => {
+                Choice::new(Profile::Grid, "It gives the same bits on CPUs and GPUs.")
+            }
+        };
         self.choices.apply("numerics.profile", &mut self.config.numerics.profile, choice);
-    }
-}
-
-fn profile_of_plain_run(
-    devices: Devices,
-    head_dim: usize,
-    parent: Option<Profile>,
-) -> Choice<Profile> {
-    match devices {
-        Devices::GpusOfOneKind if BF16_HEAD_DIMS.contains(&head_dim) => {
-            Choice::new(Profile::Bf16, "It is the fastest on GPUs of one kind.")
-        }
-        Devices::GpusOfOneKind => {
-            Choice::new(Profile::Grid, "bf16 has no kernels for attention heads of this size.")
-        }
-        Devices::Cpus if parent == Some(Profile::F32) => {
-            Choice::new(Profile::F32, "It is the parent's.")
-        }
-        Devices::Cpus | Devices::Mixed => {
-            Choice::new(Profile::Grid, "It gives the same bits on CPUs and GPUs.")
-        }
     }
 }
 
@@ -62,19 +48,12 @@ mod tests {
     use crate::config::{GivenSettings, Hardware};
 
     #[test]
-    fn only_a_plain_run_on_gpus_of_one_kind_defaults_to_bf16() {
-        let profile = |devices, set: &str| {
-            let given = GivenSettings::load(None, &[set.to_owned()]).unwrap();
+    fn a_new_run_takes_grid_on_any_devices_and_stores_it() {
+        for devices in [Devices::Cpus, Devices::GpusOfOneKind, Devices::Mixed] {
+            let given = GivenSettings::load(None, &["model.head_dim=64".to_owned()]).unwrap();
             let derived = given.preview(Hardware { devices, ..Hardware::default() }).unwrap();
-            derived.config.numerics.profile
-        };
-        assert_eq!(profile(Devices::GpusOfOneKind, "model.head_dim=64"), Profile::Bf16);
-        for (devices, set) in [
-            (Devices::Cpus, "model.head_dim=64"),
-            (Devices::Mixed, "model.head_dim=64"),
-            (Devices::GpusOfOneKind, "model.head_dim=96"),
-        ] {
-            assert_eq!(profile(devices, set), Profile::Grid, "{devices:?}, {set}");
+            let stored = derived.config.to_toml().unwrap();
+            assert!(stored.contains("profile = \"grid\""), "{devices:?}: {stored}");
         }
     }
 }

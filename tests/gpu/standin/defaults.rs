@@ -3,29 +3,33 @@
 
 use neuroshard_kernels::backend::cuda::embedded;
 
-use super::{Host, Output, TRAIN};
+use super::{BF16, Host, Output, TRAIN};
+
+const SHORT: &str = "--set train.steps=2 --set train.batch_sequences=1 --set optim.kind=adamw";
 
 fn train_dry(host: &Host, arguments: &str) -> Output {
     host.run(&format!("STANDIN_DRY=1 {TRAIN} --out {arguments}"))
 }
 
 #[test]
-fn a_new_run_defaults_to_bf16() {
+fn a_new_run_takes_grid_and_says_what_bf16_would_save() {
     let Some(host) = Host::new("a100", 1) else { return };
-    let fast = "A100, profile bf16";
-    train_dry(&host, "new").expect(0, &[fast, "on this kind of GPU"]).without("warning");
-    host.run(&format!("{TRAIN} --out old --set device.kind=cpu --set train.stop_after=1"))
-        .expect(0, &[]);
-    train_dry(&host, "child --from old").expect(0, &[fast]);
+    let offer = "numerics.profile=bf16 would save about";
+    train_dry(&host, "new").expect(0, &["A100, profile grid", offer]).without("warning");
+    let old = host.run(&format!("{TRAIN} --out old {BF16} {SHORT} --set train.stop_after=1"));
+    old.expect(0, &["A100, profile bf16", "only on this kind of GPU"]).without(offer);
+    let child = train_dry(&host, "child --from old");
+    child.expect(0, &["A100, profile grid", "bf16 repeats only on one kind of GPU", offer]);
+    train_dry(&host, &format!("kept --from old {BF16}")).expect(0, &["A100, profile bf16"]);
     // A dry run has no real state, which the receipts would notice.
-    let resumed = host.run(&format!("{TRAIN} --resume old"));
-    resumed.expect(0, &["A100, profile grid"]).without("warning");
+    let resumed = host.run(&format!("{TRAIN} --resume old {SHORT}"));
+    resumed.expect(0, &["A100, profile bf16"]).without("warning").without(offer);
 }
 
 /// The batch shards and the micro-batch that `plan` shows for one GPU.
 fn planned_batching(host: &Host, arguments: &str) -> [u64; 2] {
-    let plan =
-        host.run(&format!("neuroshard plan --verbose {arguments} | grep '^batch '")).expect(0, &[]);
+    let plan = format!("neuroshard plan --verbose {BF16} {arguments} | grep '^batch '");
+    let plan = host.run(&plan).expect(0, &[]);
     ["tokens in ", "micro-batches of "].map(|before| {
         let (_, rest) = plan.text.split_once(before).expect(&plan.text);
         rest.split(' ').next().unwrap().parse().unwrap()
@@ -47,9 +51,10 @@ fn one_gpu_takes_the_largest_micro_batch_that_fits_and_then_the_most_shards() {
     }
     let [_, sequences] = planned_batching(&host, "--size 350m --memory 12GiB");
     assert!((2..8).contains(&sequences), "{sequences}");
-    host.run("neuroshard plan --size 1b --memory 20GiB").expect(0, &["activations recomputed"]);
+    let plan = format!("neuroshard plan --size 1b {BF16}");
+    host.run(&format!("{plan} --memory 20GiB")).expect(0, &["activations recomputed"]);
     // If nothing fits, the error shows the smallest layout. The usual one needs twice as much.
-    let refused = host.run("neuroshard plan --size 1b --memory 10GiB --set model.recompute=false");
+    let refused = host.run(&format!("{plan} --memory 10GiB --set model.recompute=false"));
     refused.expect(1, &["every rank needs 22"]);
 }
 
@@ -91,7 +96,7 @@ fn a_chosen_layout_survives_a_requeue_and_does_not_bind_a_child() {
 fn a_run_from_one_gpu_moves_to_several_as_a_new_run() {
     let Some(host) = Host::new("a100", 2) else { return };
     let sets = "--set train.batch_sequences=2 --set optim.kind=adamw --set train.steps=2";
-    let first = host.run(&format!("{TRAIN} --out one {sets} --set train.stop_after=1"));
+    let first = host.run(&format!("{TRAIN} --out one {BF16} {sets} --set train.stop_after=1"));
     first.expect(0, &["profile bf16", "parallel.shards = 1", "continue with --from"]);
     let refused = host.run("neuroshard train --resume one --ranks 2");
     let refused = refused.expect(1, &["parallel.shards: the run began with 1", "on 1 rank"]);
@@ -114,14 +119,16 @@ fn unsupported_arithmetic_is_rejected_before_the_run_is_created() {
 }
 
 #[test]
-fn heads_without_bf16_kernels_take_grid() {
+fn bf16_is_not_offered_without_its_kernels_and_a_child_keeps_f32() {
     let Some(host) = Host::new("a100", 1) else { return };
-    train_dry(&host, "new --set model.head_dim=48").expect(0, &["profile grid"]).without("warning");
+    train_dry(&host, "new --set model.head_dim=48").expect(0, &["profile grid"]).without("bf16");
     let on_cpu = "--set model.head_dim=96 --set numerics.profile=f32 --set device.kind=cpu";
     train_dry(&host, &format!("run {on_cpu}")).expect(0, &[]);
     let child =
         "neuroshard train --out child --from run --set train.steps=4 --set device.self_test=false";
-    host.run(&format!("STANDIN_DRY=1 {child}")).expect(0, &["profile grid"]);
+    host.run(child).expect(1, &["runs only on CPUs", "or set numerics.profile=grid"]);
+    let in_grid = host.run(&format!("STANDIN_DRY=1 {child} --set numerics.profile=grid"));
+    in_grid.expect(0, &["profile grid"]);
 }
 
 #[test]
@@ -174,8 +181,9 @@ fn plan_forecasts_with_the_default_profile_of_train() {
     let Some(host) = Host::new("a100", 1) else { return };
     let plan = |more| host.run(&format!("STANDIN_DRY=1 neuroshard plan --verbose {more}"));
     let here = plan("--config run.toml --hardware flops=1,memory-bandwidth=1");
-    here.expect(0, &["stand-in A100", "profile bf16"]);
-    plan("--memory 80GB").expect(0, &["profile bf16\n", "speeds      500"]).without("warning");
+    here.expect(0, &["stand-in A100", "profile grid"]);
+    plan("--memory 80GB").expect(0, &["profile grid\n"]).without("speeds      500");
+    plan("--memory 80GB --set numerics.profile=bf16").expect(0, &["speeds      500"]);
     plan("--memory 80GB --set numerics.profile=f32").expect(1, &["runs only on CPUs"]);
     plan("--memory 80GB --set model.head_dim=96")
         .expect(0, &["profile grid"])
@@ -185,24 +193,27 @@ fn plan_forecasts_with_the_default_profile_of_train() {
 
 #[test]
 fn a_run_that_just_fits_does_not_run_out_of_memory() {
-    let Some(host) = Host::new("a100", 2) else { return };
-    for ranks in [1, 2] {
+    let Some(host) = Host::new("a100", 8) else { return };
+    // Without a limit, NCCL would take 2.6 GiB on each of eight GPUs.
+    for (ranks, stages) in [(1, 1), (2, 1), (8, 1), (3, 3)] {
         // Its tensors fill their pages badly.
         let job = format!(
             "--size tiny --steps 2 --ranks {ranks} --set model.width=384 --set model.ffn=704 \
-             --set train.batch_sequences=2 --set train.micro_batch_sequences=1 \
-             --set parallel.shards=2 --set parallel.zero=1 --set parallel.stages=1 \
+             --set train.batch_sequences=8 --set train.micro_batch_sequences=1 \
+             --set parallel.shards=8 --set parallel.zero=1 --set parallel.stages={stages} \
              --set model.recompute=false --set parallel.oversubscribe=true"
         );
         let plan = host.run(&format!("neuroshard plan {job} --memory 80GB --json 2>/dev/null"));
         let plan: serde_json::Value = serde_json::from_str(&plan.expect(0, &[]).text).unwrap();
-        let needed = plan["layout"]["total_bytes"][0].as_u64().unwrap();
+        let totals = plan["layout"]["total_bytes"].as_array().unwrap();
+        let needed = totals.iter().map(|bytes| bytes.as_u64().unwrap()).max().unwrap();
         let train = |bytes| {
             let sets = "--set device.self_test=false --set train.sample_every=0";
             let memory = format!("STANDIN_DRY=1 STANDIN_MEMORY={bytes}");
             host.run(&format!("rm -rf run; {memory} neuroshard train --out run {job} {sets}"))
         };
-        train(needed).expect(0, &["stand-in A100"]);
-        train(needed * 9 / 10).expect(1, &["every rank needs"]);
+        train(needed).expect(0, &["stand-in A100"]).without("through host memory");
+        let refused = train(needed * 9 / 10).expect(1, &["every rank needs"]);
+        assert_eq!(refused.text.contains("\n  NCCL "), ranks > 1, "{}", refused.text);
     }
 }

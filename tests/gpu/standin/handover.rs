@@ -3,14 +3,14 @@
 use std::fs;
 
 use super::inference::SERVE_ONE_REQUEST;
-use super::{Host, TRAIN};
+use super::{BF16, Host, TRAIN};
 
 const FIRST_STEP: &str = "--set train.stop_after=1 --set train.batch_sequences=1";
 
 #[test]
 fn a_bf16_checkpoint_is_evaluated_served_and_trained_on_in_grid_on_a_cpu() {
     let Some(host) = Host::new("a100", 1) else { return };
-    host.run(&format!("{TRAIN} --out gpu {FIRST_STEP}")).expect(0, &["profile bf16"]);
+    host.run(&format!("{TRAIN} --out gpu {BF16} {FIRST_STEP}")).expect(0, &["profile bf16"]);
     let on_cpu = |script: &str| host.run(&format!("export STANDIN_GPUS=0; {script}"));
 
     let eval = on_cpu("neuroshard eval gpu --sequences 1 --json").expect(0, &["\"grid\""]);
@@ -31,7 +31,7 @@ fn a_bf16_checkpoint_is_evaluated_served_and_trained_on_in_grid_on_a_cpu() {
 #[test]
 fn a_bf16_run_resumes_exactly_on_its_kind_of_gpu_and_with_a_warning_on_another() {
     let Some(host) = Host::new("a100", 1) else { return };
-    let sets = "--set train.steps=2 --set optim.kind=adamw";
+    let sets = format!("{BF16} --set train.steps=2 --set optim.kind=adamw");
     host.run(&format!("{TRAIN} --out same {sets} {FIRST_STEP} && cp -r same other")).expect(0, &[]);
     let resume = |run| format!("neuroshard train --resume {run} --set train.stop_after=0");
     let resumed = host.run(&resume("same")).without("warning").state_hash();
@@ -56,5 +56,5 @@ fn two_kinds_of_gpu_train_together_only_in_grid() {
         host.run(&format!("export {job}; {} & {} && wait $!", rank(1, "h100"), rank(0, "a100")))
     };
     assert_eq!(train("open", "").expect(0, &["profile grid"]).state_hash(), host.cpu_hash(sets));
-    train("asked", "--set numerics.profile=bf16").expect(1, &["these ranks have several"]);
+    train("asked", BF16).expect(1, &["these ranks have several"]);
 }

@@ -2,19 +2,19 @@
 
 use std::fs;
 
-use super::{Host, TRAIN, is_full_run, root};
+use super::{BF16, Host, TRAIN, is_full_run, root};
 
 /// Gives a single GPU the batch shards that several ranks have by default.
 const USUAL_SHARDS: &str = "--set parallel.shards=0";
 
-/// Runs the documented command for `machine`, which must end with the state hash of one GPU. Except
-/// in a full run, the settings `shorter` are appended.
-fn run_documented(machine: &str, host: &Host, shorter: &[&str]) {
+/// Runs the documented command for `machine` with the arguments `profile`, which must end with the
+/// state hash of one GPU. Except in a full run, the settings `shorter` are appended.
+fn run_documented(machine: &str, host: &Host, profile: &str, shorter: &[&str]) {
     let guide = fs::read_to_string(root().join("docs/train/train-on-a-cluster.md")).unwrap();
     let command =
         guide.lines().find_map(|line| line.strip_suffix(&format!("# {machine}"))).unwrap();
     let sets = shorter.iter().filter(|_| !is_full_run()).map(|set| format!(" --set {set}"));
-    let sets = sets.collect::<String>();
+    let sets = format!(" {profile}{}", sets.collect::<String>());
     if command.starts_with("mpirun") && host.run("command -v mpirun").code != Some(0) {
         return println!("SKIPPED mpi: {machine}: there is no mpirun");
     }
@@ -30,14 +30,14 @@ fn run_documented(machine: &str, host: &Host, shorter: &[&str]) {
 #[test]
 fn eight_h100s_match_one_gpu() {
     let Some(host) = Host::new("h100", 8) else { return };
-    run_documented("8 H100s", &host, &["train.steps=1", "optim.kind=adamw"]);
+    run_documented("8 H100s", &host, BF16, &["train.steps=1", "optim.kind=adamw"]);
 }
 
 #[test]
 fn four_a100s_match_one_gpu() {
     let Some(host) = Host::new("a100", 4) else { return };
     let shorter = ["train.steps=2", "train.batch_sequences=4", "optim.kind=adamw"];
-    run_documented("4 A100s", &host, &shorter);
+    run_documented("4 A100s", &host, "", &shorter);
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn a_single_gpu_repeats_its_hash() {
     let all = ["4090", "5090", "b200", "h100"];
     for &model in &all[..if is_full_run() { all.len() } else { 1 }] {
         let Some(host) = Host::new(model, 1) else { return };
-        run_documented("one RTX 4090", &host, &["train.steps=2", "train.batch_sequences=1"]);
+        run_documented("one RTX 4090", &host, BF16, &["train.steps=2", "train.batch_sequences=1"]);
     }
 }
 
@@ -71,7 +71,7 @@ fn ranks_with_one_visible_gpu_train_and_a_missing_stream_wait_is_detected() {
 #[test]
 fn pipeline_stages_and_muon_over_nccl_match_one_gpu() {
     let Some(host) = Host::new("a100", 4) else { return };
-    let sets = "--set train.steps=1 --set model.layers=2 --set optim.kind=muon";
+    let sets = format!("{BF16} --set train.steps=1 --set model.layers=2 --set optim.kind=muon");
     let ran = host.run(&format!("{TRAIN} --out gpus --ranks 4 --set parallel.stages=2 {sets}"));
     assert!(host.kernels("stream").contains("high priority"));
     let hash =
@@ -87,7 +87,7 @@ fn any_number_of_gpus_match_one_and_use_the_host_only_if_nccl_fails() {
     const SLACK_BYTES: u64 = 20_000;
     let Some(host) = Host::new("a100", 12) else { return };
     let sets = "--set train.steps=1 --set train.batch_sequences=12 --set parallel.shards=12 \
-                --set train.seq_len=2 --set optim.kind=adamw";
+                --set train.seq_len=2 --set optim.kind=adamw --set numerics.profile=bf16";
     let downloaded_bytes =
         || host.kernels("downloaded").iter().map(|it| it.parse::<u64>().unwrap()).max().unwrap();
     let expected = host.single_gpu_hash(sets);

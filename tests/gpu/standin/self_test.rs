@@ -7,7 +7,7 @@ use neuroshard::job::{Job, JobConfig, JobOptions};
 use neuroshard_kernels::backend::{self, DeviceKind};
 use neuroshard_train::bench::ExactSums;
 
-use super::{Host, TRAIN, is_full_run};
+use super::{BF16, Host, TRAIN, is_full_run};
 
 const TESTED: &str = "--set device.self_test=true --set train.batch_sequences=1 \
                       --set train.steps=1 --set optim.kind=adamw";
@@ -63,14 +63,14 @@ fn fast_kernels_are_replaced_and_the_result_is_cached(host: &Host) {
     ];
     doctor(host, faults, 0, &phrases);
 
-    let ran = host.run(&format!("{faults} {TRAIN} {TESTED}"));
+    let ran = host.run(&format!("{faults} {TRAIN} {BF16} {TESTED}"));
     let launched = host.kernels("launched");
     assert!(!launched.contains("quantize_pack_sign"), "the self-test ran again");
     assert!(
         launched.contains("matmul_forward_wgmma") && launched.contains("attention_forward_tc_64")
     );
     let ran = ran.expect(0, &["warning: the fastest attention kernels"]).without("fastest matmul");
-    let healthy = host.single_gpu_hash(&format!("{TESTED} --set device.self_test=false"));
+    let healthy = host.single_gpu_hash(&format!("{BF16} {TESTED} --set device.self_test=false"));
     assert_eq!(ran.state_hash(), healthy);
 
     let in_grid = format!("{faults} {TRAIN} --out grid {TESTED} --set numerics.profile=grid");
@@ -234,7 +234,7 @@ fn a_faulty_kernel_without_a_fallback_stops_the_run() {
     if !is_full_run() {
         return println!("SKIPPED full-only: it runs the self-test twice");
     }
-    let train = format!("{TRAIN} --out run {TESTED}");
+    let train = format!("{TRAIN} --out run {BF16} {TESTED}");
     host.run(&format!("STANDIN_CORRUPT=rmsnorm_forward_bf16 {train}"))
         .expect(1, &["results in rmsnorm: rmsnorm/forward/bf16/7x40 differs", "--gpu"]);
     // A failure is not cached.

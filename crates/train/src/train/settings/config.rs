@@ -37,10 +37,8 @@ impl Default for Run {
 #[serde(deny_unknown_fields, default)]
 pub struct Numerics {
     /// How matmuls and attention round. Federations and pools need `"grid"`, and so does a run
-    /// that any machine should be able to audit.
-    /// Default: `"grid"`, but `"bf16"` for any other new run on GPUs of one kind, if its heads have
-    /// 32, 64 or 128 elements.
-    #[schemars(extend("default" = null))]
+    /// that any machine should be able to audit. A run that starts from another inherits `"f32"`,
+    /// but not `"bf16"`.
     pub profile: Profile,
 }
 
