@@ -6,6 +6,7 @@
 //!                    blobs/ETAG              a file's contents
 //!                    snapshots/COMMIT/FILE   a link to a blob
 //!                    listings/COMMIT.json    all files of the commit; only this program has it
+//!                    records/COMMIT/FIELD/   JSON files, unpacked by the `field` of their card
 //! .locks/KINDs--OWNER--NAME/ETAG/            locked by whoever downloads the blob
 //! ```
 
@@ -13,7 +14,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock, Error};
+use neuroshard_base::format::{self, Format};
 use serde::{Deserialize, Serialize};
 
 use super::name::{HubName, RepositoryKind, is_commit, is_safe_path};
@@ -49,15 +52,22 @@ impl RepositoryCache {
         files::store_in_cache(&path, &self.locks.join("refs"), commit.as_bytes())
     }
 
-    pub fn listing(&self, commit: &str) -> Option<Listing> {
-        let json = read(&self.listing_path(commit), MAX_LISTING_BYTES)?;
-        let listing: Listing = serde_json::from_slice(&json).ok()?;
-        listing.sizes.keys().all(|path| is_safe_path(path)).then_some(listing)
+    /// `None` if it is missing or damaged, since the server has it too.
+    pub fn listing(&self, commit: &str) -> Result<Option<Listing>, Diagnostic> {
+        let path = self.listing_path(commit);
+        match read(&path, MAX_LISTING_BYTES).map(|json| LISTING.parse::<Listing>(&json)) {
+            Some(Ok(listing)) if listing.sizes.keys().all(|it| is_safe_path(it)) => {
+                Ok(Some(listing))
+            }
+            Some(Err(error @ format::Error::Version(_))) => Err(error.in_file(&path)),
+            _ => Ok(None),
+        }
     }
 
     pub fn remember_listing(&self, commit: &str, listing: &Listing) -> Result<(), Error> {
-        let json = serde_json::to_vec(listing).expect("its keys are strings");
-        files::store_in_cache(&self.listing_path(commit), &self.locks.join("listings"), &json)
+        let json = LISTING.to_text(listing).expect("its keys are strings");
+        let locks = self.locks.join("listings");
+        files::store_in_cache(&self.listing_path(commit), &locks, json.as_bytes())
     }
 
     fn listing_path(&self, commit: &str) -> PathBuf {
@@ -72,16 +82,20 @@ impl RepositoryCache {
         self.dir.join("blobs").join(etag)
     }
 
-    /// Waits until the blob exists, or until this process is the one that must download it.
-    pub fn lock_missing_blob(
+    pub fn records(&self, commit: &str, field: &str, file: &str) -> PathBuf {
+        let field: String = field.bytes().map(|byte| format!("{byte:02x}")).collect();
+        self.dir.join("records").join(commit).join(field).join(format!("{file}.jsonl"))
+    }
+
+    /// Waits until `file` exists, or until this process has the `lock` and must write it.
+    pub fn lock_missing(
         &self,
-        etag: &str,
+        file: &Path,
+        lock: &str,
         notify: impl FnOnce(&str),
     ) -> Result<Option<DirLock>, Error> {
-        let blob = self.blob(etag);
-        let lock =
-            files::lock_unless_done(&blob, &self.locks.join(etag), || blob.is_file(), notify);
-        create_parent(&blob).and(lock)
+        let lock = files::lock_unless_done(file, &self.locks.join(lock), || file.is_file(), notify);
+        create_parent(file).and(lock)
     }
 
     /// Makes the blob `etag` the `file` of a snapshot.
@@ -112,4 +126,5 @@ fn create_parent(path: &Path) -> Result<(), Error> {
     path.parent().map_or(Ok(()), |dir| files::create_dir(dir, 0o777))
 }
 
+const LISTING: Format = Format::json(1, &[]);
 const MAX_LISTING_BYTES: u64 = 256 << 20;

@@ -67,7 +67,8 @@ impl Download<'_> {
     /// Reconnects for as long as that brings progress, since large files outlive connections.
     fn receive_all(&mut self) -> Result<(), HubError> {
         let size_bytes = self.remote.size_bytes;
-        let progress = (size_bytes >= MIN_REPORTED_BYTES).then(|| {
+        let is_shown = self.server.environment.shows_progress && size_bytes >= MIN_REPORTED_BYTES;
+        let progress = is_shown.then(|| {
             ByteProgress::start(
                 format!("downloading {} of {}", self.file, self.server.name),
                 size_bytes,
@@ -80,7 +81,7 @@ impl Download<'_> {
             failures = if self.done_bytes > most_bytes { 0 } else { failures + 1 };
             most_bytes = most_bytes.max(self.done_bytes);
             match received {
-                Err(HubError::Unreachable { .. }) if failures < MAX_FAILURES => {
+                Err(HubError::Lookup(it)) if it.status.is_none() && failures < MAX_FAILURES => {
                     thread::sleep(RETRY_PAUSE * failures);
                 }
                 received => received?,
@@ -96,12 +97,14 @@ impl Download<'_> {
             self.partial.set_len(0).map_err(files::Error::new("write", &self.path))?;
             self.done_bytes = 0;
         }
+        let url = response.url().clone();
         let mut buffer = vec![0; BUFFER_BYTES];
         // A body that is too long is cut off here, and rejected by `verify`.
         while self.done_bytes < self.remote.size_bytes {
-            let count = response.read(&mut buffer).map_err(|error| self.server.failed(&error))?;
+            let count =
+                response.read(&mut buffer).map_err(|it| self.server.no_answer(&url, &it))?;
             if count == 0 {
-                return Err(self.server.unreachable("the download ended early"));
+                return Err(HubError::no_answer(&self.server.name, &url, "it ended early"));
             }
             let written = self.partial.write_all(&buffer[..count]);
             written.map_err(files::Error::new("write", &self.path))?;

@@ -3,6 +3,7 @@
 //! On the Hub, a pull request is a commit in the owner's own repository, and is downloaded like any
 //! other. Only the owner can put a commit into a branch or a tag.
 
+use neuroshard_base::diagnostic::Diagnostic;
 use serde::Deserialize;
 
 use super::environment::Environment;
@@ -16,16 +17,21 @@ use super::{HubError, HubName};
 /// # Errors
 /// If it is not the newest commit of `main`, and the server cannot be reached or lists no history.
 pub fn is_in_history(kind: RepositoryKind, name: &HubName, commit: &str) -> Result<bool, HubError> {
-    let environment = Environment::read(|variable| std::env::var(variable).ok())?;
+    let environment = Environment::from_process(kind)?;
     let main = HubName { revision: None, ..name.clone() };
     // This much is known to a mirror without the Hub's API, and to the cache.
     let newest = Repository::open(environment.clone(), kind, &main);
     if newest.is_ok_and(|it| it.commit.eq_ignore_ascii_case(commit)) {
         return Ok(true);
     }
-    let server = HubServer::new(environment, kind, main);
+    search_history(&HubServer::new(environment, kind, main), commit).map_err(|error| {
+        Diagnostic::new(format!("cannot list the history of {name}: {}", error.cause())).into()
+    })
+}
+
+fn search_history(server: &HubServer, commit: &str) -> Result<bool, HubError> {
     let mut tips = Vec::new();
-    server.read_pages(server.api_url(&["refs"])?, |Refs { branches, tags }| {
+    server.read_pages(server.api_url(&["refs"]), |Refs { branches, tags }| {
         tips.extend(branches.into_iter().chain(tags).map(|it| it.commit));
         false
     })?;
@@ -35,7 +41,7 @@ pub fn is_in_history(kind: RepositoryKind, name: &HubName, commit: &str) -> Resu
     }
     for tip in &tips {
         let has_commit = |page: Vec<Commit>| page.iter().any(|it| is_wanted(&it.id));
-        if server.read_pages(server.api_url(&["commits", tip])?, has_commit)? {
+        if server.read_pages(server.api_url(&["commits", tip]), has_commit)? {
             return Ok(true);
         }
     }

@@ -21,6 +21,7 @@ mod tests;
 
 pub use dataset::HubDataset;
 pub use download::matches_checksum;
+pub use environment::cache_dir;
 pub use error::HubError;
 pub use history::is_in_history;
 pub use model::HubSnapshot;

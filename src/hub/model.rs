@@ -24,12 +24,12 @@ pub struct HubSnapshot {
 
 impl HubSnapshot {
     /// Finds the commit that `name` stands for, and downloads its settings and its tokenizer. If
-    /// the server cannot be reached, it uses the commit that the cache has.
+    /// the lookup fails, it uses the commit that the cache has.
     ///
     /// # Errors
-    /// If the model is missing or gated, or is neither in the cache nor within reach.
+    /// If the cache lacks the model, and the server does not supply it.
     pub fn open(name: &HubName) -> Result<Self, HubError> {
-        Self::open_in(Environment::read(|variable| std::env::var(variable).ok())?, name)
+        Self::open_in(Environment::from_process(RepositoryKind::Model)?, name)
     }
 
     pub(super) fn open_in(environment: Environment, name: &HubName) -> Result<Self, HubError> {
@@ -37,11 +37,10 @@ impl HubSnapshot {
         let mut snapshot = match list_files(&repository) {
             Ok(files) => Self { repository, files },
             // Python keeps no listing, so a file that it has not downloaded may not exist.
-            Err(error) if error.is_disconnection() => {
+            Err(error) => {
                 let cached = Self { files: cached_files(repository.dir()), repository };
                 return if cached.is_complete() { Ok(cached) } else { Err(error) };
             }
-            Err(error) => return Err(error),
         };
         snapshot.fetch_small_files()?;
         snapshot.find_unlisted_shards()?;
@@ -49,7 +48,7 @@ impl HubSnapshot {
         Ok(snapshot)
     }
 
-    /// The directory with the files. They are symbolic links.
+    /// The directory with the files.
     pub fn dir(&self) -> &Path {
         self.repository.dir()
     }
@@ -64,12 +63,12 @@ impl HubSnapshot {
         HfListing::new(self.dir(), self.files.iter().cloned())
     }
 
-    /// The bytes of every file, by its path. `None` from a mirror that does not list them.
+    /// The bytes of every file, by its path. `None` from a server that will not list them.
     ///
     /// # Errors
     /// If the list is neither in the cache nor within reach.
     pub fn file_sizes(&self) -> Result<Option<BTreeMap<String, u64>>, HubError> {
-        Ok(self.repository.list()?.map(|listing| listing.sizes))
+        file_sizes(&self.repository)
     }
 
     /// Downloads those of `files` that the cache lacks.
@@ -107,7 +106,7 @@ impl HubSnapshot {
         // A damaged index is reported when the weights are chosen.
         let mut shards = self.listing().shards().unwrap_or_default();
         shards.retain(|shard| !self.files.contains(shard));
-        if !shards.is_empty() && self.repository.list()?.is_none() {
+        if !shards.is_empty() && self.file_sizes()?.is_none() {
             let shards = shards.iter().take(MAX_UNLISTED_SHARDS).map(String::as_str);
             self.files.extend(find_files(&self.repository, shards)?);
         }
@@ -126,10 +125,19 @@ impl HubSnapshot {
     }
 }
 
+/// A model needs no listing, and many mirrors have none. If the refusal is about the repository,
+/// it comes again for its first file.
+fn file_sizes(repository: &Repository) -> Result<Option<BTreeMap<String, u64>>, HubError> {
+    match repository.list() {
+        Err(error) if error.is_final_answer() => Ok(None),
+        listed => Ok(Some(listed?.sizes)),
+    }
+}
+
 /// The paths of a model's files. A mirror that does not list them is asked for the usual ones.
 fn list_files(repository: &Repository) -> Result<BTreeSet<String>, HubError> {
-    if let Some(listing) = repository.list()? {
-        return Ok(listing.sizes.into_keys().collect());
+    if let Some(sizes) = file_sizes(repository)? {
+        return Ok(sizes.into_keys().collect());
     }
     let usual = [
         &HfListing::CONFIG_FILES[..],

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
-use super::splits::is_data_file;
+use super::splits::has_data_extension;
 
 /// The Hub has a namespace for each kind of repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ impl fmt::Display for HubName {
 /// Whether `text` is taken for a path even if it has the form of a name: it ends like a file of
 /// data or starts like a run, and has no revision.
 pub fn is_like_path(text: &str) -> bool {
-    !text.contains('@') && (is_data_file(text) || text.starts_with("runs/"))
+    !text.contains('@') && (has_data_extension(text) || text.starts_with("runs/"))
 }
 
 /// `path` in a form that nobody can take for a name on the Hub.

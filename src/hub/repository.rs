@@ -3,6 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::Diagnose;
+
 use super::cache::{self, Listing, RepositoryCache};
 use super::environment::Environment;
 use super::name::RepositoryKind;
@@ -19,7 +21,7 @@ pub(super) struct Repository {
 
 impl Repository {
     /// Finds the commit that `name` stands for. Unless the name has it, this asks the server.
-    /// If that cannot be reached, it is the commit that the cache has.
+    /// If that fails in any way, it is the commit that the cache has.
     pub fn open(
         environment: Environment,
         kind: RepositoryKind,
@@ -31,21 +33,19 @@ impl Repository {
         let commit = match found {
             Ok(commit) => commit,
             Err(error) => {
-                let cached = cache.commit_of(name.revision()).filter(|_| error.is_disconnection());
-                let Some(commit) = cached else { return Err(error) };
-                if let HubError::Unreachable { reason, .. }
-                | HubError::Busy { status: reason, .. } = &error
-                {
-                    tracing::warn!("cannot check {name} for updates ({reason}); using the cache");
+                let Some(commit) = cache.commit_of(name.revision()) else { return Err(error) };
+                if server.environment.offline.is_none() {
+                    let cause = error.cause();
+                    tracing::warn!("cannot check {name} for updates ({cause}); using the cache");
                 }
-                server.disconnection = Some(error);
+                server.failure = Some(error);
                 commit
             }
         };
         Ok(Self { dir: cache.snapshot(&commit), server, cache, commit })
     }
 
-    /// The directory with the files that have been fetched. They are symbolic links.
+    /// The directory with the files that have been fetched.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -55,19 +55,18 @@ impl Repository {
         HubName { revision: Some(self.commit.clone()), ..self.server.name.clone() }
     }
 
-    /// All files of the commit. `None` from a mirror that does not list them.
-    pub fn list(&self) -> Result<Option<Listing>, HubError> {
-        if let Some(listing) = self.cache.listing(&self.commit) {
-            return Ok(Some(listing));
+    /// All files of the commit.
+    pub fn list(&self) -> Result<Listing, HubError> {
+        if let Some(listing) = self.cache.listing(&self.commit)? {
+            return Ok(listing);
         }
-        let Some(sizes) = self.server.list(&self.commit)? else { return Ok(None) };
-        let mut listing = Listing { sizes, ..Listing::default() };
+        let mut listing = Listing { sizes: self.server.list(&self.commit)?, ..Listing::default() };
         if self.server.kind == RepositoryKind::Dataset {
             listing.configs = self.server.info(&self.commit)?.card["configs"].clone();
         }
         // A read-only cache may have the files all the same.
         _ = self.cache.remember_listing(&self.commit, &listing);
-        Ok(Some(listing))
+        Ok(listing)
     }
 
     pub fn has(&self, file: &str) -> bool {
@@ -88,11 +87,25 @@ impl Repository {
                 progress::note(format_args!("waiting for {owner} to download {file}"));
             }
         };
-        if let Some(_lock) = self.cache.lock_missing_blob(&remote.etag, notify)? {
-            download::download(&self.server, file, &remote, &self.cache.blob(&remote.etag))?;
+        let uses_symlinks = self.server.environment.uses_symlinks;
+        let blob = if uses_symlinks { self.cache.blob(&remote.etag) } else { self.dir.join(file) };
+        if let Some(_lock) = self.cache.lock_missing(&blob, &remote.etag, notify)? {
+            download::download(&self.server, file, &remote, &blob)?;
         }
-        self.cache.link(&self.commit, file, &remote.etag)?;
+        if uses_symlinks {
+            self.cache.link(&self.commit, file, &remote.etag)?;
+        }
         Ok(true)
+    }
+
+    /// The path of JSON Lines with the records that the fetched `file` has in its `field`.
+    pub fn unpack_records(&self, file: &str, field: &str) -> Result<PathBuf, HubError> {
+        let path = self.cache.records(&self.commit, field, file);
+        if let Some(_lock) = self.cache.lock_missing(&path, "records", |_| ())? {
+            let unpacked = neuroshard_data::unpack_records(&self.dir.join(file), field, &path);
+            unpacked.map_err(|error| error.diagnose())?;
+        }
+        Ok(path)
     }
 
     /// Makes this the commit that the name stands for without a network. Call it after fetching, so

@@ -20,7 +20,8 @@ use reqwest::{Method, StatusCode, Url, redirect};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::environment::Environment;
+use super::environment::{Environment, Token};
+use super::error::is_transient;
 use super::name::{RepositoryKind, is_commit, to_safe_path};
 use super::{HubError, HubName};
 use crate::progress;
@@ -49,22 +50,20 @@ pub(super) struct HubServer {
     pub kind: RepositoryKind,
     pub name: HubName,
     /// Why no further request is tried.
-    pub disconnection: Option<HubError>,
+    pub failure: Option<HubError>,
     /// Built on first use, since that reads the system's certificates.
     client: OnceLock<reqwest::Result<Client>>,
 }
 
 impl HubServer {
     pub fn new(environment: Environment, kind: RepositoryKind, name: HubName) -> Self {
-        let offline =
-            || HubError::Offline { name: name.to_string(), cache: environment.cache.clone() };
-        let disconnection = environment.is_offline.then(offline);
-        Self { environment, kind, name, disconnection, client: OnceLock::new() }
+        let failure = environment.offline.map(|it| HubError::offline(&name, &environment, it));
+        Self { environment, kind, name, failure, client: OnceLock::new() }
     }
 
     /// Looks up a file. `None` if the revision has none of this name.
     pub fn describe(&self, revision: &str, file: &str) -> Result<Option<RemoteFile>, HubError> {
-        let url = self.file_url(revision, file)?;
+        let url = self.file_url(revision, file);
         let mut commit = None;
         // A large file redirects to a storage server, which knows neither its hash nor its commit.
         let response = self.request(Method::HEAD, url, 0, |response| {
@@ -77,7 +76,7 @@ impl HubServer {
         {
             return Ok(None);
         }
-        self.check_status(&response)?;
+        let response = self.check_status(response)?;
         let either = |linked, own| header(&response, linked).or(header(&response, own));
         let etag = either("x-linked-etag", ETAG.as_str())
             .map(|etag| etag.trim_start_matches("W/").trim_matches('"'))
@@ -97,9 +96,7 @@ impl HubServer {
 
     /// Requests a file from byte `offset` on. The status tells whether it starts there.
     pub fn get(&self, commit: &str, file: &str, offset: u64) -> Result<Response, HubError> {
-        let response =
-            self.request(Method::GET, self.file_url(commit, file)?, offset, |_| false)?;
-        self.check_status(&response).map(|()| response)
+        self.get_url(self.file_url(commit, file), offset)
     }
 
     /// The commit that the name stands for. For a model it asks for a file instead of the revision,
@@ -115,19 +112,21 @@ impl HubServer {
             }
         }
         // The list of its files may show what it has instead.
-        Ok(self.info(revision).map_err(|_| self.no_such_file(HfListing::CONFIG_FILES[0]))?.commit)
+        Ok(self.info(revision)?.commit)
     }
 
     /// Looks up a revision.
     pub fn info(&self, revision: &str) -> Result<RevisionInfo, HubError> {
-        let response =
-            self.request(Method::GET, self.api_url(&["revision", revision])?, 0, |_| false);
-        let info: Option<RevisionInfo> = self.parse(response?)?;
-        info.filter(|info| is_commit(&info.commit)).ok_or_else(|| self.no_listing())
+        let response = self.get_url(self.api_url(&["revision", revision]), 0)?;
+        let info: RevisionInfo = self.parse(response)?;
+        if !is_commit(&info.commit) {
+            return Err(self.invalid(revision, "came without a valid commit"));
+        }
+        Ok(info)
     }
 
-    /// The size of each file of a commit, by its path. `None` if the server does not list files.
-    pub fn list(&self, commit: &str) -> Result<Option<BTreeMap<String, u64>>, HubError> {
+    /// The size of each file of a commit, by its path.
+    pub fn list(&self, commit: &str) -> Result<BTreeMap<String, u64>, HubError> {
         #[derive(Deserialize)]
         struct Entry {
             r#type: String,
@@ -135,17 +134,17 @@ impl HubServer {
             #[serde(default)]
             size: u64,
         }
-        let mut url = self.api_url(&["tree", commit])?;
+        let mut url = self.api_url(&["tree", commit]);
         url.set_query(Some("recursive=true"));
         let mut sizes = BTreeMap::new();
         for _ in 0..MAX_PAGES {
-            let response = self.request(Method::GET, url.clone(), 0, |_| false)?;
+            let response = self.get_url(url.clone(), 0)?;
             let next = next_page(&response);
-            let Some(entries) = self.parse::<Vec<Entry>>(response)? else { return Ok(None) };
+            let entries: Vec<Entry> = self.parse(response)?;
             let files = entries.into_iter().filter(|entry| entry.r#type != "directory");
             sizes.extend(files.map(|file| (to_safe_path(file.path), file.size)));
             match next {
-                None => return Ok(Some(sizes)),
+                None => return Ok(sizes),
                 // A mirror passes on the Hub's links, so only the query is taken.
                 Some(next) if sizes.len() <= MAX_FILES => url.set_query(next.query()),
                 Some(_) => break,
@@ -164,10 +163,9 @@ impl HubServer {
         mut is_found: impl FnMut(T) -> bool,
     ) -> Result<bool, HubError> {
         for _ in 0..MAX_PAGES {
-            let response = self.request(Method::GET, url.clone(), 0, |_| false)?;
+            let response = self.get_url(url.clone(), 0)?;
             let next = next_page(&response);
-            let Some(page) = self.parse(response)? else { break };
-            match (is_found(page), next) {
+            match (is_found(self.parse(response)?), next) {
                 (false, Some(next)) => url.set_query(next.query()),
                 (is_found, _) => return Ok(is_found),
             }
@@ -175,42 +173,41 @@ impl HubServer {
         Err(self.invalid("the history", "is not listed completely"))
     }
 
-    /// The JSON of an answer of the API. `None` from a mirror that serves only files.
-    fn parse<T: DeserializeOwned>(&self, response: Response) -> Result<Option<T>, HubError> {
-        let code = header(&response, "x-error-code");
-        if response.status() == StatusCode::UNAUTHORIZED
-            || matches!(code, Some("RepoNotFound" | "RevisionNotFound" | "GatedRepo"))
-        {
-            self.check_status(&response)?;
-        }
-        if !response.status().is_success() {
-            return Ok(None);
-        }
+    /// The JSON of an answer of the API.
+    fn parse<T: DeserializeOwned>(&self, response: Response) -> Result<T, HubError> {
+        let url = response.url().clone();
+        let status = response.status();
         let mut json = Vec::new();
-        response.take(MAX_JSON_BYTES).read_to_end(&mut json).map_err(|it| self.failed(&it))?;
-        Ok(serde_json::from_slice(&json).ok())
+        let read = response.take(MAX_JSON_BYTES).read_to_end(&mut json);
+        read.map_err(|error| self.no_answer(&url, &error))?;
+        serde_json::from_slice(&json)
+            .map_err(|_| HubError::not_understood(&self.name, &url, status))
     }
 
-    fn file_url(&self, revision: &str, file: &str) -> Result<Url, HubError> {
-        self.url(&self.page(), ["resolve", revision].into_iter().chain(file.split('/')))
+    fn file_url(&self, revision: &str, file: &str) -> Url {
+        let namespace: &[&str] = match self.kind {
+            RepositoryKind::Model => &[],
+            RepositoryKind::Dataset => &["datasets"],
+        };
+        self.url(namespace, ["resolve", revision].into_iter().chain(file.split('/')))
     }
 
-    pub fn api_url(&self, segments: &[&str]) -> Result<Url, HubError> {
-        let Self { environment, kind, name, .. } = self;
-        let base = format!("{}/api/{kind}s/{}", environment.endpoint, name.repository);
-        self.url(&base, segments.iter().copied())
+    pub fn api_url(&self, segments: &[&str]) -> Url {
+        self.url(&["api", &format!("{}s", self.kind)], segments.iter().copied())
     }
 
-    /// `base`, followed by `segments`, which are escaped.
-    fn url<'a>(
-        &self,
-        base: &str,
-        segments: impl IntoIterator<Item = &'a str>,
-    ) -> Result<Url, HubError> {
-        let invalid = || self.unreachable("this is not a URL");
-        let mut url = Url::parse(base).map_err(|_| invalid())?;
-        url.path_segments_mut().map_err(|()| invalid())?.extend(segments);
-        Ok(url)
+    /// The repository in a `namespace`, followed by `segments`, which are escaped.
+    fn url<'a>(&self, namespace: &[&str], segments: impl IntoIterator<Item = &'a str>) -> Url {
+        let mut url = self.environment.endpoint.clone();
+        let mut path = url.path_segments_mut().expect("the endpoint has a host");
+        path.pop_if_empty().extend(namespace).extend(self.name.repository.split('/'));
+        path.extend(segments);
+        drop(path);
+        url
+    }
+
+    fn get_url(&self, url: Url, offset: u64) -> Result<Response, HubError> {
+        self.check_status(self.request(Method::GET, url, offset, |_| false)?)
     }
 
     /// Sends a request, and follows redirects until `is_final` accepts a response.
@@ -221,18 +218,21 @@ impl HubServer {
         offset: u64,
         mut is_final: impl FnMut(&Response) -> bool,
     ) -> Result<Response, HubError> {
-        if let Some(error) = &self.disconnection {
+        if let Some(error) = &self.failure {
             return Err(error.clone());
         }
         let client = self.client.get_or_init(|| self.connect());
-        let client = client.as_ref().map_err(|it| self.unreachable(&error_chain::one_line(it)))?;
-        let origin = url.origin();
+        let client = client.as_ref().map_err(|error| self.no_answer(&url, error))?;
         for _ in 0..MAX_REDIRECTS {
-            let token = self.environment.token.as_ref().filter(|_| url.origin() == origin);
-            let response = self.send_with_retries(|| {
+            let response = self.send_with_retries(&url, || {
                 let mut request = client.request(method.clone(), url.clone());
-                if let Some(token) = token {
-                    request = request.bearer_auth(token);
+                if let Token::Sent { secret, .. } = &self.environment.token
+                    && self.environment.is_endpoint(&url)
+                {
+                    request = request.bearer_auth(secret);
+                }
+                if method == Method::HEAD {
+                    request = request.timeout(self.environment.lookup_timeout);
                 }
                 if offset > 0 {
                     request = request.header(RANGE, format!("bytes={offset}-"));
@@ -245,27 +245,29 @@ impl HubServer {
                 _ => return Ok(response),
             }
         }
-        Err(self.unreachable("it redirects in a circle"))
+        Err(HubError::no_answer(&self.name, &url, "it redirects in a circle"))
     }
 
     /// Repeats a request while the server is busy or drops the connection. One that cannot be
     /// reached at all fails at once, so that a host without internet soon turns to its cache.
     fn send_with_retries(
         &self,
+        url: &Url,
         request: impl Fn() -> RequestBuilder,
     ) -> Result<Response, HubError> {
         let mut backoff = BACKOFF_S.into_iter().map(Duration::from_secs);
         let mut patience = MAX_WAIT;
         loop {
             let (error, asked) = match request().send() {
-                Ok(response) if !TRANSIENT_STATUSES.contains(&response.status().as_u16()) => {
-                    return Ok(response);
+                Ok(response) if !is_transient(response.status()) => return Ok(response),
+                Ok(response) => {
+                    let asked = requested_pause(&response);
+                    (HubError::refusal(&self.name, &self.environment, response), asked)
                 }
-                Ok(response) => (self.busy(response.status()), requested_pause(&response)),
                 Err(error) if error.is_request() && !error.is_connect() && !error.is_timeout() => {
-                    (self.failed(&error.without_url()), None)
+                    (self.no_answer(url, &error.without_url()), None)
                 }
-                Err(error) => return Err(self.failed(&error.without_url())),
+                Err(error) => return Err(self.no_answer(url, &error.without_url())),
             };
             let pause = backoff.next().map(|own| asked.unwrap_or(own));
             let Some(pause) = pause.filter(|pause| *pause <= patience) else { return Err(error) };
@@ -289,46 +291,11 @@ impl HubServer {
         client.build()
     }
 
-    fn check_status(&self, response: &Response) -> Result<(), HubError> {
-        let Self { kind, name, .. } = self;
-        let status = response.status();
-        match (status.as_u16(), header(response, "x-error-code")) {
-            _ if status.is_success() || status.is_redirection() => Ok(()),
-            (_, Some("GatedRepo")) => Err(Diagnostic::new(format!("{name} is a gated {kind}"))
-                .with_remedy(format!(
-                    "accept its terms at {}, and set HF_TOKEN to a token of the same account, or \
-                     run `hf auth login`",
-                    self.page()
-                ))
-                .into()),
-            (_, Some("RevisionNotFound")) => {
-                Err(Diagnostic::new(format!("{name}: the {kind} has no such revision"))
-                    .with_remedy(format!("see {} for its branches and commits", self.page()))
-                    .into())
-            }
-            // The Hub does not reveal whether a repository is private or missing.
-            (401 | 403 | 404, _) => Err(self.no_such_repository()),
-            _ => Err(self.unreachable(&format!("it answers {status}"))),
+    fn check_status(&self, response: Response) -> Result<Response, HubError> {
+        if response.status().is_success() || response.status().is_redirection() {
+            return Ok(response);
         }
-    }
-
-    /// The repository's web page.
-    pub fn page(&self) -> String {
-        let namespace = match self.kind {
-            RepositoryKind::Model => "",
-            RepositoryKind::Dataset => "datasets/",
-        };
-        format!("{}/{namespace}{}", self.environment.endpoint, self.name.repository)
-    }
-
-    fn no_such_repository(&self) -> HubError {
-        let Self { environment, kind, name, .. } = self;
-        let endpoint = &environment.endpoint;
-        Diagnostic::new(format!("{name} is neither a path here nor a {kind} at {endpoint}"))
-            .with_remedy(format!(
-                "check the spelling. For a private {kind}, set HF_TOKEN to a token that may read it"
-            ))
-            .into()
+        Err(HubError::refusal(&self.name, &self.environment, response))
     }
 
     /// The error for a model without this `file`.
@@ -338,22 +305,6 @@ impl HubServer {
             .into()
     }
 
-    pub fn no_listing(&self) -> HubError {
-        let Self { environment, kind, name, .. } = self;
-        let endpoint = &environment.endpoint;
-        Diagnostic::new(format!("{name} is not a path here, and {endpoint} lists no such {kind}"))
-            .with_remedy(
-                "check the spelling. If this mirror of the Hub serves only files, set HF_ENDPOINT \
-                 to another, or download the files and name them instead",
-            )
-            .into()
-    }
-
-    fn busy(&self, status: StatusCode) -> HubError {
-        let endpoint = self.environment.endpoint.clone();
-        HubError::Busy { name: self.name.to_string(), endpoint, status: status.to_string() }
-    }
-
     pub fn invalid(&self, file: &str, problem: &str) -> HubError {
         Diagnostic::new(format!("{}: {file} {problem}", self.name))
             .with_remedy("try again, or set HF_ENDPOINT to another server")
@@ -361,13 +312,9 @@ impl HubServer {
     }
 
     /// The error for a failed connection. Only the innermost cause says what went wrong.
-    pub fn failed(&self, error: &(dyn Error + 'static)) -> HubError {
-        self.unreachable(&error_chain::messages(error).pop().unwrap_or_default())
-    }
-
-    pub fn unreachable(&self, reason: &str) -> HubError {
-        let endpoint = self.environment.endpoint.clone();
-        HubError::Unreachable { name: self.name.to_string(), endpoint, reason: reason.to_owned() }
+    pub fn no_answer(&self, url: &Url, error: &(dyn Error + 'static)) -> HubError {
+        let reason = error_chain::messages(error).pop().unwrap_or_default();
+        HubError::no_answer(&self.name, url, &reason)
     }
 }
 
@@ -393,7 +340,6 @@ fn requested_pause(response: &Response) -> Option<Duration> {
     Some(Duration::from_secs(seconds.max(1)))
 }
 
-const TRANSIENT_STATUSES: [u16; 6] = [408, 429, 500, 502, 503, 504];
 /// The pause before each repetition of a request, unless the server names one.
 const BACKOFF_S: [u64; 6] = [1, 2, 4, 8, 8, 8];
 /// For all pauses of one request. The Hub counts requests in windows of five minutes.

@@ -26,7 +26,7 @@ impl TestHub {
         let temp = tempfile::tempdir().unwrap();
         let server = StandInHub::start(&temp.path().join("served"));
         fs::write(temp.path().join("token"), "secret\n").unwrap();
-        let environment = Environment::read(|variable| match variable {
+        let environment = Environment::read(RepositoryKind::Model, &|variable| match variable {
             "HF_HOME" => Some(temp.path().display().to_string()),
             "HF_ENDPOINT" => Some(format!("{}/", server.endpoint)),
             _ => None,
@@ -63,7 +63,7 @@ impl TestHub {
         let dataset =
             HubDataset::open_in(self.environment.clone(), &HubName::parse(name).unwrap())?;
         let files = Vec::from_iter(dataset.split(None, None)?.files.into_iter().map(|it| it.path));
-        let paths = dataset.download(&files, |_| Ok::<_, HubError>(()))?;
+        let paths = dataset.download(&files, None, |_| Ok::<_, HubError>(()))?;
         Ok(paths.iter().map(|path| fs::read_to_string(path).unwrap()).collect())
     }
 
@@ -168,18 +168,54 @@ fn split_weights_are_downloaded_but_cannot_leave_their_directory() {
 }
 
 #[test]
-fn each_failure_has_its_own_advice() {
+fn a_failure_has_the_host_the_status_and_the_servers_reason() {
     let mut hub = TestHub::start();
-    let advice = |hub: &TestHub, name| hub.download(name).unwrap_err().to_string();
-    assert!(advice(&hub, "a/gated").contains("accept its terms"));
-    assert!(advice(&hub, "a/missing").contains("check the spelling"));
-    assert!(advice(&hub, "a/b@v9").contains("no such revision"));
+    let error = |hub: &TestHub, name| hub.download(name).unwrap_err().to_string();
+    let endpoint = hub.server.endpoint.clone();
+    for (name, expected) in [
+        ("a/gated", "401 Unauthorized: Access is restricted"),
+        ("a/missing", "401 Unauthorized: Repository not found"),
+        ("a/b@v9", "404 Not Found: RevisionNotFound"),
+    ] {
+        let error = error(&hub, name);
+        assert!(error.contains(&format!("{endpoint} answers {expected};")), "{error}");
+    }
+    hub.server.state().failures = vec![("", "403 No\r\nx-error-message: é\t\u{9b}2J\u{202e}!")];
+    assert!(error(&hub, "a/b").contains("403 Forbidden: é  2J !;"));
+    hub.server.state().failures = vec![("GET /storage", "403 No")];
+    let blocked = error(&hub, "a/b");
+    assert!(blocked.contains("answers 403") && !blocked.contains(&endpoint), "{blocked}");
     hub.remove("a/b/model.safetensors");
-    assert!(advice(&hub, "a/b").contains("has no model.safetensors"));
-    hub.environment.endpoint = "http://127.0.0.1:1".to_owned();
-    assert!(advice(&hub, "a/b").contains("HTTPS_PROXY"));
-    hub.environment.is_offline = true;
-    assert!(advice(&hub, "a/c").contains("HF_HUB_OFFLINE"));
+    assert!(error(&hub, "a/b").contains("has no model.safetensors"));
+    hub.environment.endpoint = "http://user:password@127.0.0.1:1/hub".parse().unwrap();
+    assert!(error(&hub, "a/c").contains("the connection to http://127.0.0.1:1 failed"));
+    hub.environment.offline = Some("HF_HUB_OFFLINE");
+    assert!(error(&hub, "a/c").contains("HF_HUB_OFFLINE"));
+}
+
+#[test]
+fn the_cache_serves_after_any_refusal() {
+    let hub = TestHub::start();
+    hub.upload("datasets/a/b/train.parquet", b"rows");
+    hub.download("a/b").unwrap();
+    hub.download_dataset("a/b").unwrap();
+    for refusal in ["401 Expired", "403 No", "404 No\r\nx-error-code: RepoNotFound", "200 Sign in"]
+    {
+        hub.server.state().failures = vec![("", refusal); 100];
+        assert_eq!(hub.download("a/b").unwrap(), weights(), "{refusal}");
+        assert_eq!(hub.download_dataset("a/b").unwrap(), "rows", "{refusal}");
+    }
+    fs::remove_dir_all(hub.environment.cache.join("models--a--b/listings")).unwrap();
+    hub.server.state().failures = vec![("", "401 Expired"); 100];
+    assert_eq!(hub.download(&format!("a/b@{COMMIT}")).unwrap(), weights());
+}
+
+#[test]
+fn a_cache_may_do_without_symbolic_links() {
+    let mut hub = TestHub::start();
+    hub.environment.uses_symlinks = false;
+    assert_eq!(hub.download("a/b").unwrap(), weights());
+    assert!(!hub.open("a/b").unwrap().dir().join("model.safetensors").is_symlink());
 }
 
 #[test]
@@ -205,11 +241,11 @@ fn a_cached_model_needs_no_network() {
     let mut hub = TestHub::start();
     hub.download("a/b").unwrap();
     let before = hub.requests("").len();
-    hub.environment.is_offline = true;
+    hub.environment.offline = Some("HF_HUB_OFFLINE");
     assert_eq!(hub.download("a/b").unwrap(), weights());
     assert_eq!(hub.requests("").len(), before);
-    hub.environment.is_offline = false;
-    hub.environment.endpoint = "http://127.0.0.1:1".to_owned();
+    hub.environment.offline = None;
+    hub.environment.endpoint = "http://127.0.0.1:1".parse().unwrap();
     assert_eq!(hub.download("a/b").unwrap(), weights());
 }
 
@@ -221,7 +257,7 @@ fn a_cache_that_python_has_filled_needs_neither_a_network_nor_write_access() {
     hub.upload("a/b/README.md", b"which Python does not download");
     hub.forbid_writing();
     assert_eq!(hub.download("a/b").unwrap(), weights());
-    hub.environment.is_offline = true;
+    hub.environment.offline = Some("HF_HUB_OFFLINE");
     assert_eq!(hub.download("a/b").unwrap(), weights());
 }
 
@@ -253,7 +289,7 @@ fn every_kind_of_request_is_repeated_while_the_server_is_busy() {
 fn waiting_for_a_busy_server_is_bounded_and_then_the_cache_serves() {
     let hub = TestHub::start();
     hub.server.state().failures = vec![("", "429 Slow down\r\nretry-after: 1"); 7];
-    assert!(matches!(hub.download("a/b"), Err(HubError::Busy { .. })));
+    assert!(hub.download("a/b").unwrap_err().to_string().contains("answers 429"));
     hub.download("a/b").unwrap();
     hub.server.state().failures = vec![("", "503 Down for today\r\nretry-after: 86400")];
     assert_eq!(hub.download("a/b").unwrap(), weights());
@@ -271,6 +307,36 @@ fn a_dataset_is_listed_over_pages_and_then_needs_only_its_cache() {
     let before = hub.requests("").len();
     assert_eq!(hub.download_dataset(&format!("a/b@{COMMIT}")).unwrap(), "0123456789");
     assert_eq!(hub.requests("").len(), before);
-    hub.environment.endpoint = "http://127.0.0.1:1".to_owned();
+    hub.environment.endpoint = "http://127.0.0.1:1".parse().unwrap();
     assert_eq!(hub.download_dataset("a/b").unwrap(), "0123456789");
+}
+
+#[test]
+fn a_recipe_finds_the_files_of_its_release_but_none_that_its_author_picks() {
+    let hub = TestHub::start();
+    for file in ["train/a.json", "train/b.json", "train_sample.json", "heldout.json", "test/a.json"]
+    {
+        hub.upload(&format!("datasets/a/b/{file}"), b"rows");
+    }
+    let dataset = HubDataset::open_in(hub.environment.clone(), &HubName::parse("a/b").unwrap());
+    let dataset = dataset.unwrap();
+    let current = "train/a.json train/b.json";
+    let earlier = "train/a.json train/b.json train_sample.json";
+    for (split, recorded, expected) in [
+        ("train", "train/a.json", current),
+        ("train", earlier, earlier),
+        ("validation", "heldout.json", "heldout.json"),
+        ("train", "train/a.json train_sample.json", current),
+        ("train", "test/a.json", current),
+    ] {
+        let source = neuroshard_data::HubSource {
+            repository: "a/b".into(),
+            commit: COMMIT.into(),
+            subset: "default".into(),
+            split: split.into(),
+            files: recorded.split(' ').map(str::to_owned).collect(),
+        };
+        let files = dataset.recorded_split(&source, &[]).unwrap().files;
+        assert_eq!(Vec::from_iter(files.into_iter().map(|file| file.path)).join(" "), expected);
+    }
 }

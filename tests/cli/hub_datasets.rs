@@ -126,3 +126,26 @@ fn mistakes_are_refused_before_a_long_download() {
     hub.run("train lab/web --subset sample --field body").exited(1);
     assert_eq!(hub.count("GET /datasets/"), 1);
 }
+
+#[test]
+fn identical_files_and_the_records_in_a_cards_field_are_trained_on_and_audited() {
+    for field in [None, Some("data")] {
+        let hub = FakeHub::start();
+        let card = json!({ "configs": [{ "config_name": "default", "field": field }] });
+        upload(&hub, ".card.json", card.to_string());
+        // The preparation skips the second file, and the audit must still reach the third.
+        for (file, topic) in [("a", "cats"), ("b", "cats"), ("c", "dogs")] {
+            let row = |row| json!({ "text": format!("Page {row} is about {topic}.") });
+            let rows = json!(Vec::from_iter((0..200).map(row)));
+            let contents = if field.is_some() { json!({ "v": 1, "data": rows }) } else { rows };
+            upload(&hub, &format!("{file}.json"), format!("{contents:#}"));
+        }
+        hub.run("prepare lab/web --tokenizer lab/tiny --out prepared").ok();
+        let manifest = DatasetManifest::load(&hub.temp.path().join("prepared")).unwrap();
+        assert_eq!(manifest.documents_by_input.iter().sum::<u64>(), 400);
+        hub.run(&format!("train lab/web {JOB} --steps 2 --out run")).ok();
+        hub.run("export run exported").ok();
+        fs::remove_dir_all(hub.temp.path().join("cache")).unwrap();
+        hub.run("audit exported --data lab/web --from lab/tiny").ok();
+    }
+}

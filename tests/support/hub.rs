@@ -133,7 +133,12 @@ impl Site {
 
     fn answer(&self, request: &Request<'_>, state: &HubState) -> Answer {
         let refusal = |status, code| {
-            let head = format!("{status} No\r\nx-error-code: {code}");
+            let reason = match code {
+                "GatedRepo" => "Access is restricted.",
+                "RepoNotFound" => "Repository not found",
+                _ => "",
+            };
+            let head = format!("{status} No\r\nx-error-code: {code}\r\nx-error-message: {reason}");
             (if state.is_mirror { "404 Not Found".to_owned() } else { head }, Vec::new())
         };
         let path = match &request.path[..] {

@@ -185,13 +185,13 @@ impl NamedText {
             let kind = RepositoryKind::Dataset;
             let pinned = pin_commit(kind, name, claimed.as_slice(), "the text", report);
             let dataset = HubDataset::open(&pinned)?;
-            let split = dataset.split(Some(&source.subset), Some(&source.split))?;
+            let split = dataset.recorded_split(source, &recipe.inputs)?;
             let total = split.files.len();
-            let taken = split.files.into_iter().take(recipe.inputs.len());
+            let taken = split.files.into_iter().take(source.files.len());
             let taken = Vec::from_iter(taken.map(|file| file.path));
             let part = format!("subset {}, split {}", split.subset, split.name);
             report.fact("hub", format!("{pinned}: {part}, {} of {total} files", taken.len()));
-            let paths = dataset.download(&taken, |_| Ok::<_, Error>(()))?;
+            let paths = dataset.download(&taken, split.field.as_deref(), |_| Ok::<_, Error>(()))?;
             for (file, path) in taken.iter().zip(paths) {
                 let name = format!("{}/{file}", name.repository());
                 self.files.push(NamedFile { argument: Some(argument), name, path });

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::units::format_si;
-use neuroshard_data::{self as data, HubSource, TextOptions};
+use neuroshard_data::{self as data, HubSource, InputEntry, TextOptions};
 
 use crate::hub::{DataFile, DatasetSplit, HubDataset, HubName};
 use crate::job::Error;
@@ -83,7 +83,7 @@ pub(super) fn download_sample(
         files: split.files.into_iter().map(|file| file.path).collect(),
     };
     let check = |path| data::check_inputs(&[path], text).map_err(Error::from);
-    let paths = dataset.download(&source.files, check)?;
+    let paths = dataset.download(&source.files, split.field.as_deref(), check)?;
     let rows = match tokens {
         Some(it) => data::rows_for_text(&paths, text, it.saturating_mul(TEXT_BYTES_PER_TOKEN))?,
         None => None,
@@ -99,12 +99,17 @@ pub(super) fn download_sample(
 }
 
 /// Downloads the files that a recipe has recorded, unless the cache has them.
-pub(super) fn download_recorded(source: &HubSource) -> Result<Vec<PathBuf>, Error> {
+pub(super) fn download_recorded(
+    source: &HubSource,
+    inputs: &[InputEntry],
+) -> Result<Vec<PathBuf>, Error> {
     let pinned = pinned_name(source);
     let name = HubName::parse(&pinned).filter(|name| name.commit().is_some());
     let name =
         name.ok_or_else(|| Diagnostic::new(format!("{pinned:?} is no commit on the Hub")))?;
-    HubDataset::open(&name)?.download(&source.files, |_| Ok(()))
+    let dataset = HubDataset::open(&name)?;
+    let field = dataset.recorded_split(source, inputs)?.field;
+    dataset.download(&source.files, field.as_deref(), |_| Ok(()))
 }
 
 /// `OWNER/DATASET@COMMIT`.

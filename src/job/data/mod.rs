@@ -123,7 +123,7 @@ impl JobConfig {
             (Some(name), Some(source)) if !self.hub.can_mean(&name, source) => {
                 return Err(changed());
             }
-            (_, Some(source)) if is_deleted => hub::download_recorded(source)?,
+            (_, Some(source)) if is_deleted => hub::download_recorded(source, &recipe.inputs)?,
             // A commit cannot change, so its files need not be here.
             (_, Some(_)) => return Ok(()),
             (_, None) => return Err(changed()),
