@@ -22,22 +22,22 @@
 
 # ---- Settings, from the environment of `sbatch`.
 
-NEUROSHARD=${NEUROSHARD:-$(PATH=target/release:$PATH command -v neuroshard || echo neuroshard)}
+# ADAPT if you submit from outside the NeuroShard directory: the path to its scripts.
+SCRIPTS=${SCRIPTS:-slurm}
 # Optimizer steps per run; the speed is the median over the second half.
 STEPS=${STEPS:-20}
-# `pmix`, `pmi2`, or `none` to rendezvous without MPI. Empty: pmix if Slurm supports it and an MPI
-# library is installed, otherwise none.
+# `pmix`, `pmi2`, or `none` to rendezvous without MPI. Empty: as train.sbatch chooses.
 MPI=${MPI:-}
 # Space-separated settings that override those below.
 SETS=${SETS:-}
 
 # ---- What runs.
 
-set -u -o pipefail
-if [ -z "$MPI" ]; then
-  MPI=none
-  if srun --mpi=list 2>&1 | grep -w pmix > /dev/null && command -v mpirun > /dev/null; then MPI=pmix; fi
-fi
+# Its first part adapts to the site, and has the functions for talking to Slurm.
+# shellcheck source=/dev/null
+. "$SCRIPTS/train.sbatch" || exit 1
+plugin=$MPI
+[ -n "$plugin" ] || choose_plugin
 scratch=runs/$SLURM_JOB_NAME-$SLURM_JOB_ID
 mkdir -p "$scratch"
 read -ra sets <<< "$SETS"
@@ -57,8 +57,11 @@ for ((ranks = 1; ranks <= SLURM_NTASKS; ranks *= 2)); do
   # Fill hosts one after the other, as training does.
   hosts=$(((ranks * SLURM_JOB_NUM_NODES + SLURM_NTASKS - 1) / SLURM_NTASKS))
   dir=$scratch/$ranks
-  if ! srun --mpi="$MPI" --nodes="$hosts" --ntasks="$ranks" --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" \
-    "$NEUROSHARD" train --out "$dir" "${arguments[@]}" "$@" > "$dir.log" 2>&1; then
+  only="srun: error: [^:]*:? *($BUSY)" ask "$PATIENTLY" srun --mpi="$plugin" --nodes="$hosts" --ntasks="$ranks" \
+    --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" "$NEUROSHARD" train --out "$dir" "${arguments[@]}" "$@"
+  code=$?
+  printf '%s\n' "$answer" > "$dir.log"
+  if [ $code != 0 ]; then
     echo "$ranks ranks: FAILED; the last lines of $dir.log:"
     tail -n 20 "$dir.log"
     exit 1

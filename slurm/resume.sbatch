@@ -35,17 +35,40 @@ export RUN_DIR=${RUN_DIR:-runs/$SLURM_JOB_NAME-$SLURM_JOB_ID}
 
 # ---- What runs.
 
+gpus_per_node=${SLURM_GPUS_PER_NODE:-}
+# Its first part adapts to the site, and has the functions for talking to Slurm.
+# shellcheck source=/dev/null
+. "$SCRIPTS/train.sbatch" || exit 1
+
+# Only the options listed here carry over from the first `sbatch` command line.
+submit_successor() {
+  local end=$((SECONDS + PATIENTLY)) after=afternotok:$SLURM_JOB_ID options
+  ask "$PATIENTLY" squeue -h -j "$SLURM_JOB_ID" -o %l || return
+  options=(--parsable --dependency="$after" --kill-on-invalid-dep=yes --time="${answer##*$'\n'}"
+    --job-name="$SLURM_JOB_NAME" --partition="$SLURM_JOB_PARTITION" --nodes="$SLURM_JOB_NUM_NODES"
+    --ntasks-per-node="${SLURM_NTASKS_PER_NODE:-$((SLURM_NTASKS / SLURM_JOB_NUM_NODES))}"
+    --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}"
+    ${SLURM_JOB_QOS:+"--qos=$SLURM_JOB_QOS"} ${SLURM_JOB_ACCOUNT:+"--account=$SLURM_JOB_ACCOUNT"})
+  # The variable may be that of an interactive job that submitted this one.
+  if [ -n "$gpus_per_node" ]; then
+    describe "$PATIENTLY" "$SLURM_JOB_ID" || return
+    [[ $(field TresPerNode) != *gpu* ]] || options+=(--gpus-per-node="$gpus_per_node")
+  fi
+  # $0 is Slurm's copy of this script.
+  until LINKS=$((LINKS - 1)) ask 0 sbatch "${options[@]}" "$0" "$@"; do
+    [[ $SECONDS -lt $end && $answer =~ $BUSY ]] || return
+    sleep 2
+    # The controller may have taken the job, and only its answer was lost.
+    ask "$PATIENTLY" squeue -h --name="$SLURM_JOB_NAME" -o '%i %E' || return
+    answer=$(awk -v after="$after" '$2 ~ "^" after "([^0-9]|$)" { print $1; exit }' <<< "$answer")
+    [ -z "$answer" ] || break
+  done
+  # `JOB` or `JOB;CLUSTER`, after any notes of the site.
+  successor=${answer##*$'\n'} successor=${successor%%;*}
+}
 successor=
 if [ "$LINKS" -gt 1 ]; then
-  # $0 is Slurm's copy of this script. Only the options listed here carry over from the first
-  # `sbatch` command line.
-  successor=$(LINKS=$((LINKS - 1)) sbatch --parsable --dependency="afternotok:$SLURM_JOB_ID" \
-    --kill-on-invalid-dep=yes --job-name="$SLURM_JOB_NAME" --partition="$SLURM_JOB_PARTITION" \
-    --nodes="$SLURM_JOB_NUM_NODES" --ntasks-per-node="$SLURM_NTASKS_PER_NODE" \
-    --time="$(squeue -h -j "$SLURM_JOB_ID" -o %l)" ${SLURM_JOB_QOS:+"--qos=$SLURM_JOB_QOS"} \
-    ${SLURM_JOB_ACCOUNT:+"--account=$SLURM_JOB_ACCOUNT"} \
-    ${SLURM_GPUS_PER_NODE:+"--gpus-per-node=$SLURM_GPUS_PER_NODE"} \
-    --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" "$0" "$@") || exit 1
+  submit_successor "$@" || { say "FAILED to submit a successor: $answer"; exit 1; }
   echo "successor: job $successor, if this one does not finish"
 fi
 
@@ -62,6 +85,6 @@ while :; do
 done
 if [ $code != 85 ] && [ $code -le 128 ] && [ -n "$successor" ]; then
   [ $code = 0 ] || echo "the run failed; job $successor is taken out of the queue"
-  scancel "$successor"
+  ask "$PATIENTLY" scancel "$successor"
 fi
 exit $code

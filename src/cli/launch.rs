@@ -16,7 +16,7 @@ use super::{Cli, CommandStatus, Failure, dataset_report, guesses, settings};
 use crate::config::{Devices, Hardware, RunConfig};
 use crate::job::{JobConfig, PreparationLevel, ResolvedJob, ResumeMode};
 use crate::launch::{SbatchOption, SlurmJob, SlurmJobArray};
-use crate::{job, launch};
+use crate::{hub, job, launch};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -148,9 +148,24 @@ fn slurm_job(args: &Args, workload: &Workload) -> Result<SlurmJob, Failure> {
         modules: args.modules.clone(),
         program: std::env::current_exe()?,
         run_dir: (!workload.is_member).then(|| workload.dir.clone()),
-        arguments: [verbs, &device, rest].concat(),
+        arguments: [verbs, &device, &without_run_dir(rest)].concat(),
         job_array: workload.job_array.clone(),
     })
+}
+
+/// `words` without `--set run.dir=...`. The script gets that directory as a path, since it cannot
+/// read a setting's quotes and `~`.
+fn without_run_dir(words: &[String]) -> Vec<String> {
+    let is_run_dir = |setting: &str| key_of(setting) == "run.dir";
+    let mut kept: Vec<String> = Vec::new();
+    for word in words {
+        if is_run_dir(word) && kept.last().is_some_and(|flag| flag == "--set") {
+            kept.pop();
+        } else if !word.strip_prefix("--set=").is_some_and(is_run_dir) {
+            kept.push(word.clone());
+        }
+    }
+    kept
 }
 
 fn training(args: &Args, run: &RunArgs) -> Result<Workload, Failure> {
@@ -332,11 +347,12 @@ fn sbatch_options(args: &Args) -> Result<Vec<SbatchOption>, Failure> {
     Ok(options)
 }
 
-/// The files and directories that `config` names.
+/// The files and directories that `config` names, and the cache of downloads.
 fn inputs(config: &RunConfig) -> Vec<PathBuf> {
     let mut paths = Vec::from_iter(config.data.dirs().map(Path::to_owned));
     paths.extend(config.data.validation.iter().chain(&config.device.tuning).cloned());
     paths.extend(config.run.parent.iter().map(PathBuf::from));
+    paths.extend(hub::cache_dir());
     paths
 }
 

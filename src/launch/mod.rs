@@ -3,7 +3,8 @@
 mod options;
 mod slurm;
 
-use std::io;
+use std::ffi::OsString;
+use std::{env, io};
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 
@@ -15,7 +16,11 @@ pub fn submit(job: &SlurmJob) -> Result<String, Diagnostic> {
     use std::io::Write;
     use std::process::{Command, Stdio};
     let script = render_script(job)?;
-    let mut sbatch = Command::new("sbatch")
+    let mut sbatch = Command::new("sbatch");
+    for name in variables_of_enclosing_job() {
+        sbatch.env_remove(name);
+    }
+    let mut sbatch = sbatch
         .arg("--parsable")
         // A site's SBATCH_* variables would override the same options in the script.
         .args(slurm::sbatch_options(job)?.iter().map(ToString::to_string))
@@ -50,3 +55,19 @@ pub fn submit(job: &SlurmJob) -> Result<String, Diagnostic> {
     }
     Ok(stdout.split(';').next().unwrap_or_default().to_owned())
 }
+
+/// Inside a job, such as an interactive one, Slurm's variables describe that job. sbatch would copy
+/// them into the new one, whose script cannot tell all of them from its own.
+fn variables_of_enclosing_job() -> impl Iterator<Item = OsString> {
+    let is_in_job = env::var_os("SLURM_JOB_ID").is_some();
+    env::vars_os().map(|(name, _)| name).filter(move |name| {
+        let name = name.to_string_lossy();
+        is_in_job
+            && name.starts_with("SLURM_")
+            && !SITE_VARIABLES.iter().any(|start| name.starts_with(start))
+    })
+}
+
+/// The beginnings of the variables that say how to reach the controller and to use the network.
+const SITE_VARIABLES: [&str; 4] =
+    ["SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT", "SLURM_PMIX_DIRECT"];

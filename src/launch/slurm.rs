@@ -66,14 +66,23 @@ pub fn render_script(job: &SlurmJob) -> Result<String, Diagnostic> {
     let settings = settings(job)?;
     for (name, line) in template_settings() {
         match settings.iter().find(|(own, _)| *own == name) {
-            Some((_, value)) => _ = writeln!(text, "{name}={}", quote(value)),
+            Some((_, value)) => _ = writeln!(text, "{name}={}", quote_on_one_line(value)),
             None => _ = writeln!(text, "{line}"),
         }
     }
-    let arguments: Vec<_> = job.arguments.iter().map(quote).collect();
+    let arguments: Vec<_> = job.arguments.iter().map(|word| quote_on_one_line(word)).collect();
     let _ = writeln!(text, "set -- {} \"$@\"\n", arguments.join(" "));
     text.push_str(body());
     Ok(text)
+}
+
+/// sbatch refuses a script with DOS line endings, and looks for directives even within quotes.
+fn quote_on_one_line(word: &str) -> String {
+    let escape = |c: char| match c.is_ascii_control() {
+        true => format!(r"'$'\x{:02x}''", u32::from(c)),
+        false => c.to_string(),
+    };
+    quote(word).chars().map(escape).collect()
 }
 
 /// Names and lines of the settings in `slurm/train.sbatch`: `NAME=${NAME:-default}`.
@@ -134,6 +143,9 @@ fn settings(job: &SlurmJob) -> Result<Vec<(&'static str, String)>, Diagnostic> {
     };
     let job_array = job.job_array.as_ref().map(|job_array| job_array.file.clone());
     let binds = job.inputs.iter().filter(|_| job.container.is_some());
+    // Each takes one line, and a directory above serves as well.
+    let fits_line = |path: &&Path| !path.to_string_lossy().contains('\n');
+    let binds = binds.filter_map(|input| input.ancestors().find(fits_line));
     let binds: Result<Vec<_>, _> = binds.map(|input| utf8("--container", input)).collect();
     Ok(vec![
         ("NEUROSHARD", utf8("the program's path", &job.program)?),

@@ -1,5 +1,7 @@
 //! `neuroshard launch`: the scripts follow the arguments, and invalid arguments are rejected.
 
+mod site;
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -8,28 +10,34 @@ use std::process::Command;
 use crate::process::{PROGRAM, Ran, neuroshard};
 use crate::transcript::Transcript;
 
-/// Runs a job script as Slurm would. A fake `srun` prints its arguments, one per line, and exits
-/// with `code`. A fake `scontrol` reports the job as running.
+/// Writes a shell script that job scripts in `dir` find as the command `name`.
+fn install(dir: &Path, name: &str, text: &str) {
+    let path = dir.join("bin").join(name);
+    fs::create_dir_all(dir.join("bin")).unwrap();
+    fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+}
+
+/// Runs a job script as Slurm would. Unless the test has installed its own, a fake `srun` prints
+/// its arguments, one per line, and exits with `code`, and `scontrol` reports the job as running.
 fn run_script(script: &str, dir: &Path, variables: &[(&str, &str)], code: i32) -> (i32, String) {
     let bin = dir.join("bin");
-    fs::create_dir_all(&bin).unwrap();
-    let program = |name: &str, text: &str| {
-        let path = bin.join(name);
-        fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
-    };
-    // Like Debian's Slurm without libpmix-dev.
-    let pmix =
-        "case $* in *=list) echo pmix; exit;; *=pmix*) echo mpi/pmix is broken; exit 1; esac";
-    program("srun", &format!("{pmix}; printf '%s\\n' \"$@\"; exit {code}"));
-    program("mpirun", "");
-    program("scontrol", "echo \"scontrol $*\" >> calls; echo JobId=7 JobState=RUNNING");
-    program("sinfo", "echo n1 alloc; echo n2 alloc");
+    for (name, text) in [
+        ("srun", "printf '%s\\n' \"$@\"; exit $RANKS_CODE"),
+        ("mpirun", ""),
+        ("scontrol", "echo \"scontrol $*\" >> calls; echo JobId=7 JobState=RUNNING"),
+        ("sinfo", "echo n1 alloc; echo n2 alloc"),
+    ] {
+        if !bin.join(name).exists() {
+            install(dir, name, text);
+        }
+    }
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
     let output = Command::new("bash")
         .args(["-c", script])
         .current_dir(dir)
         .env("PATH", path)
+        .env("RANKS_CODE", code.to_string())
         .envs([("SLURM_JOB_ID", "7"), ("SLURM_JOB_NAME", "job"), ("SLURM_NTASKS", "2")])
         .envs([("SLURM_JOB_NODELIST", "n[1-2]"), ("SLURM_CPUS_PER_TASK", "3"), ("LAUNCH", "plain")])
         .envs([("SLURM_JOB_PARTITION", "gpu"), ("SLURM_JOB_NUM_NODES", "2")])
@@ -102,8 +110,7 @@ fn the_script_passes_arguments_verbatim() {
         "train",
         "--set",
         "device.threads=3",
-        "--set",
-        "run.dir=runs/one $x",
+        "--out=runs/one $x",
         "--set",
         "device.kind=cuda",
         "--config",
@@ -143,7 +150,7 @@ fn a_container_sees_what_the_job_reads_and_writes() {
     let mut launch = Command::new(PROGRAM);
     launch.current_dir(path("project")).args(["launch", "--dry-run", "--container", "image.sif"]);
     launch.args(["train", "--config", &config, "--out", "link/runs/new"]);
-    let script = Ran::run(&mut launch).ok().stdout;
+    let script = Ran::run(launch.env("HF_HUB_CACHE", path("hf/hub"))).ok().stdout;
     let project = root.join("project");
     let (code, words) = run_script(&script, &project, &[("HF_HOME", &path("hf"))], 0);
     assert_eq!(code, 0, "{words}");
@@ -151,15 +158,6 @@ fn a_container_sees_what_the_job_reads_and_writes() {
     let binds = log.split("--bind\n").filter_map(|rest| rest.lines().next());
     let binds = Vec::from_iter(binds.filter_map(|it| it.strip_prefix(root.to_str().unwrap())));
     assert_eq!(binds, ["/project", "/scratch/runs", "/hf/hub", "/data"]);
-}
-
-#[test]
-fn ranks_start_without_mpi_if_the_guessed_pmix_fails() {
-    let temp = tempfile::tempdir().unwrap();
-    let script = include_str!("../../slurm/train.sbatch");
-    let run = |launcher| run_script(script, temp.path(), &[("LAUNCH", launcher)], 0).0;
-    assert_eq!(run(""), 0);
-    assert_eq!(run("pmix"), 1);
 }
 
 #[test]
@@ -200,10 +198,10 @@ fn train_sbatch_takes_a_run_directory_and_resumes_a_run_without_checkpoints() {
         assert_eq!(code, 0, "{words}");
         ranks_arguments(temp.path())[3..].join(" ")
     };
-    assert_eq!(arguments(), "--set run.dir=run --set a=b");
+    assert_eq!(arguments(), "--out=run --set a=b");
     fs::create_dir_all(temp.path().join("run")).unwrap();
     fs::write(temp.path().join("run/metrics.jsonl"), "").unwrap();
-    assert_eq!(arguments(), "--set run.dir=run --set a=b --resume-or-start");
+    assert_eq!(arguments(), "--out=run --set a=b --resume-or-start");
     // `--resume RUN` names the run itself, also after a requeue.
     let script = script.replacen("--out run", "--resume run", 1);
     let variables = [("NEUROSHARD", PROGRAM), ("SLURM_RESTART_COUNT", "1"), ("RUN_DIR", "other")];
@@ -238,14 +236,14 @@ fn exit_codes_and_restarts_decide_what_a_job_does() {
     let (code, words) = run_script(&script, dir, &exits, 85);
     assert!(code == 85 && words.contains("stopped with a checkpoint"), "{words}");
     let want = [
-        "run.dir=runs/job-7",
         "--set",
         "train.steps=9",
         "--set",
         "optim.lr=1e-3",
+        "--out=runs/job-7",
         "--resume-or-start",
     ];
-    assert_eq!(ranks_arguments(dir)[4..], want);
+    assert_eq!(ranks_arguments(dir)[3..], want);
     assert!(!fs::read_to_string(dir.join("calls")).unwrap().contains("requeue"));
 }
 
@@ -262,7 +260,7 @@ fn each_array_task_takes_one_line_of_a_file() {
     let (code, words) = run_script(&script, temp.path(), &[("SLURM_ARRAY_TASK_ID", "2")], 0);
     assert_eq!(code, 0, "{words}");
     let words = ranks_arguments(temp.path());
-    assert_eq!(words[4..], ["run.dir=runs/default/2", "--set", "optim.lr=3e-4"]);
+    assert_eq!(words[3..], ["--set", "optim.lr=3e-4", "--out=runs/default/2"]);
     fs::write(sweep, "optim.lr=1e-3\n\n").unwrap();
     neuroshard(&args).refused(1);
     fs::write(sweep, "optim.lr=1e-3\noptim.lf=1\n").unwrap();
