@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Runs the shipped job scripts, unchanged, under a real Slurm with two nodes and two ranks on each. Jobs are
-# preempted, requeued and killed, and must reach the same state hash as an uninterrupted single process.
-# Takes about a minute and a half. Prints `N passed, M failed`. ONLY=REGEX selects checks.
+# Runs the shipped job scripts, unchanged, under a real Slurm that binds tasks to cores, with two nodes and two ranks on each.
+# Jobs are preempted, requeued and killed, and must reach the same state hash as an uninterrupted single process.
+# Takes about two minutes. Prints `N passed, M failed`. ONLY=REGEX selects checks.
 #     scripts/lab/slurm.sh            NEUROSHARD names the program; the default is the debug build
 set -uo pipefail
 cd "$(dirname "$0")/../.."
 
 if [ "${1:-}" != inside ]; then
   . scripts/requirements.sh
-  require slurm || exit 0
+  require slurm intel-mpi || exit 0
   if [ -z "${NEUROSHARD:-}" ]; then
     # Built together, so that they share dependencies with `cargo test`.
     cargo build --locked --bins --example netsim || exit 1
@@ -18,6 +18,10 @@ if [ "${1:-}" != inside ]; then
   # All nodes share one host, where Open MPI's shared memory segments would collide.
   export OMPI_MCA_btl=self,tcp OMPI_MCA_btl_tcp_if_include=lo OMPI_MCA_mpi_yield_when_idle=1
   mpi_environment
+  # With only these on the PATH, as a site's module puts them there.
+  export INTEL_BIN=${NEUROSHARD_TOOLS:-$PWD/target/tools}/intel-mpi/bin
+  # Intel's ranks would spin while they wait, and there are more of them than cores.
+  export I_MPI_WAIT_MODE=1 I_MPI_FABRICS=ofi FI_PROVIDER=tcp FI_TCP_IFACE=lo
   work=$(mktemp -d)
   trap 'rm -rf "$work"' EXIT
   SANDBOX_SECS=900 tests/lab/slurm-sandbox.sh with "$work/slurm" 2 scripts/lab/slurm.sh inside "$work"
@@ -51,17 +55,33 @@ alone() {
 WANT=$(alone long "$STEPS" "$SETS") SHORT_WANT=$(alone short $SHORT_STEPS "$SHORT_SETS")
 [[ $WANT && $SHORT_WANT ]] || { cat alone.out; echo "0 passed, 1 failed"; exit 1; }
 
-uninterrupted() {
+used_mpi() { ! grep 'do not use MPI\|MPI_Init' "neuroshard-$1".{out,ranks.log}; }
+with_intel() { PATH=$INTEL_BIN:$PATH "$@"; }
+
+# by_default PLUGIN: the script must choose this plugin for the MPI on the PATH.
+by_default() {
   local job
-  job=$(LAUNCH=$1 SETS=$SHORT_SETS train) && within 60 ended "$job" && is "$job" COMPLETED &&
-    output_has "$job" "$RANKS" && same_state "$(run_of "$job")" $SHORT_STEPS "$SHORT_WANT"
+  job=$(SETS=$SHORT_SETS train) && within 60 ended "$job" && is "$job" COMPLETED && output_has "$job" "$RANKS" &&
+    output_has "$job" "mpi=$1 " && used_mpi "$job" && same_state "$(run_of "$job")" $SHORT_STEPS "$SHORT_WANT"
 }
 
+# signalled LAUNCHER: the job gets the signal that Slurm sends before the time limit.
 signalled() {
   local job
-  job=$(train) && within 40 has_steps "$(run_of "$job")" 20 &&
+  job=$(LAUNCH=$1 OMPI_MCA_odls_base_sigkill_timeout=2 train) && within 40 has_steps "$(run_of "$job")" 20 &&
     timeout 5 scancel --batch --signal=USR1 "$job" && within 20 output_has "$job" "requeueing" &&
-    resumes_and_completes "$job" && same_state "$(run_of "$job")" "$STEPS" "$WANT"
+    grep -q 'Stopped by SIGUSR1' "neuroshard-$job.ranks.log" &&
+    resumes_and_completes "$job" && used_mpi "$job" && same_state "$(run_of "$job")" "$STEPS" "$WANT"
+}
+
+# Runs a command as in an interactive job: one task on one core, with its own PMI, memory and GPU.
+inside_a_job() { timeout 120 srun --quiet --ntasks=1 --mpi=pmi2 --cpu-bind=cores --mem-per-cpu=100M --gpus=1 "$@"; }
+
+submitted_inside_a_job() {
+  local job
+  job=$(LAUNCH=plain SETS=$SHORT_SETS inside_a_job sbatch --parsable --mem=500M "$project/slurm/train.sbatch") &&
+    within 60 ended "$job" && is "$job" COMPLETED && output_has "$job" "$RANKS" &&
+    same_state "$(run_of "$job")" $SHORT_STEPS "$SHORT_WANT"
 }
 
 preempted() {
@@ -166,16 +186,16 @@ chained() {
 
 benched() {
   local job
-  job=$(STEPS=6 SETS=$(small_run) submit "$project/slurm/bench.sbatch") && within 60 ended "$job" && is "$job" COMPLETED &&
+  job=$(SCRIPTS=$project/slurm STEPS=6 SETS=$(small_run) submit "$project/slurm/bench.sbatch") && within 60 ended "$job" && is "$job" COMPLETED &&
     grep -q '^ *4 ' "bench-$job.out" && grep -q 'all runs ended with the same state' "bench-$job.out"
 }
 
 launched() {
-  local job sets
+  local job sets dir='runs/"100%" launched '
   mapfile -t sets < <(for set in $SHORT_SETS; do printf -- '--set\n%s\n' "$set"; done)
-  job=$("$NEUROSHARD" launch --nodes 2 --tasks-per-node 2 train --out runs/launched "${sets[@]}" |
+  job=$(inside_a_job "$NEUROSHARD" launch --nodes 2 --tasks-per-node 2 train --out "$dir" "${sets[@]}" |
     sed -n 's/^submitted job //p') && within 60 ended "$job" && is "$job" COMPLETED &&
-    same_state runs/launched $SHORT_STEPS "$SHORT_WANT"
+    same_state "$dir" $SHORT_STEPS "$SHORT_WANT"
 }
 
 # A federation of two members, whose nodes run beside the jobs. A trainer of the first member gives up
@@ -225,10 +245,11 @@ starts_in_minutes() {
   [ $(($(date -d "$at" +%s) - $(date +%s))) -gt 500 ]
 }
 
-for launch in plain pmix mpirun; do
-  check "train.sbatch as shipped, 2 nodes x 2 ranks, started by $launch: same state as one process" uninterrupted $launch
-done
-check "SIGUSR1 to the script: checkpoint, requeue, resume, the same state" signalled
+check "train.sbatch as shipped, 2 nodes x 2 ranks, Open MPI by PMIx: same state as one process" by_default pmix
+check "the same with Intel MPI, by PMI-2" with_intel by_default pmi2
+check "the same without MPI, submitted inside an interactive job" submitted_inside_a_job
+check "the time limit under Open MPI's mpirun: checkpoint, requeue, resume, the same state" signalled mpirun
+check "the time limit under Intel's mpirun: the same" with_intel signalled mpirun
 check "preemption by a higher partition: checkpoint, requeue, resume, the same state" preempted
 check "a node goes down: requeue, resume, the same state" node_down
 check "scancel: a checkpoint, and the job is not requeued" cancelled
@@ -238,7 +259,7 @@ check "kill -9 of a rank without retries: the job fails and names rank, host and
 for launch in pmix mpirun; do
   check "kill -9 of a rank under $launch: the same, although no other rank can report it" mpi_rank_killed $launch
 done
-check "launch: submitted, the same state" launched
+check "launch inside an interactive job, with an odd path: the same state" launched
 check "array-sweep.sbatch: a run for each line" swept
 check "resume.sbatch: a chain of jobs ends at the same state" chained
 check "bench.sbatch: 1, 2, 4 ranks, the same state" benched

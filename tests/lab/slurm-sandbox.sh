@@ -106,7 +106,8 @@ SlurmdLogFile=$dir/log/slurmd.%n.log
 PlugStackConfig=$dir/plugstack.conf
 MpiDefault=none
 ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
+# As at most sites, tasks are bound to their cores. Cores that the machine lacks wrap around.
+TaskPlugin=task/affinity
 SwitchType=switch/none
 JobAcctGatherType=jobacct_gather/none
 AccountingStorageType=accounting_storage/none

@@ -38,7 +38,7 @@ pub static STEPS: &[Step] = &[
         .after(&[]).needs(&["mdbook"]),
 
     Step::lab("lab-slurm", "job scripts under a real Slurm", &["scripts/lab/slurm.sh"])
-        .uses(&["slurm"]),
+        .uses(&["slurm", "intel-mpi"]),
     Step::lab("lab-mpi", "ranks over Open MPI and MPICH", &["scripts/lab/mpi.sh"]).uses(&["mpi"]),
     Step::lab("lab-linked-mpi", "a build with the feature `mpi`", &["scripts/lab/mpi.sh", "linked"])
         .uses(&["mpi-headers"]),
