@@ -450,5 +450,5 @@ if [ "$delay" -gt 0 ]; then
   exit 85
 fi
 # Slurm ends this script now.
-for ((waited = 0; waited < 60; waited++)); do [ -n "$is_ended" ] || sleep 1; done
+[ -n "$is_ended" ] || { sleep 60 &> /dev/null & wait $!; }
 exit 85

@@ -20,8 +20,8 @@ pub enum HubError {
     Other(#[from] Diagnostic),
 }
 
-/// What is known of a failed request. Nothing here is inferred: the Hub answers 401 for a misspelled
-/// name, a private repository and an expired token alike.
+/// What is known of a failed request. Nothing here is inferred: the Hub answers 401 for a
+/// misspelled name, a private repository and an expired token alike.
 #[derive(Clone, Debug)]
 pub struct FailedLookup {
     name: String,
