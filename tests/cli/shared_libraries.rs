@@ -135,7 +135,11 @@ fn build_mpi(dir: &Path, name: &str, init: &str) {
             *len = strlen(strcpy(text, "{name}"));
             return 0;
         }}
-        int MPI_Init_thread(void* a, void* b, int want, int* got) {{ {init} *got = want; return 0; }}
+        int MPI_Init_thread(void* a, void* b, int want, int* got) {{
+            {init}
+            *got = want;
+            return 0;
+        }}
         int MPI_Comm_size(long comm, int* size) {{ *size = 1; return 0; }}"#
     );
     build_library(dir, "libmock.so", &source, STUBS);
@@ -181,7 +185,7 @@ fn ranks_whose_mpi_is_unusable_train_over_sockets() {
         fs::remove_dir_all(dir.join("run")).unwrap();
     }
     let [first, _] = run_two_ranks(dir, "PALS_RANKID=R PALS_LOCAL_SIZE=2").map(|it| it.exited(1));
-    transcript::record(first.stderr);
+    transcript::record(&first.stderr[first.stderr.find("error: ").unwrap()..]);
 }
 
 #[test]

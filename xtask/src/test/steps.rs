@@ -39,7 +39,8 @@ pub static STEPS: &[Step] = &[
 
     Step::lab("lab-slurm", "job scripts under a real Slurm", &["scripts/lab/slurm.sh"])
         .uses(&["slurm", "intel-mpi"]),
-    Step::lab("lab-mpi", "ranks over Open MPI and MPICH", &["scripts/lab/mpi.sh"]).uses(&["mpi"]),
+    Step::lab("lab-mpi", "ranks over Open MPI, MPICH and Intel MPI", &["scripts/lab/mpi.sh"])
+        .uses(&["mpi", "intel-mpi"]),
     Step::lab("lab-linked-mpi", "a build with the feature `mpi`", &["scripts/lab/mpi.sh", "linked"])
         .uses(&["mpi-headers"]),
     Step::lab("lab-network", "two hosts and a network that fails", &["scripts/lab/network.sh"])

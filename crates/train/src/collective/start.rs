@@ -3,7 +3,7 @@
 //! | found | transport |
 //! |---|---|
 //! | `NEUROSHARD_RENDEZVOUS` (`tcp://host:port` or `file:///path`) | sockets, even under mpirun |
-//! | variables of an MPI launcher (mpirun, `srun --mpi=pmix` or `pmi2`) | MPI, or else as in the next line |
+//! | variables of an MPI launcher (mpirun, `srun --mpi=pmix` or `pmi2`) | MPI, or else sockets |
 //! | a step of several Slurm tasks without MPI | sockets, with a file in the run's directory |
 //! | none of these | one rank |
 //!

@@ -34,8 +34,8 @@ pub struct Rendezvous {
     pub endpoint: Endpoint,
     /// The run's directory, where rank 0 stores the secret of a job that meets at an address.
     pub run_dir: PathBuf,
-    /// The job's name, unique to this job and this attempt, if there is one: from the launcher, or from
-    /// NEUROSHARD_JOB.
+    /// The job's name, unique to this job and this attempt, if there is one: from the launcher, or
+    /// from NEUROSHARD_JOB.
     pub job: Option<String>,
     pub rank: usize,
     pub ranks: usize,
