@@ -53,7 +53,7 @@ impl Pool {
 
     fn start(&self, machine: &str, args: &str) -> Process {
         let mut command = program(&args.split_whitespace().collect::<Vec<_>>());
-        command.current_dir(self.path(machine, ""));
+        command.current_dir(self.path(machine, "")).env("XDG_STATE_HOME", self.path(machine, ""));
         Process::start(&self.path(machine, "log"), command)
     }
 
@@ -307,7 +307,8 @@ fn a_corrupted_machine_is_sent_away_and_the_result_is_unchanged() {
 #[test]
 fn a_crashed_machine_returns_and_an_operator_removes_another() {
     let pool = Pool::new();
-    let _leader = pool.lead("--config run.toml");
+    let leader = pool.lead("--config run.toml");
+    fs::copy(pool.path("leader", "run.pool/invitation"), pool.path("leader", "first")).unwrap();
     let a = pool.join("a");
     let b = pool.join("b");
     pool.progresses();
@@ -316,7 +317,7 @@ fn a_crashed_machine_returns_and_an_operator_removes_another() {
     let run = pool.path("leader", "run");
     let metrics = fs::read_to_string(run.join("metrics.jsonl")).unwrap();
     assert!(metrics.matches("\"grad_norm\"").count() as u64 <= newest(&run).progress.step + 10);
-    let _others = [pool.join("b"), pool.join("c")];
+    let others = [pool.join("b"), pool.join("c")];
     pool.progresses();
     let operate = |args: &str| pool.exit_code(pool.start("operator", args));
     pool.poll("c in the status", || {
@@ -331,6 +332,21 @@ fn a_crashed_machine_returns_and_an_operator_removes_another() {
     assert_eq!(pool.exit_code(pool.join("a")), 1);
     let log = pool.log("leader");
     assert!(!log.contains("--resume") && log.contains("Z pool: a has joined"), "{log}");
+
+    // After a restart of all, the first invitation admits only the machines that have stayed.
+    drop((leader, others));
+    fs::write(pool.path("leader", "log"), "").unwrap();
+    let _leader = pool.lead("--config run.toml --resume-or-start");
+    let rejoin = |name| pool.start(name, &format!("join ../leader/first --name {name}"));
+    for (name, why) in [("a", "an operator has removed it"), ("d", "was revoked")] {
+        assert_eq!(pool.exit_code(rejoin(name)), 1);
+        assert!(pool.log(name).contains(why), "{}", pool.log(name));
+    }
+    assert_eq!(operate("pool readmit ../leader/run a"), 0);
+    for name in ["b", "a"] {
+        let _machine = rejoin(name);
+        pool.wait("leader", &format!("{name} has joined"), 1);
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use neuroshard_node::pool::{MIN_MACHINE_BYTES, PoolEvent, PoolObserver, request_removal};
+use neuroshard_node::pool::{MIN_MACHINE_BYTES, OperatorRequest, PoolEvent, PoolObserver};
 
 use super::pool_start;
 use crate::cli::output::Stdout;
@@ -17,8 +17,12 @@ use crate::job::StopSignal;
 pub enum Command {
     /// Train or serve on a pool that this machine leads.
     Start(pool_start::Args),
-    /// Move a machine's layers away, and refuse it until the leader is restarted.
-    Remove(RemoveArgs),
+    /// Move a machine's layers away, refuse it from then on, and replace the invitation.
+    #[command(after_help = REMOVE_EXAMPLES)]
+    Remove(MachineArgs),
+    /// Take back a machine's removal, and forget its failures.
+    #[command(after_help = READMIT_EXAMPLES)]
+    Readmit(MachineArgs),
 }
 
 const EXAMPLES: &str = "\
@@ -31,9 +35,12 @@ const REMOVE_EXAMPLES: &str = "\
 Examples:
   neuroshard pool remove runs/pooled laptop";
 
+const READMIT_EXAMPLES: &str = "\
+Examples:
+  neuroshard pool readmit runs/pooled laptop";
+
 #[derive(Debug, clap::Args)]
-#[command(after_help = REMOVE_EXAMPLES)]
-pub struct RemoveArgs {
+pub struct MachineArgs {
     /// On the leader: the directory of the run, of the member's node, or that has the invitation.
     dir: PathBuf,
     /// The machine's name or ID, as `neuroshard status` shows them.
@@ -43,13 +50,29 @@ pub struct RemoveArgs {
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Start(args) => pool_start::run(args, out),
-        Command::Remove(args) => remove(args, out),
+        Command::Remove(args) => submit(OperatorRequest::Remove, args, out),
+        Command::Readmit(args) => submit(OperatorRequest::Readmit, args, out),
     }
 }
 
-fn remove(args: &RemoveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    request_removal(&pool_dir(&args.dir), &args.machine)?;
-    out.line(format_args!("{} will be refused, after handing over any layers", args.machine))?;
+fn submit(
+    request: OperatorRequest,
+    MachineArgs { dir, machine }: &MachineArgs,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
+    let dir = pool_dir(dir);
+    let is_applied = request.submit(&dir, machine)?;
+    out.line(match request {
+        OperatorRequest::Remove => format!(
+            "{machine} is refused, after handing over any layers. The other machines stay, and new \
+             ones need a new copy of {}",
+            dir.join("invitation").display()
+        ),
+        OperatorRequest::Readmit => format!("{machine} can join again"),
+    })?;
+    if !is_applied {
+        out.line("the leader has not answered; this takes effect as soon as it runs")?;
+    }
     Ok(CommandStatus::Done)
 }
 

@@ -6,7 +6,7 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::units::format_duration;
 use neuroshard_diloco::history::History;
 use neuroshard_node::node::FederationRecord;
-use neuroshard_node::pool::LeaderStatus;
+use neuroshard_node::pool::{LeaderStatus, Removal};
 use neuroshard_page::{Page, RoundCell, Severity};
 use serde_json::json;
 
@@ -174,8 +174,18 @@ fn print_pool(pool: &LeaderStatus, out: &mut Stdout) -> Result<(), Failure> {
         out.line(format_args!("the leader is not running; this was the pool {age} ago"))?;
     }
     out.line(&pool.placement)?;
-    for (id, name) in &pool.machines {
-        out.line(format_args!("  {name} has the ID {id}"))?;
+    for (id, name) in pool.machines.iter().chain(&pool.away) {
+        let mut line = format!("  {name} has the ID {id}");
+        if pool.away.contains_key(id) {
+            line += ", and is away";
+        }
+        if let Some(failures) = pool.unreliable.get(id) {
+            line += &format!("; it has failed {failures} times in a row");
+        }
+        out.line(line)?;
+    }
+    for (id, Removal { name, reason }) in &pool.removed {
+        out.line(format_args!("  {name}, with the ID {id}, is refused: {reason}"))?;
     }
     Ok(())
 }

@@ -112,7 +112,7 @@ fn neuroshard(documented: &[String]) -> Result {
         ("chat", _) => shorten_chat(&mut arguments),
         ("pool", "start") => return lead_pool(&arguments),
         // No machine has joined the pool here.
-        ("pool", "remove") => return run_accepting(&mut arguments.command()?, FAILED),
+        ("pool", "remove" | "readmit") => return run_accepting(&mut arguments.command()?, FAILED),
         ("proxy", server) if server.starts_with("KEY@") => return proxy(),
         ("federation", "create") => return create(arguments),
         ("prepare", _) => {

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
@@ -11,8 +11,9 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::access::Credentials;
 use super::health::WRONG_ANSWER;
-use super::leader::{Entry, Shared};
+use super::leader::{Entry, Roster, Shared};
 use super::port::Opened;
 use super::wire::{self, Close, Command, MAX_BYTES, MachineReport, Opening};
 use super::{Candidate, MachineId, Offer, PoolEvent, StageFailure, file_service, lock};
@@ -21,26 +22,30 @@ use crate::p2p::{Channel, PeerAddress, SecureStream};
 /// Admits machines until the port is closed.
 pub(super) async fn serve(shared: Arc<Shared>) {
     // Strangers must not be able to fill the log.
-    let last = std::sync::Mutex::new(None::<std::time::Instant>);
+    let last = std::sync::Mutex::new(None::<Instant>);
     let refused = |reason| {
         let mut last = lock(&last);
         if last.is_none_or(|last| last.elapsed() > Duration::from_secs(1)) {
-            *last = Some(std::time::Instant::now());
+            *last = Some(Instant::now());
             (shared.observer)(PoolEvent::Refused(format!("a peer: {reason}")));
         }
     };
-    let handle = |Opened { channel, stream, opening }| match opening {
-        Opening::Join { token, offer, addresses } if shared.invitation.admits(token) => {
-            if shared.register(channel.peer()) {
-                return Close::Registered.close(&channel, "");
-            }
-            channel.trust();
-            tokio::spawn(shared.clone().run_channel(channel, stream, offer, addresses));
+    let handle = |Opened { channel, stream, opening }| {
+        // The port keeps the links to itself.
+        let Opening::Join { token, secret, offer, addresses } = opening else { return };
+        let id = offer.identity.max(MachineId(MachineId::LEADER.0 + 1));
+        let shown = Credentials { id, token, secret };
+        // Before the channel can reach any file.
+        let objection = lock(&shared.roster).access.objection(&shown);
+        if let Some(reason) = objection {
+            Close::Refused.close(&channel, &reason);
+            return refused(reason);
         }
-        _ => {
-            Close::Refused.close(&channel, UNINVITED);
-            refused(UNINVITED.into());
+        if shared.register(channel.peer()) {
+            return Close::Registered.close(&channel, "");
         }
+        channel.trust();
+        tokio::spawn(shared.clone().run_channel(channel, stream, shown, offer, addresses));
     };
     shared.port.clone().serve(handle, &refused).await;
 }
@@ -67,6 +72,7 @@ impl Shared {
         self: Arc<Self>,
         channel: Channel,
         stream: SecureStream,
+        shown: Credentials,
         offer: Offer,
         addresses: Vec<NodeAddress>,
     ) {
@@ -80,7 +86,7 @@ impl Shared {
                 _ = wire::send(&mut writer, &command).await;
             }
         });
-        let identity = offer.identity.max(MachineId(MachineId::LEADER.0 + 1));
+        let identity = shown.id;
         let offer = Offer { name: wire::printable(&offer.name, MAX_NAME_CHARS), identity, ..offer };
         let name = offer.name.clone();
         let serve = async {
@@ -93,17 +99,19 @@ impl Shared {
             let channel = channel.clone();
 
             let id = candidate.id;
-            self.add(Entry {
+            let entry = Entry {
                 candidate,
                 addresses,
                 channel,
                 commands,
+                joined: Instant::now(),
                 is_busy: false,
                 is_leaving: false,
                 failure: None,
                 recent_failures: Vec::new(),
-            })?;
-            Ok(self.read_reports(id, identity, &mut reports).await)
+            };
+            self.add(entry, &shown)?;
+            Ok(self.read_reports(id, identity, &name, &mut reports).await)
         };
         let (Ok(error) | Err(error)) = serve.await;
         self.end_channel(&channel, name, &error).await;
@@ -114,6 +122,7 @@ impl Shared {
         let is_refused = error.kind() == io::ErrorKind::InvalidData;
         let code = if is_refused { Close::Refused } else { Close::Released };
         let ended = timeout(Duration::ZERO, channel.closed()).await;
+        let has_left = ended.as_ref().is_ok_and(|end| Close::Left.is(end.code));
         let reason = ended.map_or_else(|_| error.to_string(), |end| end.reason);
         code.close(channel, &reason);
         let is_own = |entry: &mut Entry| entry.channel.is_same(channel);
@@ -125,31 +134,38 @@ impl Shared {
             (self.observer)(PoolEvent::Left(name, reason));
         }
         if let Some(entry) = &removed {
-            self.note_loss(entry);
+            self.note_loss(&mut roster, entry, has_left);
         }
     }
 
-    fn add(&self, entry: Entry) -> io::Result<()> {
+    fn add(&self, entry: Entry, shown: &Credentials) -> io::Result<()> {
         let mut roster = lock(&self.roster);
         let candidate = entry.candidate.clone();
         // It may be back before its old channel has timed out here.
         let old = roster.machines.extract_if(.., |old| old.candidate.id == candidate.id).next();
         if let Some(old) = old {
             Close::Released.close(&old.channel, "");
-            self.note_loss(&old);
+            self.note_loss(&mut roster, &old, false);
         }
         if roster.machines.len() + 1 >= MAX_MACHINES {
             return Err(wire::invalid(format!("the pool has its {MAX_MACHINES} machines")));
         }
-        if let Some(reason) = roster.objection(&entry) {
+        // A removal may have come while it measured its link.
+        if let Some(reason) = roster.access.objection(shown) {
             return Err(wire::invalid(reason));
         }
+        roster.access.remember(shown, &candidate.offer.name);
         roster.machines.push(entry);
         (self.observer)(PoolEvent::Joined(candidate));
         Ok(())
     }
 
-    fn note_loss(&self, entry: &Entry) {
+    /// Ends the formation of a machine that is gone. Unless it `has_left` in good order, that is a
+    /// crash.
+    fn note_loss(&self, roster: &mut Roster, entry: &Entry, has_left: bool) {
+        if entry.is_busy && !has_left {
+            roster.lost.push(entry.candidate.id);
+        }
         let link = self.port.link().filter(|link| link.has_stage(entry.candidate.id));
         if entry.is_busy
             && let Some(link) = link
@@ -164,6 +180,7 @@ impl Shared {
         &self,
         id: PeerId,
         identity: MachineId,
+        name: &str,
         reports: &mut (impl AsyncRead + Unpin),
     ) -> io::Error {
         loop {
@@ -171,7 +188,7 @@ impl Shared {
                 Ok(MachineReport::Ended { failure, is_leaving }) => (failure, is_leaving),
                 Ok(MachineReport::Measured { .. }) => return wire::invalid(OUT_OF_TURN.into()),
                 Ok(MachineReport::WrongAnswer { trained_from }) => {
-                    self.note_wrong_answer(identity, trained_from);
+                    self.note_wrong_answer(identity, name, trained_from);
                     continue;
                 }
                 Err(error) => return error,
@@ -218,7 +235,7 @@ impl Shared {
         let (latency_s, bytes_per_s) = match report? {
             MachineReport::Measured { latency_s, bytes_per_s } => (latency_s, bytes_per_s),
             MachineReport::WrongAnswer { .. } => {
-                self.note_wrong_answer(offer.identity, None);
+                self.note_wrong_answer(offer.identity, &offer.name, None);
                 return Err(wire::invalid(WRONG_ANSWER.into()));
             }
             MachineReport::Ended { .. } => return Err(wire::invalid(OUT_OF_TURN.into())),
@@ -238,5 +255,4 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(70);
 /// Including the leader.
 const MAX_MACHINES: usize = 64;
 const MAX_NAME_CHARS: usize = 40;
-const UNINVITED: &str = "its invitation is not for this pool; ask the pool's operator for one";
 const OUT_OF_TURN: &str = "a message is out of turn";

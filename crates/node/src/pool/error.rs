@@ -24,11 +24,11 @@ pub enum Error {
     /// This directory has no status of a pool.
     #[error("no pool has run in {0}; on the leader, name the directory of its run or of its node")]
     NoPool(std::path::PathBuf),
-    /// This status file is unreadable.
-    #[error("{0} is damaged, or from another version; the pool's leader writes it anew")]
-    DamagedStatus(std::path::PathBuf),
+    /// A file of the pool's directory is damaged, or from another release.
+    #[error(transparent)]
+    State(Diagnostic),
     /// This name belongs to no machine, or to several. The second field lists all.
-    #[error("{0:?} does not name exactly one machine; the leader can remove: {1}")]
+    #[error("{0:?} does not name exactly one machine; the leader knows: {1}")]
     UnknownMachine(String, String),
     /// The leader's own hardware cannot be trusted, for this reason.
     #[error("this machine cannot lead a pool: {0}; have it tested, and lead from another one")]
@@ -62,6 +62,7 @@ impl Diagnose for Error {
             Self::Collective(error) => error.diagnose(),
             Self::Start(error) => error.diagnose(),
             Self::Key(error) => error.diagnose(),
+            Self::State(why) => why.clone(),
             _ => Diagnostic::from_error(self),
         }
     }

@@ -1,22 +1,17 @@
-//! Which machines the leader sends away. It remembers them only for as long as it runs.
+//! Which machines the leader sends away.
 
 use super::leader::{Entry, Roster, Shared};
+use super::reliability::MAX_FAILURES;
 use super::wire::{Close, Command};
-use super::{MachineId, PoolEvent, lock};
+use super::{MachineId, PoolEvent, Removal, lock};
 
 impl Roster {
     /// Why the machine of `entry` must leave the pool, if it must.
     pub fn objection(&self, entry: &Entry) -> Option<String> {
-        if let Some(reason) = self.banned.get(&entry.candidate.offer.identity) {
-            return Some(format!("{reason}; it can join again once the leader has been restarted"));
-        }
-        let last = entry.recent_failures.get(MAX_FAILURES - 1)?;
-        Some(format!("it has failed {MAX_FAILURES} times in a row: {last}"))
-    }
-
-    /// Refuses a machine from now on. It leaves as soon as it has no layers.
-    pub fn ban(&mut self, id: MachineId, reason: &str) {
-        self.banned.entry(id).or_insert_with(|| reason.to_owned());
+        self.access.refusal(entry.candidate.offer.identity).or_else(|| {
+            let last = entry.recent_failures.get(MAX_FAILURES as usize - 1)?;
+            Some(format!("it has failed {MAX_FAILURES} times in a row: {last}"))
+        })
     }
 }
 
@@ -29,10 +24,20 @@ impl Shared {
         }
     }
 
+    /// Refuses a machine from now on. It leaves as soon as it has no layers.
+    pub fn ban(&self, roster: &mut Roster, id: MachineId, name: &str, reason: &str) {
+        if id == MachineId::LEADER {
+            roster.own_fault.get_or_insert_with(|| reason.to_owned());
+        } else if roster.access.remove(id, Removal { name: name.into(), reason: reason.into() }) {
+            let text = format!("{name} is removed, so new machines need the new invitation");
+            (self.observer)(PoolEvent::Notice(text));
+        }
+    }
+
     /// Bans a machine that has failed its probe, and puts the steps after `trained_from` in doubt.
-    pub fn note_wrong_answer(&self, id: MachineId, trained_from: Option<u64>) {
+    pub fn note_wrong_answer(&self, id: MachineId, name: &str, trained_from: Option<u64>) {
         let mut roster = lock(&self.roster);
-        roster.ban(id, WRONG_ANSWER);
+        self.ban(&mut roster, id, name, WRONG_ANSWER);
         if let Some(step) = trained_from {
             roster.tainted_after = Some(roster.tainted_after.map_or(step, |it| it.min(step)));
             if let Some(link) = self.port.link() {
@@ -61,5 +66,3 @@ impl Shared {
 
 pub(super) const WRONG_ANSWER: &str =
     "hardware fault: a training step with a known answer gave other bits";
-/// A machine that keeps failing must not keep the others from training.
-const MAX_FAILURES: usize = 3;

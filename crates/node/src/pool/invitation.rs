@@ -4,13 +4,13 @@ use std::fmt;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::address::NodeAddress;
-use neuroshard_base::crypto::{Domain, Hash, SigningKey};
+use neuroshard_base::crypto::Hash;
 
 use crate::invitation::{InvitationError, InvitationKind};
 use crate::p2p::PeerAddress;
 
 /// The leader's key and addresses, and the secret that admits a machine. It is valid for any number
-/// of machines, as long as the leader keeps its key.
+/// of machines, until one is removed or the leader gets another key.
 #[derive(Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct PoolInvitation {
     pub leader: PeerAddress,
@@ -18,20 +18,11 @@ pub struct PoolInvitation {
 }
 
 impl PoolInvitation {
-    pub(super) fn new(key: &SigningKey, leader: PeerAddress) -> Self {
-        Self { leader, token: key.derive(Domain::Invitation, b"pool") }
-    }
-
     /// Parses the first invitation in `text`.
     pub fn from_text(text: &str) -> Result<Self, InvitationError> {
         let parsed: Self = InvitationKind::Pool.decode(text)?;
         let is_valid = NodeAddress::are_bounded(&parsed.leader.addresses);
         is_valid.then_some(parsed).ok_or(InvitationError::Damaged)
-    }
-
-    /// Whether `token` is its secret. This takes constant time.
-    pub(super) fn admits(&self, token: Hash) -> bool {
-        blake3::Hash::from(self.token.0) == token.0
     }
 }
 

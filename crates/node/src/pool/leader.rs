@@ -1,6 +1,6 @@
 //! The leader of a pool: its roster of machines, and the formations that it starts and ends.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -9,15 +9,18 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, random_bytes};
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock, Storage};
 use neuroshard_train::parallel::MachineProfile;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{sleep, timeout_at};
 
+use super::access::AccessList;
 use super::link::PoolLink;
 use super::port::Port;
 use super::probe::Prober;
+use super::reliability::FailureCounts;
 use super::status::StatusWriter;
 use super::wire::{Assignment, Close, Command, Stage};
 use super::{
@@ -46,11 +49,12 @@ pub struct Candidate {
     pub offer: Offer,
     /// The same with its link, for planning.
     pub profile: MachineProfile,
+    /// How often it has crashed, stalled or had a local error in a row.
+    pub failures: u32,
 }
 
 pub(super) struct Shared {
     pub port: Arc<Port>,
-    pub invitation: PoolInvitation,
     pub answer: KnownAnswer,
     pub access: Arc<Mutex<Arc<FileAccess>>>,
     pub roster: Mutex<Roster>,
@@ -59,7 +63,6 @@ pub(super) struct Shared {
     pub observer: PoolObserver,
 }
 
-#[derive(Default)]
 pub(super) struct Roster {
     /// In the order in which they have joined.
     pub machines: Vec<Entry>,
@@ -67,9 +70,14 @@ pub(super) struct Roster {
     pub registered: VecDeque<PeerId>,
     /// Those whose link has been too slow to measure.
     pub slow_links: VecDeque<PeerId>,
-    /// The machines that have computed wrongly or were removed, with the reason. The leader may be
-    /// among them.
-    pub banned: BTreeMap<MachineId, String>,
+    pub access: AccessList,
+    /// How the leader itself has computed wrongly.
+    pub own_fault: Option<String>,
+    pub failures: FailureCounts,
+    /// When the last formation has begun.
+    pub formed: Instant,
+    /// The machines that have vanished since then, while they were busy.
+    pub lost: Vec<PeerId>,
     /// See [`LeaderStatus::placement`](super::LeaderStatus::placement).
     pub placement: String,
     /// See [`Leader::tainted_after`].
@@ -81,6 +89,7 @@ pub(super) struct Entry {
     pub addresses: Vec<NodeAddress>,
     pub channel: Channel,
     pub commands: UnboundedSender<Command>,
+    pub joined: Instant,
     /// Whether it has yet to report the end of its formation.
     pub is_busy: bool,
     pub is_leaving: bool,
@@ -91,9 +100,9 @@ pub(super) struct Entry {
 }
 
 impl Leader {
-    /// Opens the ports of `network`, and admits machines from now on. `dir` keeps the pool's key,
-    /// so that machines rejoin after a restart, and gets the file `invitation`. The `probe` of
-    /// every machine must give `answer`.
+    /// Opens the ports of `network`, and admits machines from now on. `dir` keeps the pool's key
+    /// and who may join, so that both outlast a restart, and gets the file `invitation`. The
+    /// `probe` of every machine must give `answer`.
     pub fn start(
         dir: &Path,
         mut network: p2p::Config,
@@ -109,17 +118,16 @@ impl Leader {
         let is_known = files::read(&path)?.is_some();
         let key = if is_known { SigningKey::load(&path) } else { SigningKey::create(&path) }?;
         network.federation = Hash(key.public_key().0);
+        let roster = Mutex::new(Roster::new(AccessList::open(dir, key.public_key())?));
         let (runtime, port) = Port::bind(network, &key)?;
-        let invitation = PoolInvitation::new(&key, port.network.address());
-        let text = format!("{invitation}\n").into_bytes();
-        files::replace_private(&dir.join("invitation"), &text)?;
         // If a purge took these, no machine could rejoin after a restart.
-        for kept in [dir, &path, &dir.join("invitation")] {
+        for kept in [dir, &path] {
             files::keep(kept);
         }
-        let (access, roster, changed) = Default::default();
-        let shared =
-            Arc::new(Shared { port, invitation, answer, access, roster, changed, observer });
+        let (access, changed) = Default::default();
+        let shared = Arc::new(Shared { port, answer, access, roster, changed, observer });
+        let mut writer = StatusWriter::new(shared.clone(), dir);
+        writer.update_access()?;
         runtime.spawn(admission::serve(shared.clone()));
         let ticking = shared.clone();
         runtime.spawn(async move {
@@ -128,13 +136,13 @@ impl Leader {
                 sleep(TICK).await;
             }
         });
-        let writer = StatusWriter { shared: shared.clone(), dir: dir.to_owned(), written: None };
         let (running, stopped) = mpsc::channel();
         let thread = thread::Builder::new().spawn(move || write_status(writer, &stopped));
         let status_writer = Some((running, thread.map_err(Error::System)?));
         let health = shared.clone();
+        let name = offer.name.clone();
         let prober = Prober::new(probe, answer, move |trained_from| {
-            health.note_wrong_answer(MachineId::LEADER, trained_from);
+            health.note_wrong_answer(MachineId::LEADER, &name, trained_from);
         });
         // Its link is measured together with that of each other machine.
         let offer = Offer { identity: MachineId::LEADER, ..offer };
@@ -142,9 +150,9 @@ impl Leader {
         Ok(Self { shared, own, prober, status_writer, runtime, _lock })
     }
 
-    /// The invitation with which machines join.
-    pub fn invitation(&self) -> &PoolInvitation {
-        &self.shared.invitation
+    /// The invitation with which machines join, until the next removal.
+    pub fn invitation(&self) -> PoolInvitation {
+        lock(&self.shared.roster).access.invitation(self.shared.port.network.address())
     }
 
     /// The leader, and the sound machines that are idle or among `placed`, so no stalled one.
@@ -154,7 +162,11 @@ impl Leader {
             |it: &&Entry| !it.is_leaving && (!it.is_busy || placed.contains(&it.candidate.id));
         let others = roster.machines.iter().filter(is_usable);
         let sound = others.filter(|it| roster.objection(it).is_none()).map(|it| &it.candidate);
-        std::iter::once(&self.own).chain(sound).cloned().collect()
+        let with_failures = |it: &Candidate| Candidate {
+            failures: roster.failures.get(it.offer.identity),
+            ..it.clone()
+        };
+        std::iter::once(&self.own).chain(sound).map(with_failures).collect()
     }
 
     /// Replaces the files that machines may read and write.
@@ -166,6 +178,8 @@ impl Leader {
     pub fn begin(&self, placed: &[Candidate], task: serde_json::Value) -> Result<Formation, Error> {
         let random = random_bytes().map_err(Error::System)?;
         let mut roster = lock(&self.shared.roster);
+        roster.formed = Instant::now();
+        roster.lost.clear();
         let stage = |Candidate { id, profile, .. }: &Candidate| {
             let addresses = roster.find(*id).map(|it| it.addresses.clone()).unwrap_or_default();
             Stage { peer: *id, addresses, profile: *profile }
@@ -223,6 +237,7 @@ impl Leader {
             lock(roster).find(machine.id).map(|entry| entry.commands.send(Command::Release));
         }
         let mut roster = wait(REPORT_TIMEOUT);
+        roster.count_failures(&placed[1..]);
         let lost = |what: &str| {
             Some(StageFailure { origin: FailureOrigin::Network, message: what.into() })
         };
@@ -255,9 +270,10 @@ impl Leader {
         }
     }
 
-    /// Sends away a machine that has computed wrongly, and refuses it while this leader runs.
+    /// Sends away a machine that has computed wrongly, and refuses it until it is readmitted.
     pub fn ban(&self, machine: &Candidate, reason: &str) {
-        lock(&self.shared.roster).ban(machine.offer.identity, reason);
+        let Offer { identity, name, .. } = &machine.offer;
+        self.shared.ban(&mut lock(&self.shared.roster), *identity, name, reason);
     }
 
     /// Announces a local error of another machine. After a few in a row, it is sent away.
@@ -266,12 +282,13 @@ impl Leader {
         if let Some(entry) = roster.find(machine.id) {
             entry.recent_failures.push(message.to_owned());
         }
+        roster.failures.add(machine.offer.identity);
         self.shared.announce(&roster, &format!("{} has failed: {message}", machine.offer.name));
     }
 
     /// Fails if the leader itself has computed wrongly.
     pub fn check_own_health(&self) -> Result<(), Error> {
-        let reason = lock(&self.shared.roster).banned.get(&MachineId::LEADER).cloned();
+        let reason = lock(&self.shared.roster).own_fault.clone();
         reason.map_or(Ok(()), |reason| Err(Error::FaultyLeader(reason)))
     }
 
@@ -279,6 +296,15 @@ impl Leader {
     pub fn note_progress(&self) {
         for entry in &mut lock(&self.shared.roster).machines {
             entry.recent_failures.clear();
+        }
+        self.note_work();
+    }
+
+    /// Notes that the formation does useful work. If it has lasted, its machines count as reliable.
+    pub fn note_work(&self) {
+        let Roster { machines, failures, formed, .. } = &mut *lock(&self.shared.roster);
+        for entry in machines.iter().filter(|entry| entry.is_busy) {
+            failures.note_work(entry.candidate.offer.identity, formed.elapsed());
         }
     }
 
@@ -328,7 +354,7 @@ impl Candidate {
     pub(super) fn new(id: PeerId, offer: Offer, latency_s: f64, bytes_per_s: f64) -> Self {
         let Offer { budget, flops_per_s, .. } = offer;
         let profile = MachineProfile { budget, flops_per_s, latency_s, bytes_per_s };
-        Self { id, offer, profile }
+        Self { id, offer, profile, failures: 0 }
     }
 }
 
@@ -337,11 +363,43 @@ fn write_status(mut writer: StatusWriter, running: &mpsc::Receiver<()>) {
     let mut has_stopped = false;
     while !has_stopped {
         has_stopped = running.recv_timeout(TICK) == Err(RecvTimeoutError::Disconnected);
-        files::optional(&writer.dir.clone(), || writer.update(has_stopped));
+        files::optional(&writer.dir.clone(), || {
+            let saved = writer.update_access().map_err(Diagnostic::from);
+            writer.update_status(has_stopped).and(saved)
+        });
     }
 }
 
 impl Roster {
+    fn new(access: AccessList) -> Self {
+        Self {
+            machines: Vec::new(),
+            registered: VecDeque::new(),
+            slow_links: VecDeque::new(),
+            access,
+            own_fault: None,
+            failures: FailureCounts::default(),
+            formed: Instant::now(),
+            lost: Vec::new(),
+            placement: String::new(),
+            tainted_after: None,
+        }
+    }
+
+    /// Counts the crashes and stalls among the `others` of a formation that has ended. Those that
+    /// have reported its end were bystanders, or have left in good order.
+    fn count_failures(&mut self, others: &[Candidate]) {
+        let lost = others.iter().filter(|it| self.lost.contains(&it.id));
+        let lost = Vec::from_iter(lost.map(|it| it.offer.identity));
+        let has_lasting_connection = self.machines.iter().any(|it| it.joined <= self.formed);
+        self.failures.add_lost(&lost, has_lasting_connection);
+        for machine in others {
+            if self.find(machine.id).is_some_and(|entry| entry.is_busy) {
+                self.failures.add(machine.offer.identity);
+            }
+        }
+    }
+
     pub fn find(&mut self, id: PeerId) -> Option<&mut Entry> {
         self.machines.iter_mut().find(|entry| entry.candidate.id == id)
     }

@@ -34,6 +34,8 @@ use crate::p2p::{self, Channel, ChannelEnd, PeerAddress, SecureStream};
 #[derive(Clone)]
 pub struct Machine {
     pub invitation: PoolInvitation,
+    /// By which the leader recognizes it after a restart. Only that leader may learn it.
+    pub secret: Hash,
     /// The resources that the machine offers.
     pub offer: Offer,
     /// Tests its device.
@@ -130,7 +132,8 @@ impl Machine {
     ) -> Result<(Channel, SecureStream, KnownAnswer), ChannelEnd> {
         let offer = self.offer.clone();
         let addresses = port.network.address().addresses;
-        let opening = Opening::Join { token: self.invitation.token, offer, addresses };
+        let token = self.invitation.token;
+        let opening = Opening::Join { token, secret: self.secret, offer, addresses };
         let dialed = port.dial(&self.invitation.leader, &opening).await;
         let failed = |error: io::Error| ChannelEnd { code: None, reason: error.to_string() };
         let (channel, mut stream) = dialed.map_err(failed)?;
@@ -174,7 +177,8 @@ impl Machine {
         });
         let finished = runtime.spawn(session.read_commands(commands));
         _ = self.work(&client, &started, &prober, report, work);
-        Close::Released.close(&client.channel, "it was stopped");
+        let code = if self.stop.is_requested() { Close::Left } else { Close::Released };
+        code.close(&client.channel, "it was stopped");
         match runtime.block_on(finished) {
             Ok(Some(end)) => end,
             _ => runtime.block_on(client.channel.closed()),

@@ -10,11 +10,12 @@
 //!
 //! * `leader`, `admission`: the roster, and the leader's end of each control channel.
 //! * `machine`: the other end. `wire`: their messages.
-//! * `health`: which machines are sent away. `probe`: the test that each repeats. `status`: the
-//!   files of `status` and `pool remove`.
+//! * `access`: who may join. `health`: which machines are sent away. `reliability`: which get no
+//!   layers. `probe`: the test that each repeats. `status`: the files of `status` and `pool remove`.
 //! * `link`: the bytes between the ranks of a formation. `port`: incoming connections.
 //! * `file_service`: reads and writes of the leader's files.
 
+mod access;
 mod admission;
 mod error;
 mod file_service;
@@ -25,6 +26,7 @@ mod link;
 mod machine;
 mod port;
 mod probe;
+mod reliability;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -43,7 +45,8 @@ pub use machine::{Machine, MachineEnding};
 use neuroshard_base::event::{Event, Notice};
 use neuroshard_base::units::format_si;
 pub use probe::{KnownAnswer, ProbeFn};
-pub use status::{LeaderStatus, request_removal};
+pub use reliability::{describe_unreliable, without_unreliable};
+pub use status::{LeaderStatus, OperatorRequest, Removal};
 pub use wire::{FailureOrigin, MachineId, Offer, StageFailure};
 
 /// What happens in a pool, for its operators.

@@ -35,7 +35,10 @@ fn loopback(pool: Hash) -> p2p::Config {
 }
 
 fn leader() -> (Leader, Receiver<PoolEvent>, TempDir) {
-    let dir = tempfile::tempdir().unwrap();
+    leader_in(tempfile::tempdir().unwrap())
+}
+
+fn leader_in(dir: TempDir) -> (Leader, Receiver<PoolEvent>, TempDir) {
     let (events, received) = channel();
     let observer = Arc::new(move |event| _ = events.send(event));
     let answer = KnownAnswer { seed: 1, state_hash: Hash([1; 32]) };
@@ -55,6 +58,7 @@ fn machine(invitation: &PoolInvitation) -> Machine {
     let observer = Arc::new(drop);
     Machine {
         invitation,
+        secret: Hash([9; 32]),
         offer: offer(),
         probe: Arc::new(|_| None),
         stop: StopSignal::new(),
@@ -76,7 +80,7 @@ fn formation(
     mut second: impl FnMut(&Formation) -> Option<StageFailure> + Send,
 ) -> Option<StageFailure> {
     let (leader, events, _dir) = leader();
-    let machine = machine(leader.invitation());
+    let machine = machine(&leader.invitation());
     leader.set_access(access);
     thread::scope(|scope| {
         let joined = scope.spawn(|| machine.run(&mut second));
@@ -107,14 +111,14 @@ fn the_leader_writes_its_invitation() {
     let text = leader.invitation().to_string();
     let file = dir.path().join("invitation");
     for text in [&text, &std::fs::read_to_string(file).unwrap()] {
-        assert_eq!(PoolInvitation::from_text(text).unwrap(), *leader.invitation());
+        assert_eq!(PoolInvitation::from_text(text).unwrap(), leader.invitation());
     }
 }
 
 #[test]
 fn an_uninvited_machine_is_refused_with_a_reason() {
     let (leader, events, _dir) = leader();
-    let forged = PoolInvitation { token: Hash([7; 32]), ..leader.invitation().clone() };
+    let forged = PoolInvitation { token: Hash([7; 32]), ..leader.invitation() };
     let error = machine(&forged).run(&mut |_| unreachable!()).unwrap_err().to_string();
     assert!(error.contains("its invitation is not for this pool"), "{error}");
     assert!(matches!(events.recv_timeout(TIMEOUT).unwrap(), PoolEvent::Refused(_)));
@@ -124,7 +128,7 @@ fn an_uninvited_machine_is_refused_with_a_reason() {
 #[test]
 fn bad_first_messages_are_refused_with_a_reason() {
     let (leader, _, _dir) = leader();
-    let (runtime, port) = stranger(leader.invitation());
+    let (runtime, port) = stranger(&leader.invitation());
     let framed = |text: Vec<u8>| [(text.len() as u32).to_le_bytes().to_vec(), text].concat();
     let version = |version: Version| framed(serde_json::to_vec(&version).unwrap());
     let link = serde_json::to_vec(&Opening::Link { formation: 0, rank: 1 }).unwrap();
@@ -153,7 +157,7 @@ fn bad_first_messages_are_refused_with_a_reason() {
 #[test]
 fn an_impossible_offer_is_refused() {
     let (leader, _, _dir) = leader();
-    let mut machine = machine(leader.invitation());
+    let mut machine = machine(&leader.invitation());
     machine.offer.flops_per_s = -1.0;
     let error = machine.run(&mut |_| unreachable!()).unwrap_err().to_string();
     assert!(error.contains("is impossible"), "{error}");
@@ -231,7 +235,7 @@ fn a_machine_reaches_only_the_files_that_the_leader_serves() {
 fn a_wrong_answer_taints_the_steps_before_it_and_bans_the_machine() {
     let (leader, events, _dir) = leader();
     let is_sound = Arc::new(AtomicBool::new(true));
-    let mut machine = machine(leader.invitation());
+    let mut machine = machine(&leader.invitation());
     let result = is_sound.clone();
     machine.probe = Arc::new(move |_| Some(result.load(Ordering::Relaxed)));
     let joined = thread::spawn(move || {
@@ -258,17 +262,23 @@ fn a_wrong_answer_taints_the_steps_before_it_and_bans_the_machine() {
 
 #[test]
 fn a_machine_that_fails_its_first_probe_is_not_admitted() {
-    let (leader, events, _dir) = leader();
-    let machine = Machine { probe: Arc::new(|_| Some(false)), ..machine(leader.invitation()) };
+    let (leader, events, dir) = leader();
+    let machine = Machine { probe: Arc::new(|_| Some(false)), ..machine(&leader.invitation()) };
     let error = machine.run(&mut |_| unreachable!()).unwrap_err().to_string();
     assert!(error.contains("known answer"), "{error}");
-    assert!(matches!(events.recv_timeout(TIMEOUT).unwrap(), PoolEvent::Refused(_)));
+    while !matches!(events.recv_timeout(TIMEOUT).unwrap(), PoolEvent::Refused(_)) {}
+
+    // Not even if it passes the probe of the leader's next start.
+    drop(leader);
+    let (leader, _, _dir) = leader_in(dir);
+    let error = self::machine(&leader.invitation()).run(&mut |_| unreachable!()).unwrap_err();
+    assert!(error.to_string().contains("known answer"), "{error}");
 }
 
 #[test]
 fn a_machine_that_keeps_failing_is_sent_away_but_may_return() {
     let (leader, events, _dir) = leader();
-    let machine = machine(leader.invitation());
+    let machine = machine(&leader.invitation());
     let joined = thread::spawn(move || [(); 2].map(|()| machine.run(&mut |_| unreachable!())));
     let PoolEvent::Joined(other) = events.recv_timeout(TIMEOUT).unwrap() else { panic!() };
     let fail = || leader.note_failure(&other, "out of memory");
@@ -279,6 +289,7 @@ fn a_machine_that_keeps_failing_is_sent_away_but_may_return() {
     assert_eq!(leader.machines(&[]).len(), 2);
     fail();
     while !matches!(events.recv_timeout(TIMEOUT).unwrap(), PoolEvent::Joined(_)) {}
+    assert!(!leader.machines(&[])[1].is_reliable());
     leader.finish(None);
     let [first, second] = joined.join().unwrap();
     assert!(first.unwrap_err().to_string().contains("3 times in a row: out of memory"));
@@ -291,4 +302,65 @@ fn a_leader_that_has_computed_wrongly_gives_up() {
     leader.check_own_health().unwrap();
     leader.ban(&leader.machines(&[])[0], "other bits");
     assert!(matches!(leader.check_own_health(), Err(Error::FaultyLeader(_))));
+}
+
+/// Waits until a machine has joined, and returns the leader and that one.
+fn await_machine(leader: &Leader, events: &Receiver<PoolEvent>) -> Vec<Candidate> {
+    loop {
+        if let PoolEvent::Joined(joined) = events.recv_timeout(TIMEOUT).unwrap() {
+            let mut machines = leader.machines(&[]);
+            machines.retain(|it| it.id == joined.id || it.offer.identity == MachineId::LEADER);
+            return machines;
+        }
+    }
+}
+
+#[test]
+fn crashes_count_across_connections_but_an_orderly_exit_does_not() {
+    let (leader, events, _dir) = leader();
+    for (crashes, failures) in [(false, 0), (true, 0), (false, 1), (true, 1), (false, 2)] {
+        let machine = machine(&leader.invitation());
+        let joined = thread::spawn(move || {
+            machine.run(&mut |_| {
+                assert!(!crashes, "the planned crash");
+                machine.stop.request();
+                None
+            })
+        });
+        let placed = await_machine(&leader, &events);
+        assert_eq!(placed[1].failures, failures);
+        leader.begin(&placed, ().into()).unwrap();
+        leader.end(&placed, false);
+        assert_eq!(joined.join().is_err(), crashes);
+    }
+}
+
+#[test]
+fn a_removal_that_is_requested_of_a_stopped_leader_lasts_until_it_is_undone() {
+    let (leader, events, dir) = leader();
+    let old = leader.invitation();
+    let join = |leader: &Leader, events, machine: Machine| {
+        let stop = machine.stop.clone();
+        let joined = thread::spawn(move || machine.run(&mut |_| unreachable!()));
+        await_machine(leader, events);
+        stop.request();
+        assert_eq!(joined.join().unwrap().unwrap(), MachineEnding::Stopped);
+    };
+    join(&leader, &events, machine(&old));
+    drop(leader);
+    let id = offer().identity.to_string();
+    assert!(!OperatorRequest::Remove.submit(dir.path(), &id).unwrap());
+
+    let (leader, events, dir) = leader_in(dir);
+    // The leader has another port.
+    let old = PoolInvitation { token: old.token, ..leader.invitation() };
+    let refusal = |machine: Machine| machine.run(&mut |_| unreachable!()).unwrap_err().to_string();
+    assert!(refusal(machine(&old)).contains("an operator has removed it"));
+    let renamed = Machine { offer: Offer { identity: MachineId(8), ..offer() }, ..machine(&old) };
+    assert!(refusal(renamed).contains("was revoked"));
+    OperatorRequest::Readmit.submit(dir.path(), &id).unwrap();
+    while dir.path().join(format!("{id}.readmit")).exists() {
+        thread::sleep(Duration::from_millis(10));
+    }
+    join(&leader, &events, machine(&old));
 }

@@ -27,7 +27,7 @@ pub struct Offer {
     pub flops_per_s: f64,
 }
 
-/// Identifies a machine across its restarts. Machines trust each other, so it is not authenticated.
+/// Identifies a machine across its restarts. With a current invitation, a machine may claim any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MachineId(pub u32);
 
@@ -62,8 +62,9 @@ pub struct Version {
 /// The second message.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Opening {
-    /// The control channel of a machine, to the leader.
-    Join { token: Hash, offer: Offer, addresses: Vec<NodeAddress> },
+    /// The control channel of a machine, to the leader. With the same `secret`, it can return after
+    /// its invitation was revoked.
+    Join { token: Hash, secret: Hash, offer: Offer, addresses: Vec<NodeAddress> },
     /// The link to a lower rank. The answer is `null`.
     Link { formation: u64, rank: usize },
 }
@@ -119,6 +120,8 @@ pub(super) enum Close {
     Refused = 3,
     /// The machine is known now, and should connect again at once.
     Registered = 4,
+    /// The machine leaves in good order. A connection that is merely dropped has the code 0.
+    Left = 5,
 }
 
 impl MachineId {
@@ -205,7 +208,7 @@ pub(super) fn printable(text: &str, max_chars: usize) -> String {
 }
 
 /// The version of these messages.
-const PROTOCOL: u32 = 10;
+const PROTOCOL: u32 = 11;
 /// The limit of every message but a [`Command`].
 pub const MAX_BYTES: usize = 16 << 10;
 /// An assignment carries the settings of a run, or a genesis file.

@@ -46,7 +46,7 @@ impl Detours {
             if room < wanted
                 && !self.is_recent(&order)
                 && (is_move || !has_failed)
-                && let Some(placed) = sizes.select_for(machines, size)
+                && let Some(placed) = sizes.select_for_replay(machines, size)
                 && sizes.room(&placed, size) > room
             {
                 return Some(Detour { order, placed });

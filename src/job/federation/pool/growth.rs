@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::units::format_quantity;
 use neuroshard_data::Dataset;
-use neuroshard_node::pool::NETWORK_BYTES;
+use neuroshard_node::pool::{Candidate, NETWORK_BYTES};
 use neuroshard_train::checkpoint::find_latest;
 use neuroshard_train::collective::single_rank;
 use neuroshard_train::defaults::lower_lr_for_growth;
@@ -17,7 +17,6 @@ use neuroshard_train::parallel::{JobShape, MachineProfile, Pipeline};
 use neuroshard_train::train::{Parent, Plan, grow_run};
 
 use super::leader::PoolLeader;
-use super::sizes::profiles;
 use crate::config::{RunConfig, least_tokens};
 use crate::job::resolved::JobStart;
 use crate::job::{Error, JobConfig, ResolvedJob, attachments, plan_for};
@@ -74,6 +73,11 @@ pub(super) fn paying_sizes(plan: &Plan, done: u64) -> impl Iterator<Item = Dims>
     plan.dims.larger_sizes().take_while(move |dims| is_early && tokens >= least_tokens(dims))
 }
 
+/// A model cannot shrink, so it must not grow onto a machine that keeps failing.
+pub(super) fn reliable_profiles(machines: &[Candidate]) -> Vec<MachineProfile> {
+    machines.iter().filter(|it| it.is_reliable()).map(|it| it.profile).collect()
+}
+
 /// Refuses a run that could never grow.
 pub(super) fn check_can_grow(config: &RunConfig) -> Result<(), Error> {
     let reason = if config.run.parent.is_some() {
@@ -96,7 +100,7 @@ impl PoolLeader {
         let done = if let JobStart::Resume { step: Some(step) } = job.start { step } else { 0 };
         self.steps_done.store(done, Ordering::Relaxed);
         let plan = job.plan()?;
-        let decision = GrowthDecision::new(&plan, done, &profiles(&self.machines(&[])));
+        let decision = GrowthDecision::new(&plan, done, &reliable_profiles(&self.machines(&[])));
         let GrowthDecision::Grow(dims) = decision else { return Ok(job) };
         let config = with_size(&job.config, &plan.dims, &dims);
         if job.is_new() {

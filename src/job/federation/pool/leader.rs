@@ -12,17 +12,18 @@ use neuroshard_diloco::spool::Spool;
 use neuroshard_node::p2p;
 use neuroshard_node::pool::{
     Candidate, FailureOrigin, FileAccess, Formation, Leader, PoolInvitation, PoolObserver,
+    describe_unreliable, without_unreliable,
 };
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_train::train::{Plan, StopSignal};
 
 use super::Task;
 use super::detours::{Detour, Detours};
-use super::growth::{GrowthDecision, paying_sizes};
+use super::growth::{GrowthDecision, paying_sizes, reliable_profiles};
 use super::machine::LocalMachine;
 use super::probe::{known_answer, probe_on};
 use super::recovery::failure;
-use super::sizes::{ModelSizes, describe, ids, profiles};
+use super::sizes::{ModelSizes, describe, ids};
 use crate::job::federation::error::FederationError;
 use crate::job::{Error, Rank};
 
@@ -76,7 +77,7 @@ impl PoolLeader {
     }
 
     /// The invitation with which machines join.
-    pub fn invitation(&self) -> &PoolInvitation {
+    pub fn invitation(&self) -> PoolInvitation {
         self.leader.invitation()
     }
 
@@ -136,8 +137,9 @@ impl PoolLeader {
             let size = demand.size();
             let mut placed = Vec::new();
             if seen.replace((machines.clone(), size)) != seen {
-                placed = demand.sizes.select(&machines, size).unwrap_or_default();
-                let text = demand.publish(&machines, &placed, size);
+                let usable = demand.usable(&machines, size);
+                placed = demand.sizes.select(&usable, size).unwrap_or_default();
+                let text = demand.publish(&usable, &placed, size) + &describe_unreliable(&machines);
                 if text != announced {
                     self.leader.set_placement(&text);
                     self.leader.announce(&text);
@@ -227,13 +229,14 @@ impl PoolLeader {
             let done = self.steps_done.load(Ordering::Relaxed);
             let paying = demand.growing.as_ref().map(|plan| paying_sizes(plan, done).count());
             if seen.replace((machines.clone(), size, paying)) != seen {
-                let present = ids(&machines);
-                let best = demand.sizes.select(&machines, size);
+                let usable = demand.usable(&machines, size);
+                let present = ids(&usable);
+                let best = demand.sizes.select(&usable, size);
                 has_better = placed.iter().any(|it| !present.contains(&it.id))
                     || best.is_some_and(|best| demand.sizes.is_better(&best, placed, size));
-                let mut text = demand.publish(&machines, placed, size);
+                let mut text = demand.publish(&usable, placed, size);
                 if let Some(plan) = &demand.growing {
-                    let decision = GrowthDecision::new(plan, done, &profiles(&machines));
+                    let decision = GrowthDecision::new(plan, done, &reliable_profiles(&machines));
                     text += &format!("; {decision}");
                     if matches!(decision, GrowthDecision::Grow(_)) {
                         has_better = true;
@@ -241,7 +244,7 @@ impl PoolLeader {
                         self.leader.announce(&decision.to_string());
                     }
                 }
-                self.leader.set_placement(&text);
+                self.leader.set_placement(&(text + &describe_unreliable(&machines)));
             }
             if self.leader.tainted_after().is_some() {
                 self.leader.interrupt();
@@ -261,6 +264,11 @@ impl Demand {
             order.assignments.get(&order.open).map(|work| work.plan.size).or_else(last)
         });
         size.map_or(0, usize::from).min(self.sizes.0.len() - 1)
+    }
+
+    /// Those of the `machines` that may train the model at this `size`.
+    fn usable(&self, machines: &[Candidate], size: usize) -> Vec<Candidate> {
+        without_unreliable(machines, |rest| self.sizes.select_for(rest, size).is_some())
     }
 
     /// Hands the node the status, and returns it as text.

@@ -17,6 +17,7 @@ use neuroshard_train::train::StopSignal;
 
 use super::probe::probe_on;
 use super::recovery::failure;
+use super::secret::machine_secret;
 use super::serving::HeldStage;
 use super::workloads::open_job;
 use super::{Task, TaskKind};
@@ -88,7 +89,8 @@ impl LocalMachine {
     ) -> Result<MachineEnding, Error> {
         let offer = self.offer.clone();
         let probe = probe_on(self.kernels.clone());
-        let machine = Machine { invitation, offer, probe, stop: stop.clone(), observer };
+        let secret = machine_secret(invitation.leader.peer, offer.identity)?;
+        let machine = Machine { invitation, secret, offer, probe, stop: stop.clone(), observer };
         let mut held = HeldStage::new(self.kernels.clone());
         let mut work = |formation: &Formation| {
             let worked =

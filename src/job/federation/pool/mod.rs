@@ -4,6 +4,7 @@
 //! own rank of a run or a member's trainer, and `machine` the ranks of the others. `serving`
 //! splits a model for inference instead. `recovery` decides what follows a failure, and `probe` is
 //! the known-answer test of all machines. `growth` decides when a run takes a larger model.
+//! `secret` is what a leader recognizes a machine by.
 
 mod detours;
 mod growth;
@@ -11,6 +12,7 @@ mod leader;
 mod machine;
 mod probe;
 mod recovery;
+mod secret;
 mod serving;
 mod sizes;
 mod workloads;

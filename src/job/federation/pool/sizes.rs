@@ -3,7 +3,7 @@
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::units::format_si;
 use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
-use neuroshard_node::pool::{Candidate, NETWORK_BYTES};
+use neuroshard_node::pool::{Candidate, NETWORK_BYTES, without_unreliable};
 use neuroshard_page::count;
 use neuroshard_train::parallel::{HostState, JobShape, MachineProfile, Pipeline};
 
@@ -45,6 +45,12 @@ impl ModelSizes {
     /// The machines for this size alone, whatever the larger ones need.
     pub fn select_for(&self, machines: &[Candidate], size: usize) -> Option<Vec<Candidate>> {
         Self(vec![self.0[size].clone()]).select(machines, 0)
+    }
+
+    /// Like [`Self::select_for`], but with an unreliable machine only if it adds room.
+    pub fn select_for_replay(&self, machines: &[Candidate], size: usize) -> Option<Vec<Candidate>> {
+        let room = |machines: &[_]| self.select_for(machines, size).map(|it| self.room(&it, size));
+        self.select_for(&without_unreliable(machines, |rest| room(rest) >= room(machines)), size)
     }
 
     /// Which spans of this size `placed` can replay.

@@ -16,7 +16,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_kernels::ops::attention::CACHE_BLOCK;
-use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation};
+use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation, describe_unreliable, without_unreliable};
 use neuroshard_serve::{PIPELINE_LANES, ServedModel};
 use neuroshard_train::model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
 use neuroshard_train::train::BaseModel;
@@ -101,8 +101,10 @@ impl<'a> ServingPool<'a> {
         let mut announced = String::new();
         while !self.pool.stop.is_requested() {
             let machines = self.pool.machines(&[]);
-            let placement = self.costs.place(&machines, &ids(&placed));
-            let text = self.costs.describe(&machines, placement.as_deref());
+            let usable = without_unreliable(&machines, |it| self.costs.place(it, &[]).is_some());
+            let placement = self.costs.place(&usable, &ids(&placed));
+            let mut text = self.costs.describe(&usable, placement.as_deref());
+            text += &describe_unreliable(&machines);
             if text != announced {
                 self.pool.leader.announce(&text);
                 self.pool.leader.set_placement(&text);
@@ -173,6 +175,7 @@ impl<'a> ServingPool<'a> {
             self.pipeline.set_ring(Some(ring.clone()));
             self.pool.leader.announce("all layers are loaded; serving");
             while !is_over.load(Ordering::Relaxed) && ring.pass(StageBatch::default()).is_some() {
+                self.pool.leader.note_work();
                 thread::sleep(2 * POLL_PERIOD);
             }
         }
