@@ -33,6 +33,7 @@ mod federation;
 mod inherit;
 mod inputs;
 mod inspect;
+mod lasting;
 mod little_data;
 mod lora;
 mod lora_tokens;
@@ -75,6 +76,7 @@ pub(crate) use inspect::{
     FoundExport, HuggingFaceSummary, list_directory, pool_directory, read_inclusion_proof,
     resume_command,
 };
+pub use lasting::{DirectoryKind, LastingEntry};
 pub use model::{
     AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,
     EvalObserver, EvalOptions, EvalReport, ExportFormat, ExportedWeights, GenerateOptions,

@@ -235,3 +235,20 @@ fn the_documented_network_version_matches_the_code() {
         assert!(page.contains(&name), "the page does not have {name}");
     }
 }
+
+#[test]
+fn the_backup_guide_has_the_lasting_state_of_each_directory() {
+    use neuroshard::job::DirectoryKind::{Member, Pool, Run, Volunteer};
+    let guide = fs::read_to_string("docs/start/back-up.md").unwrap();
+    let kinds = [("run", Run), ("pool", Pool), ("member", Member), ("volunteer", Volunteer)];
+    for (title, kind) in kinds {
+        let section = guide.split("\n## A ").find(|text| text.starts_with(title)).unwrap();
+        let mut documented = BTreeSet::new();
+        for row in section.lines().filter(|line| line.starts_with("| `")) {
+            let paths = row.split('|').nth(1).unwrap().split('`').skip(1).step_by(2);
+            documented.extend(paths.map(|path| (path, row.ends_with("| yes |"))));
+        }
+        let listed = kind.lasting().iter().map(|it| (it.path, kind == Member && it.is_inherited()));
+        assert_eq!(documented, listed.collect(), "{title}");
+    }
+}

@@ -1,5 +1,6 @@
 //! A federation of four members, each with a node and a trainer.
 
+use neuroshard::job::DirectoryKind;
 use serde_json::Value;
 
 use crate::workspace::Workspace;
@@ -34,4 +35,5 @@ fn a_federation_convicts_a_cheater_and_undoes_its_work() {
     }
     dir.run("export federation/anna federation/export");
     dir.run("audit ./federation/export --data federation/anna --trust federation/genesis.toml");
+    dir.assert_is_listed("federation/anna", DirectoryKind::Member);
 }

@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use neuroshard::job::DirectoryKind;
+
 use crate::workspace::Workspace;
 
 /// A model that does not fit into the [`MEMORY`] of one machine, or of two.
@@ -25,6 +27,9 @@ fn a_pool_equals_one_large_machine() {
         dir.start(&format!("{name}.log"), &join)
     });
     dir.wait_for_success("leader.log", leader);
+
+    dir.assert_is_listed("pooled", DirectoryKind::Run);
+    dir.assert_is_listed("pooled.pool", DirectoryKind::Pool);
 
     dir.run("train --out alone --config pool.toml");
     assert_eq!(dir.state_hash("pooled"), dir.state_hash("alone"));

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use neuroshard::job::DirectoryKind;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -43,7 +44,7 @@ impl Workspace {
 
     fn command(&self, line: &str) -> Command {
         let mut command = program(&Vec::from_iter(line.split_whitespace()));
-        command.current_dir(self.dir.path());
+        command.current_dir(self.dir.path()).env("XDG_STATE_HOME", self.path(".state"));
         command
     }
 
@@ -85,6 +86,15 @@ impl Workspace {
             assert!(Instant::now() < deadline, "no `{what}` in {log}:\n{}", self.read(log));
             sleep(Duration::from_millis(5));
         }
+    }
+
+    /// Checks that a backup would miss nothing in the directory `name`.
+    #[track_caller]
+    pub fn assert_is_listed(&self, name: &str, kind: DirectoryKind) {
+        let mut unlisted = neuroshard_base::files::list_names(&self.path(name)).unwrap();
+        assert!(!unlisted.is_empty());
+        unlisted.retain(|entry| !kind.is_own(entry));
+        assert!(unlisted.is_empty(), "src/job/lasting.rs lacks {unlisted:?} of {name}");
     }
 
     /// Returns the hash of the weights and optimizer state in the last checkpoint of `run`.

@@ -37,7 +37,7 @@ pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
             Ok(StatusView::new(json, move |out| genesis::show(&genesis, out)))
         }
         _ => match VolunteerDir::open(path) {
-            Some(dir) => Ok(volunteer_report::view(&dir)),
+            Some(dir) => volunteer_report::view(&dir),
             None => member_view(path),
         },
     }

@@ -36,5 +36,5 @@ pub fn mixture_commands(predecessor: &Predecessor, dir: &str) -> Vec<(&'static s
 
 const KEYS_AND_DIRECTORIES: &str = "\
 keys        stay the same, and own their old funds. Every member stops its old node and trainer, and
-            starts with a new directory, into which --continue copies its key. Your node serves the
-            weights and the dataset. Keep the old directories: they have the old chain and history";
+            starts with a new directory, which inherits its key and its customers' credit. Your node
+            serves the weights and the dataset. Keep the old directories, with their chain";

@@ -52,7 +52,7 @@ pub fn run(
     let dir = VolunteerDir::new(given_or_default(args.dir.as_deref())?);
     let (address, limits) = match address {
         Some(address) => (address, VolunteerLimits::default()),
-        None => dir.settings().ok_or(NO_ADDRESS)?,
+        None => dir.settings()?.ok_or(NO_ADDRESS)?,
     };
     let limits = with_flags(limits, args)?;
     let config = VolunteerConfig { dir, address, limits, attack: args.cheat };
@@ -121,7 +121,7 @@ pub(super) fn flags(limits: &VolunteerLimits) -> Vec<String> {
 fn install(config: &VolunteerConfig, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let VolunteerConfig { dir, address, limits, .. } = config;
     // A mistyped or outdated address must not replace one that works.
-    if dir.settings().is_some_and(|(known, _)| known != *address) {
+    if dir.has_other_address(address) {
         HostedAccount::at(address.clone(), dir.node().signing_key()?)?;
     }
     dir.stop()?;

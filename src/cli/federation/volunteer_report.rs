@@ -221,12 +221,12 @@ fn activity(dir: &VolunteerDir, is_running: bool) -> String {
 }
 
 /// The status of a volunteer. It reads only files, so it costs a paused one no traffic.
-pub fn view(dir: &VolunteerDir) -> StatusView {
+pub fn view(dir: &VolunteerDir) -> Result<StatusView, Failure> {
     let is_running = dir.is_running();
     let status = dir.status().unwrap_or_default();
     let activity = activity(dir, is_running);
     let key = dir.node().signing_key().ok().map(|key| key.public_key());
-    let limits = dir.settings().map_or(Vec::new(), |(_, limits)| flags(&limits));
+    let limits = dir.settings()?.map_or(Vec::new(), |(_, limits)| flags(&limits));
     let service = Service::new(dir.path()).filter(Service::is_installed);
     let service = service.map(|service| service.file().display().to_string());
     let page = status.page.filter(|_| is_running).map(|page| format!("http://{page}"));
@@ -263,7 +263,7 @@ pub fn view(dir: &VolunteerDir) -> StatusView {
         next_commands(out, &next)
     });
     let status = if is_running { CommandStatus::Done } else { CommandStatus::Unhealthy(3) };
-    StatusView { status, ..view }
+    Ok(StatusView { status, ..view })
 }
 
 const MIN_LOG_INTERVAL: Duration = Duration::from_secs(1);

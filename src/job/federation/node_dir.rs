@@ -122,22 +122,6 @@ impl NodeDir {
         Ok(dir)
     }
 
-    /// Copies the key of the node in `old`, unless this directory has a key. A host's codes come
-    /// with it, so that its volunteers can follow.
-    pub(super) fn copy_key(&self, old: &NodeDir) -> Result<(), Error> {
-        let path = self.path.join(node::KEY_FILE);
-        if files::exists(&path) {
-            return Ok(());
-        }
-        node::access::deny_writes_by_others();
-        node::check_directory(&self.path, None)?;
-        old.signing_key()?;
-        let key = files::read(&old.path.join(node::KEY_FILE))?.unwrap_or_default();
-        node::access::create(&self.path)?;
-        node::JoinCodes::new(&self.path).copy_from(&node::JoinCodes::new(&old.path))?;
-        Ok(files::replace_private(&path, &key)?)
-    }
-
     /// Lets a key that was copied from `old` vote from the first block of the federation
     /// `successor`. A copied key otherwise abstains, because it may have votes that it does not
     /// remember. So this works once for each successor, and `old` keeps the record of that.

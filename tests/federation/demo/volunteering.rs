@@ -4,9 +4,10 @@
 use std::cell::RefCell;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use neuroshard::job::DirectoryKind;
 use neuroshard_node::node::{NodePhase, NodeStatus, read_ledger};
 use neuroshard_protocol::Amount;
 use rustix::process::Signal;
@@ -145,6 +146,12 @@ fn the_key_alone_is_enough_to_return_and_to_spend_the_pay() {
     ada.run(&["federation", "leave"], 0);
     assert!(process.0.wait().unwrap().success());
     assert!(ada.run(&["status", "volunteer"], 3).contains("not running"));
+    let unlisted = |dir: &Path, kind: DirectoryKind| {
+        let names = neuroshard_base::files::list_names(dir).unwrap().into_iter();
+        Vec::from_iter(names.filter(|name| !kind.is_own(name)))
+    };
+    assert_eq!(unlisted(&ada.dir(), DirectoryKind::Volunteer), ["notes.txt"]);
+    assert_eq!(unlisted(&federation.path(0), DirectoryKind::Member), [""; 0]);
 
     // On another machine, the key has its personal address and its pay, even without a place.
     let moved = Owner::new(&federation, "moved");

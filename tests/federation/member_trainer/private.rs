@@ -42,9 +42,12 @@ impl Texts {
 
     /// A member of a federation that trains on the public text. It is private itself.
     fn member(&self, sets: &[&str]) -> Member {
+        self.member_with("privacy.noise=4", sets)
+    }
+
+    fn member_with(&self, budget: &str, sets: &[&str]) -> Member {
         let data = format!("data.dir={}", self.dir("public").display());
-        let private =
-            ["members.0.private=true", "privacy.noise=4", "train.steps=18", "optim.warmup_steps=2"];
+        let private = ["members.0.private=true", budget, "train.steps=18", "optim.warmup_steps=2"];
         Member::new(&[&["model.vocab=270", &data][..], &private, sets].concat())
     }
 
@@ -71,6 +74,22 @@ fn a_private_member_stops_at_its_budget_and_cannot_be_replayed() {
     assert!(spent[0] > 0 && spent.is_sorted_by(|a, b| a < b), "{spent:?}");
     assert_eq!(member.audit(&[]), [None, None]);
     member.wait_for_words("not in a public span");
+}
+
+#[test]
+fn a_successor_goes_on_with_the_same_noise_until_the_same_budget_is_spent() {
+    let texts = Texts::new();
+    let spent = |sets: &[&str], rounds| {
+        let mut member =
+            texts.member_with("privacy.epsilon=8", &[&["outer.inner_steps=3"], sets].concat());
+        let _trainer = texts.start(&member, &[]);
+        member.round(rounds);
+        member.wait_for_words("the privacy budget is spent");
+        Vec::from_iter(member.receipts.iter().map(|it| it.result.epsilon_millionths.unwrap()))
+    };
+    let first = spent(&[], 6);
+    let inherited = ["federation.privacy_steps={total=18,spent=12}", "train.steps=12"];
+    assert_eq!(spent(&inherited, 2), first[4..]);
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod file;
 mod forecast;
 mod growth;
 mod members;
+mod privacy;
 mod round_times;
 mod rules;
 mod update_format;
@@ -21,6 +22,7 @@ use neuroshard_data as data;
 use neuroshard_protocol::{Amount, BlobRef, Economy, VolunteerTotals};
 use neuroshard_train::train::Plan;
 use neuroshard_train::{model, optim, parallel, train};
+pub use privacy::PrivacySteps;
 pub use round_times::{ENOUGH_ROUNDS, RoundTimes, SHORTEST_ROUND, SlowestMember};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -100,6 +102,12 @@ pub struct FederationConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
     pub volunteer_totals: Option<VolunteerTotals>,
+    /// The inner steps that the privacy budget covers (`total`), and those of them that earlier
+    /// federations have taken (`spent`). `federation create --continue` sets it. Default:
+    /// `train.steps`, and none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
+    pub privacy_steps: Option<PrivacySteps>,
     /// The run ends when this many tokens have counted, from all members together. Default: what
     /// the founders read in `train.steps` steps with their shares.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -161,6 +169,7 @@ impl Default for FederationConfig {
             initial_weights: None,
             model_files: None,
             volunteer_totals: None,
+            privacy_steps: None,
             tokens: None,
             byzantine_fraction: None,
             max_members: 64,

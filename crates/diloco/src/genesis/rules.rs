@@ -61,13 +61,13 @@ impl Genesis {
         }
     }
 
-    /// With differential privacy, private members stop after `train.steps` inner steps. If the
+    /// With differential privacy, private members stop when their budget is spent. If the
     /// others do not form a quorum, so must the run, or a missed round would leave it waiting
     /// forever.
-    fn max_rounds(&self) -> Option<u64> {
+    pub(super) fn max_rounds(&self) -> Option<u64> {
         let public = self.founders().shares_where(|member| !member.grant.is_private);
         let has_public_quorum = self.byzantine_fraction().is_quorum(public, self.total_shares());
-        let rounds = self.train.steps.div_ceil(self.outer.inner_steps.max(1));
+        let rounds = self.privacy_steps().left() / self.outer.inner_steps.max(1);
         (self.privacy.is_on() && !has_public_quorum).then_some(rounds)
     }
 

@@ -31,7 +31,13 @@ impl Genesis {
         errors.merge(self.privacy.validate(&self.train.without_losses()));
         let are_rounds_valid = errors.merge(self.validate_rounds()).is_some();
         let are_members_valid = errors.merge(self.validate_members()).is_some();
+        let is_spent = self.federation.privacy_steps.is_some()
+            && are_members_valid
+            && self.max_rounds() == Some(0);
+        let reason = "the private members have spent their budget, and the others are no quorum";
+        errors.require(!is_spent, "federation.privacy_steps", reason);
         if are_rounds_valid
+            && !is_spent
             && are_members_valid
             && let Err(error) = self.rules(Hash([0; 32]), &vec![0; 1 + self.max_growths()]).check()
         {

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
+use neuroshard_base::format::Format;
 use serde::{Deserialize, Serialize};
 
 use super::Error;
@@ -54,8 +55,8 @@ impl BegunRounds {
         let update = is_known.then_some(update);
         let new = BegunRound { training: self.training, round, update };
         if last.is_none_or(|last| last.round < round) {
-            let text = serde_json::to_vec(&new).unwrap_or_default();
-            files::replace(&self.path, &text)?;
+            // Serializing this type cannot fail.
+            files::replace(&self.path, FORMAT.to_text(&new).unwrap_or_default().as_bytes())?;
             return Ok(is_known);
         }
         Ok(last == Some(new))
@@ -63,27 +64,32 @@ impl BegunRounds {
 
     fn last(&self) -> Result<Option<BegunRound>, Error> {
         let Some(text) = files::read(&self.path)? else { return Ok(None) };
-        let what = "without it, steps could be done twice; copy it back from a backup";
-        let damaged = |_| Error::Damaged { path: self.path.clone(), what };
-        serde_json::from_slice(&text).map(Some).map_err(damaged)
+        let unreadable = |source| Error::BegunRounds { path: self.path.clone(), source };
+        FORMAT.parse(&text).map(Some).map_err(unreadable)
     }
 }
 
 const FILE: &str = "privacy-rounds.json";
+const FORMAT: Format = Format::json(1, &[]);
 
 #[cfg(test)]
 mod tests {
     use std::fs;
 
+    use neuroshard_base::diagnostic::Diagnose;
+
     use super::*;
 
     #[test]
-    fn the_record_keeps_its_encoding() {
+    fn a_record_without_a_version_counts_and_an_unknown_version_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let [training, update] = [1, 2].map(|byte| Hash([byte; 32]));
-        BegunRounds::open(dir.path(), training).unwrap().release(0, update).unwrap();
-        let text = fs::read_to_string(dir.path().join("privacy-rounds.json")).unwrap();
-        assert_eq!(text, format!(r#"{{"training":"{training}","round":0,"update":"{update}"}}"#));
+        let [training, update, other] = [1, 2, 3].map(|byte| Hash([byte; 32]));
+        let text = format!(r#"{{"training":"{training}","round":4,"update":"{update}"}}"#);
+        fs::write(dir.path().join("privacy-rounds.json"), text).unwrap();
+        let record = BegunRounds::open(dir.path(), training).unwrap();
+        assert!(record.release(4, update).unwrap() && !record.release(4, other).unwrap());
+        fs::write(dir.path().join(FILE), r#"{"version":2}"#).unwrap();
+        assert!(record.release(5, other).unwrap_err().diagnose().is_from_other_release());
     }
 
     #[test]

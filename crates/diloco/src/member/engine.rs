@@ -65,6 +65,8 @@ struct Worker<'a> {
     cluster: Cluster,
     loader: Loader,
     private: Option<&'a PrivateTraining>,
+    /// The steps of earlier federations, which count against the privacy budget.
+    spent_steps: u64,
     /// `private`, seeded for the current span.
     seeded: Option<PrivateTraining>,
 }
@@ -213,7 +215,9 @@ impl<'a> SpanEngine<'a> {
         let cluster =
             cluster.with_partition(self.setup.outer.format().partition(plan.size.into()).clone());
         let sources = plan.sources.clone();
-        self.worker = Some(Worker { spec, sources, cluster, loader, private, seeded: None });
+        let spent_steps = self.setup.genesis.privacy_steps().spent;
+        self.worker =
+            Some(Worker { spec, sources, cluster, loader, private, spent_steps, seeded: None });
         Ok(())
     }
 
@@ -352,7 +356,7 @@ impl Worker<'_> {
         let plan = &run.work.plan;
         if self.spec.is_private {
             // An upper bound, as if the member had taken every step of the run so far.
-            let steps = plan.first_step + plan.steps;
+            let steps = self.spent_steps + plan.first_step + plan.steps;
             let epsilon_millionths =
                 self.private.map(|private| (private.epsilon_after(steps) * 1e6).ceil() as u64);
             // A private step's loss and gradient norms would reveal more than the budget covers.

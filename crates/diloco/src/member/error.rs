@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic};
-use neuroshard_base::files;
 use neuroshard_base::validation::ValidationErrors;
+use neuroshard_base::{files, format};
 use neuroshard_protocol::SpanId;
 use neuroshard_train::{collective, train};
 
@@ -24,8 +24,8 @@ pub enum Error {
         /// The file that records the earlier one.
         path: PathBuf,
     },
-    /// A file that the trainer needs is damaged.
-    Damaged { path: PathBuf, what: &'static str },
+    /// The record of a private member's released updates is damaged, or from another release.
+    BegunRounds { path: PathBuf, source: format::Error },
     /// A file cannot be read or written.
     Files(#[from] files::Error),
     /// The genesis file has invalid settings.
@@ -78,9 +78,11 @@ impl Diagnose for Error {
                 "a private member must keep both, because nothing accounts for what several leak \
                  together",
             ),
-            Self::Damaged { path, what } => {
-                Diagnostic::new(format!("{} is damaged: {what}", path.display()))
-            }
+            Self::BegunRounds { path, source } => source.in_file_with_remedy(
+                path,
+                "move it elsewhere, and do not restore an older copy. The trainer then skips the \
+                 round for which it may have released an update",
+            ),
             Self::History { round, cause, .. } => cause
                 .clone()
                 .at(format!("cannot compute the outer state before round {round}"))

@@ -44,10 +44,10 @@ impl MemberTrainer<'_> {
         self.setup.is_private && self.engine.setup.genesis.privacy.is_on()
     }
 
-    /// A privacy budget covers the run's first `train.steps` inner steps, despite amendments.
+    /// A privacy budget covers a fixed number of inner steps, despite amendments.
     fn has_budget(&self, WorkAssignment { plan, .. }: &WorkAssignment) -> bool {
-        let genesis = self.engine.setup.genesis;
-        !self.has_differential_privacy() || plan.first_step + plan.steps <= genesis.train.steps
+        let left = self.engine.setup.genesis.privacy_steps().left();
+        !self.has_differential_privacy() || plan.first_step + plan.steps <= left
     }
 
     /// Restarts from the outer state before the open round, if there is work in that.

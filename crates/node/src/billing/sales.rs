@@ -12,16 +12,16 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use hyper::StatusCode;
 use neuroshard_base::crypto::PeerId;
-use neuroshard_base::diagnostic::{Diagnose, OtherVersion};
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::files::DirLock;
 use neuroshard_protocol::{Amount, Ledger, Seat};
 use neuroshard_serve::{ApiError, Billing, Charge};
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::CustomerKey;
+use super::book::{Book, check_not_lost, lock};
 
 /// What the ledger says about a seller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,34 +47,6 @@ pub type FindPayments = Box<dyn Fn() -> Result<Option<SellerAccount>, LedgerErro
 /// An error of the node, which this module does not depend on.
 type LedgerError = Box<dyn Error + Send + Sync>;
 
-/// Why billing cannot start.
-#[derive(Debug, thiserror::Error)]
-pub enum SalesError {
-    /// The accounts cannot be read or written.
-    #[error(transparent)]
-    File(#[from] files::Error),
-    /// Another server holds the directory's lock.
-    #[error("{0} is in use: another server sells for this node")]
-    InUse(PathBuf),
-    /// The accounts file is damaged.
-    #[error("{0}: {1}; restore it from a backup, or remove it")]
-    Damaged(PathBuf, serde_json::Error),
-    /// The accounts file has another version.
-    #[error("{0} has {1}, or remove the file")]
-    Version(PathBuf, OtherVersion),
-    /// The accounts are those of another seat, whose payments say nothing about this one's.
-    #[error("{path} has the customers of {found}, but this node has {own}; move it elsewhere")]
-    OtherSeat { path: PathBuf, found: Seat, own: Seat },
-    /// The ledger would refuse payments to this key.
-    #[error("the key {0} is not that of a current member, so it cannot be paid; omit --price")]
-    NotMember(PeerId),
-    /// The chain cannot be read.
-    #[error(transparent)]
-    Ledger(LedgerError),
-}
-
-impl Diagnose for SalesError {}
-
 /// The price and the customer accounts of a server.
 pub struct Sales {
     seller: PeerId,
@@ -84,31 +56,12 @@ pub struct Sales {
     /// In atoms per thousand prompt or completion tokens.
     price: u64,
     /// If the server is killed, open reservations stay charged.
-    path: PathBuf,
+    dir: PathBuf,
     find_payments: FindPayments,
     book: Mutex<Book>,
-    /// With two servers, a balance could be spent twice.
+    /// When the ledger was last read. It is locked only with `book`.
+    polled: Mutex<Option<Instant>>,
     _lock: DirLock,
-}
-
-/// The accounts of all customers, as in the file.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Book {
-    version: u32,
-    /// The seat that the customers have paid.
-    seat: Seat,
-    customers: BTreeMap<String, Customer>,
-    #[serde(skip)]
-    polled: Option<Instant>,
-}
-
-/// In atoms. Reservations for running completions count as used.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Customer {
-    paid: u64,
-    used: u64,
 }
 
 /// A reservation for one request. The unused part is released on drop.
@@ -127,26 +80,30 @@ impl Sales {
         seller: PeerId,
         price: Amount,
         find_payments: FindPayments,
-    ) -> Result<Self, SalesError> {
+    ) -> Result<Self, Diagnostic> {
+        let account = find_payments().map_err(|error| Diagnostic::from_error(&*error))?;
+        let account = account.filter(|it| !it.is_removed).ok_or_else(|| {
+            format!(
+                "the key {seller} is not that of a current member, so it cannot be paid; omit \
+                 --price"
+            )
+        })?;
+        check_not_lost(dir, &account.payments)?;
         files::create_dir(dir, 0o700)?;
-        let lock = DirLock::take(dir)?;
-        let lock = lock.map_err(|_| SalesError::InUse(dir.to_owned()))?;
-        let path = dir.join("customers.json");
-        let account = find_payments().map_err(SalesError::Ledger)?;
-        let account = account.filter(|it| !it.is_removed).ok_or(SalesError::NotMember(seller))?;
-        let book = Book::open(&path, account)?;
-        let sales = Self {
+        let lock = lock(dir)?;
+        let book = Book::open(dir, account)?;
+        book.save(dir)?;
+        Ok(Self {
             seller,
             seat: book.seat,
             is_closed: AtomicBool::new(false),
             price: price.0,
-            path,
+            dir: dir.to_owned(),
             find_payments,
             book: Mutex::new(book),
+            polled: Mutex::default(),
             _lock: lock,
-        };
-        sales.save(&sales.book())?;
-        Ok(sales)
+        })
     }
 
     /// Reserves the cost of a request with at most `tokens` prompt and completion tokens.
@@ -154,7 +111,7 @@ impl Sales {
         let reserved = self.cost(tokens);
         let (customer, mut book) = self.find(key, reserved)?;
         book.customers.entry(customer.clone()).or_default().used += reserved;
-        if let Err(error) = self.save(&book) {
+        if let Err(error) = book.save(&self.dir) {
             book.customers.entry(customer).or_default().used -= reserved;
             return Err(ApiError::internal(&error));
         }
@@ -197,21 +154,18 @@ impl Sales {
 
     /// Polls for new payments, rate-limited.
     fn poll(&self, book: &mut Book) -> Result<(), ApiError> {
-        if book.polled.is_some_and(|polled| polled.elapsed() < POLL_INTERVAL) {
+        let mut polled = self.polled.lock().unwrap_or_else(PoisonError::into_inner);
+        if polled.is_some_and(|polled| polled.elapsed() < POLL_INTERVAL) {
             return Ok(());
         }
-        book.polled = Some(Instant::now());
+        *polled = Some(Instant::now());
         let account = (self.find_payments)().map_err(|why| {
             let message = format!("the seller cannot see payments now: {}", one_line(&*why));
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message)
         })?;
         let account = account.filter(|account| account.seat == self.seat);
         self.is_closed.store(account.as_ref().is_none_or(|it| it.is_removed), Ordering::Relaxed);
-        for (payer, amount) in account.map(|account| account.payments).unwrap_or_default() {
-            let customer = book.customers.entry(payer.to_string()).or_default();
-            // A node that is catching up may report an older total.
-            customer.paid = customer.paid.max(amount);
-        }
+        book.enter_payments(account.map(|account| account.payments).unwrap_or_default());
         Ok(())
     }
 
@@ -222,11 +176,6 @@ impl Sales {
 
     fn book(&self) -> MutexGuard<'_, Book> {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn save(&self, book: &Book) -> Result<(), files::Error> {
-        let text = serde_json::to_vec_pretty(book).unwrap_or_default();
-        files::replace(&self.path, &text)
     }
 }
 
@@ -249,43 +198,6 @@ impl Billing for Sales {
     }
 }
 
-impl Book {
-    /// Reads the file. Without one, the payments so far count as spent.
-    fn open(path: &Path, account: SellerAccount) -> Result<Self, SalesError> {
-        let SellerAccount { seat, payments, .. } = account;
-        let Some(bytes) = files::read(path)? else {
-            if !payments.is_empty() {
-                tracing::warn!(
-                    "{} is missing, so earlier payments count as spent; after a key replacement, \
-                     copy it from the old key's directory",
-                    path.display()
-                );
-            }
-            let spent =
-                |(payer, paid): (PeerId, _)| (payer.to_string(), Customer { paid, used: paid });
-            let customers = payments.into_iter().map(spent).collect();
-            return Ok(Self { version: VERSION, seat, customers, polled: None });
-        };
-        let path = path.to_owned();
-        match serde_json::from_slice::<Self>(&bytes) {
-            Err(error) => Err(SalesError::Damaged(path, error)),
-            Ok(book) if book.version != VERSION => Err(SalesError::Version(
-                path,
-                OtherVersion { found: book.version.into(), own: VERSION.into() },
-            )),
-            Ok(book) if book.seat != seat => {
-                Err(SalesError::OtherSeat { path, found: book.seat, own: seat })
-            }
-            Ok(book) => Ok(book),
-        }
-    }
-
-    fn free(&self, customer: &str) -> u64 {
-        let customer = self.customers.get(customer).copied().unwrap_or_default();
-        customer.paid.saturating_sub(customer.used)
-    }
-}
-
 impl Reservation {
     /// Bills `tokens` more tokens.
     fn add_tokens(&mut self, tokens: u64) {
@@ -301,12 +213,10 @@ impl Drop for Reservation {
         let customer = book.customers.entry(self.customer.clone()).or_default();
         customer.used = customer.used.saturating_sub(rest);
         // If the file cannot be written, the next request reports it.
-        _ = self.sales.save(&book);
+        _ = book.save(&self.sales.dir);
     }
 }
 
-/// The version of the accounts file.
-const VERSION: u32 = 2;
 /// Retrying clients cannot make the seller poll more often than this.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -329,6 +239,7 @@ mod tests {
     #[test]
     fn usage_is_limited_to_payments_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().join("sales");
         let payer = SigningKey::from_secret(&[1; 32]);
         let seller = PeerId::from_index(1);
         let key = CustomerKey::new(&payer, seller, u64::MAX).to_text();
@@ -341,7 +252,7 @@ mod tests {
                 0 => Ok(account(0, id, 1000)),
                 _ => Ok(account(0, id, 1100)),
             };
-            Sales::open(dir.path(), seller, Amount(1000), Box::new(find)).map(Arc::new)
+            Sales::open(&dir, seller, Amount(1000), Box::new(find)).map(Arc::new)
         };
         let sales = open().unwrap();
         assert!(open().err().unwrap().to_string().contains("another server"));
@@ -364,14 +275,6 @@ mod tests {
     }
 
     #[test]
-    fn accounts_keep_their_version_2_encoding() {
-        let text = r#"{"version":2,"seat":3,"customers":{"payer":{"paid":100,"used":60}}}"#;
-        let book: Book = serde_json::from_str(text).unwrap();
-        assert_eq!((book.version, book.seat, book.free("payer")), (VERSION, Seat(3), 40));
-        assert_eq!(serde_json::to_string(&book).unwrap(), text);
-    }
-
-    #[test]
     fn a_reservation_that_cannot_be_saved_costs_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let payer = SigningKey::from_secret(&[1; 32]);
@@ -381,8 +284,9 @@ mod tests {
         let paid = AtomicU64::new(0);
         let find = Box::new(move || Ok(account(0, id, paid.swap(100, Ordering::Relaxed))));
         let sales = Arc::new(Sales::open(dir.path(), seller, Amount(1000), find).unwrap());
-        std::fs::remove_file(&sales.path).unwrap();
-        std::fs::create_dir(&sales.path).unwrap();
+        let path = dir.path().join(super::super::book::FILE);
+        std::fs::remove_file(&path).unwrap();
+        std::fs::create_dir(&path).unwrap();
         let error = sales.reserve(&key, 60).err().unwrap();
         assert_eq!(error.status, StatusCode::INTERNAL_SERVER_ERROR);
         assert_eq!(sales.book().free(&id.to_string()), 100);
@@ -413,15 +317,15 @@ mod tests {
         assert!(sales.reserve(&key(new), 50).is_ok() && sales.reserve(&key(new), 51).is_err());
 
         set(None);
-        sales.book().polled = None;
+        *sales.polled.lock().unwrap() = None;
         assert_eq!(sales.reserve(&key(new), 51).err().unwrap().status, StatusCode::GONE);
         assert!(sales.reserve(&key(new), 50).is_ok(), "prepaid credit is lost");
         let mut model = json!({});
         sales.describe(&mut model);
         assert!(model.get("pay_to").is_none());
         drop(sales);
-        assert!(matches!(open(new), Err(SalesError::NotMember(_))));
+        assert!(open(new).err().unwrap().message().contains("not that of a current member"));
         set(account(4, id, 5));
-        assert!(matches!(open(new), Err(SalesError::OtherSeat { .. })));
+        assert!(open(new).err().unwrap().message().contains("has the customers of"));
     }
 }

@@ -126,7 +126,7 @@ pub enum Error {
     /// A host's file with its checks and debts cannot be read.
     Checks {
         path: PathBuf,
-        source: serde_json::Error,
+        source: neuroshard_base::format::Error,
     },
     /// Consensus failed, so the node must stop voting.
     Consensus(#[from] ConsensusError),
@@ -269,12 +269,11 @@ impl Diagnose for Error {
             Self::Block(refusal) => Diagnostic::from_error(refusal)
                 .context("a stored block is invalid")
                 .with_remedy(NEW_DIR),
-            Self::Checks { path, source } => {
-                source.diagnose().context(format!("{} is damaged", path.display())).with_remedy(
-                    "remove it to go on without this host's record of its volunteers, and without \
-                     paying what it owes them",
-                )
-            }
+            Self::Checks { path, source } => source.in_file_with_remedy(
+                path,
+                "move it elsewhere to go on without this host's record of its volunteers, and \
+                 without paying what it owes them",
+            ),
             Self::Task(error) => Diagnostic::from_error(error)
                 .context("a background task of the node has failed")
                 .with_remedy("please report this"),

@@ -6,6 +6,7 @@ use std::path::Path;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
+use neuroshard_base::format::Format;
 use neuroshard_protocol::{Grant, Ledger, Seat};
 use serde::{Deserialize, Serialize};
 
@@ -50,13 +51,14 @@ impl MemberList {
         Self { height: ledger.height(), own_addresses, members: members.collect(), invited }
     }
 
-    /// Reads the file in the directory of a node. `None` if the node has not run yet.
+    /// Reads the file in the directory of a node. `None` if the node has not run yet, or must
+    /// write the file again: it only repeats the ledger and the contacts.
     pub fn read(dir: &Path) -> Option<Self> {
-        serde_json::from_slice(&files::read(&dir.join(FILE)).ok()??).ok()
+        FORMAT.read(&dir.join(FILE)).ok()?
     }
 
     pub(super) fn write(&self, dir: &Path) {
-        let text = serde_json::to_vec_pretty(self).unwrap_or_default();
+        let text = FORMAT.to_text(self).unwrap_or_default().into_bytes();
         let path = dir.join(FILE);
         // It is written only when it changes, so it is worth waiting for.
         let written = files::replace(&path, &text);
@@ -66,3 +68,4 @@ impl MemberList {
 }
 
 const FILE: &str = "members.json";
+const FORMAT: Format = Format::json(1, &[]);

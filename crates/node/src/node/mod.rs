@@ -49,7 +49,8 @@ pub use member_list::{ListedMember, MemberList};
 pub use network_options::{BindAddress, BindAddressError, NetworkOptions};
 pub use request::NodeRequest;
 pub use runtime::{
-    AutoBack, BLOBS, HostRecord, NodeSetup, SPOOL, database, invite, run, vote_at_once,
+    AutoBack, BLOBS, HostRecord, NodeSetup, SPOOL, database, inherit_checks, invite, run,
+    vote_at_once,
 };
 pub use status::audits::{AuditsStatus, ConvictionStatus, KeptProof, OpenAudit, OpenDispute};
 pub use status::checks::{ChecksStatus, VolunteerEntry};

@@ -1,6 +1,5 @@
 //! A node's network options, which its directory remembers.
 
-use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU64;
 use std::path::Path;
@@ -8,7 +7,9 @@ use std::str::FromStr;
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
+use neuroshard_base::format::Format;
 use serde::{Deserialize, Serialize};
 
 use super::Error;
@@ -82,19 +83,17 @@ impl BindAddress {
 
 impl NetworkOptions {
     /// Loads the options of the last successful start in `dir`.
-    pub fn read(dir: &Path) -> Result<Self, Error> {
+    pub fn read(dir: &Path) -> Result<Self, Diagnostic> {
         let path = dir.join(FILE);
-        let options = toml::from_slice(&files::read(&path)?.unwrap_or_default());
-        let invalid = |error: toml::de::Error| {
-            io::Error::other(format!("{}; correct it, or remove it", error.message()))
-        };
-        Ok(options.map_err(invalid).map_err(files::Error::new("read", &path))?)
+        let options = FORMAT.parse(&files::read(&path)?.unwrap_or_default());
+        options.map_err(|error| error.in_file_with_remedy(&path, "correct it, or remove it"))
     }
 
     /// Remembers the options for later starts in `dir`.
     pub fn write(&self, dir: &Path) -> Result<(), Error> {
         let path = dir.join(FILE);
-        files::replace(&path, toml::to_string(self).unwrap_or_default().as_bytes())?;
+        // Serializing this type cannot fail.
+        files::replace(&path, FORMAT.to_text(self).unwrap_or_default().as_bytes())?;
         files::keep(&path);
         Ok(())
     }
@@ -125,6 +124,7 @@ impl NetworkOptions {
 /// The port of a node that advertises none.
 const DEFAULT_PORT: u16 = 4919;
 const FILE: &str = "network.toml";
+const FORMAT: Format = Format::toml(1, &[]);
 
 #[cfg(test)]
 mod tests {
@@ -154,5 +154,18 @@ mod tests {
         let options = NetworkOptions { relay: Some(BindAddress::default()), ..Default::default() };
         options.write(dir.path()).unwrap();
         assert_eq!(NetworkOptions::read(dir.path()).unwrap(), options);
+    }
+
+    #[test]
+    fn a_file_needs_no_version_but_must_not_have_an_unknown_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let read = |text| {
+            std::fs::write(dir.path().join(FILE), text).unwrap();
+            NetworkOptions::read(dir.path())
+        };
+        let old = read("advertise = []\n[listen]\nip = '127.0.0.1'\nport = 9").unwrap();
+        assert_eq!(old.listen, "127.0.0.1:9".parse().ok());
+        assert!(read("version = 2").unwrap_err().is_from_other_release());
+        assert!(read("port = 1").unwrap_err().message().ends_with("network.toml is damaged"));
     }
 }

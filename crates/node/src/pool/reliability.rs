@@ -102,7 +102,8 @@ mod tests {
     fn kept(needed_bytes: u64, machines: &[(u64, u32)]) -> Vec<u32> {
         let machine = |(index, &(bytes, failures)): (u32, &(u64, u32))| {
             let identity = MachineId(index);
-            let offer = Offer { name: "a".into(), identity, budget: bytes.into(), flops_per_s: 1.0 };
+            let offer =
+                Offer { name: "a".into(), identity, budget: bytes.into(), flops_per_s: 1.0 };
             let id = PeerId::from_index(index.into());
             Candidate { failures, ..Candidate::new(id, offer, 0.0, 1.0) }
         };

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
-use neuroshard_base::format::{self, Fields, Format};
+use neuroshard_base::format::{Fields, Format};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -65,12 +65,8 @@ impl LeaderStatus {
     pub fn read(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(FILE);
         let bytes = files::read(&path)?.ok_or_else(|| Error::NoPool(dir.to_owned()))?;
-        FORMAT.parse(&bytes).map_err(|error| match error {
-            format::Error::Version(_) => Error::State(error.in_file(&path)),
-            format::Error::Damaged(_) => {
-                Error::State(error.in_file(&path).with_remedy("the pool's leader writes it anew"))
-            }
-        })
+        let remedy = "the pool's leader writes it anew";
+        FORMAT.parse(&bytes).map_err(|error| Error::State(error.in_file_with_remedy(&path, remedy)))
     }
 
     /// Whether the leader still keeps it current.

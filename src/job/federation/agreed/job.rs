@@ -86,7 +86,10 @@ impl FederatedJob {
         }
         let loader = self.plan.loader(dataset.clone())?;
         if genesis.privacy.is_on() {
+            // A successor has the noise of the federation that began the budget.
+            let steps = std::mem::replace(&mut config.train.steps, genesis.privacy_steps().total);
             config.calibrate_noise(dataset.num_privacy_units(seq_len)?, 0)?;
+            config.train.steps = steps;
         }
         let plan = plan_for(&config, &dataset)?;
         Ok(Self { config, plan, dataset, loader, private: None })

@@ -10,7 +10,7 @@ use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::{Manifest, Options};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, SlowestMember};
 use neuroshard_diloco::spool::Spool;
-use neuroshard_node::node::{self, KEY_FILE, SPOOL};
+use neuroshard_node::node::{self, SPOOL};
 use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
 
 use super::fit::{budget_settings, epochs_setting, size_settings, warn_of_epochs};
@@ -23,7 +23,7 @@ use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::{DatasetEvent, DatasetObserver, PreparedText, check_name};
 use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir};
-use crate::job::{Error, HubSelection, LocatedText, TextOptions};
+use crate::job::{DirectoryKind, Error, HubSelection, LocatedText, TextOptions};
 
 /// The members and settings of a new federation: the arguments of `neuroshard federation create`.
 /// docs/reference/configuration.md lists all settings.
@@ -149,7 +149,7 @@ impl GenesisConfig {
     fn install(&self, genesis: &Genesis) -> Result<(), Error> {
         let Some(Founder { dir, .. }) = &self.founder else { return Ok(()) };
         if let Some(predecessor) = &self.predecessor {
-            warn_of_privacy(genesis);
+            predecessor.check_privacy(genesis)?;
             dir.vote_at_once_in_successor(predecessor.dir(), genesis.hash())?;
         }
         dir.set_genesis(genesis)
@@ -357,7 +357,7 @@ impl Founder {
             return Err(FederationError::OtherFederation(path.to_owned()).into());
         }
         if let Some(predecessor) = predecessor {
-            self.dir.copy_key(predecessor.dir())?;
+            self.dir.inherit_from(predecessor.dir())?;
         }
         let key = self.dir.create_key()?;
         // The dataset goes into the spool, which needs the permissions that the node insists on.
@@ -389,7 +389,10 @@ impl NewFiles {
             path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
         };
         // A directory that belongs to a federation is refused, and its node may be starting.
-        let entries = [dir.join(KEY_FILE), dir.join(SPOOL), node::database(dir)].into_iter();
+        let inherited = DirectoryKind::Member.lasting().iter().filter(|it| it.is_inherited());
+        let inherited = inherited.flat_map(|it| Path::new(it.path).ancestors());
+        let inherited = inherited.filter(|path| *path != Path::new("")).map(|it| dir.join(it));
+        let entries = inherited.chain([dir.join(SPOOL), node::database(dir)]);
         Self {
             entries: entries.filter(|path| !founder.has_genesis() && is_absent(path)).collect(),
             dirs: dir.ancestors().take_while(|path| is_absent(path)).map(Path::to_owned).collect(),
@@ -455,14 +458,4 @@ fn set_shares(members: &mut [GenesisMember], speeds: &[(String, f64)]) -> Result
         member.shares = (speed / slowest).round().min(f64::from(MAX_BATCHES)) as u16;
     }
     Ok(())
-}
-
-/// The privacy accountant of a successor starts from zero, but its weights do not.
-fn warn_of_privacy(successor: &Genesis) {
-    if successor.privacy.is_on() {
-        tracing::warn!(
-            "the successor's privacy budget is a new one: a private member's epsilon and delta \
-             add to what it has spent in the old federation"
-        );
-    }
 }

@@ -1,12 +1,13 @@
 //! Founds a federation, either from scratch or as the successor of one that has halted.
 //!
 //! `genesis` writes the genesis file. `predecessor` reads the halted federation, and `inheritance`
-//! derives the funds and grants that carry over.
+//! derives the funds and grants that carry over. `lasting_state` hands on a member's own files.
 
 mod fit;
 mod genesis;
 mod inheritance;
 mod inputs;
+mod lasting_state;
 mod predecessor;
 mod preview;
 

@@ -23,7 +23,8 @@ use crate::job::federation::node_dir::NodeDir;
 /// A successor starts from the weights of the last agreed snapshot, and has the remaining token
 /// budget. Its settings are the old ones with all amendments, its learning-rate schedule continues
 /// where that snapshot was taken, and a new seed reshuffles the data. Balances and deposits become
-/// its initial balances, and the volunteers' totals go on. The outer momentum starts from zero.
+/// its initial balances, and the volunteers' totals and the privacy budget go on. The outer momentum
+/// starts from zero.
 #[derive(Clone, Debug)]
 pub struct Predecessor {
     dir: NodeDir,
@@ -76,9 +77,24 @@ impl Predecessor {
     /// The member with this name or key, with its last grant and its addresses in the genesis file.
     ///
     /// # Errors
-    /// If a name belongs to no member, or to two.
+    /// If a name belongs to no member, to two, or to one that was removed or convicted.
     pub fn member(&self, name: &str) -> Result<GenesisMember, Error> {
-        Ok(self.describe(self.names.member(&self.ledger, name)?))
+        let member = self.names.member(&self.ledger, name)?;
+        let described = self.describe(member);
+        let Some(exclusion) = self.exclusion(member) else { return Ok(described) };
+        let GenesisMember { name, key, .. } = described;
+        let remedy = format!("leave it out, or admit it anew with --member {name}={key}");
+        Err(Diagnostic::new(format!("{name} {exclusion}")).with_remedy(remedy).into())
+    }
+
+    /// Why a member may not train in the old federation, if it may not.
+    fn exclusion(&self, member: &Member) -> Option<String> {
+        match self.ledger.convictions().suspended_for(member.seat) {
+            Some(offence) => {
+                Some(format!("was convicted in the old federation, because {offence}"))
+            }
+            None => member.is_removed().then(|| "was removed from the old federation".into()),
+        }
     }
 
     /// The member whose node this is, at the addresses that the node has announced unless the
@@ -116,7 +132,16 @@ impl Predecessor {
 
     /// Warns of the balances and grants that `successor` has changed. That is no error, because its
     /// founder chooses the members, and may know later blocks than this node.
-    pub(crate) fn warn_of_differences(&self, successor: &Genesis) -> Result<(), Error> {
+    ///
+    /// # Errors
+    /// Those of [`Self::check_privacy`].
+    pub(crate) fn compare_with(&self, successor: &Genesis) -> Result<(), Error> {
+        self.check_privacy(successor)?;
+        for GenesisMember { name, key, .. } in &successor.members {
+            if let Some(why) = self.ledger.members().by_key(key).and_then(|it| self.exclusion(it)) {
+                tracing::warn!("{name} is a member again, although it {why}");
+            }
+        }
         let own = self.dir.signing_key()?.public_key();
         let members = self.ledger.members().invited().filter(|member| !member.is_removed());
         let members = Vec::from_iter(members.map(|member| self.describe(member)));
@@ -125,6 +150,32 @@ impl Predecessor {
             tracing::warn!("compared with block {} of the old federation: {line}", self.height());
         }
         Ok(())
+    }
+
+    /// Fails if this node's member was private, and `successor` does not continue its budget.
+    pub(super) fn check_privacy(&self, successor: &Genesis) -> Result<(), Error> {
+        let Some(key) = self.genesis.privacy_breach(self.begun_steps(), successor) else {
+            return Ok(());
+        };
+        let message = format!("with its `{key}`, the successor would renew the privacy budget");
+        let own = self.dir.signing_key()?.public_key();
+        let is_private = self.ledger.members().by_key(&own).is_some_and(|it| it.grant.is_private);
+        if !is_private || successor.members.iter().any(|it| it.key == own && !it.private) {
+            tracing::warn!("{message}, so private members refuse it");
+            return Ok(());
+        }
+        Err(Diagnostic::new(format!("{message} of this private member"))
+            .with_remedy(
+                "have it founded with the old settings, from a directory that has the last block. \
+                 To spend a second budget, copy only your key, and join without --continue",
+            )
+            .into())
+    }
+
+    /// The inner steps for which a member may have released updates: up to the open round's last.
+    fn begun_steps(&self) -> u64 {
+        let open = self.ledger.rounds().get(self.ledger.open_round());
+        open.map_or(u64::MAX, |it| it.plan.first_step.saturating_add(it.plan.steps))
     }
 
     /// Loads the weights of the last agreed snapshot.
@@ -192,6 +243,8 @@ impl Predecessor {
         federation.model_files = None;
         federation.volunteer_totals =
             Some(self.ledger.volunteer_totals()).filter(|it| it.updates > 0);
+        let privacy_steps = self.genesis.privacy_steps().after(self.begun_steps());
+        federation.privacy_steps = self.genesis.privacy.is_on().then_some(privacy_steps);
         federation.audit_percent = charter.audit_percent;
         federation.byzantine_fraction = self.chosen_fraction();
         federation.max_growths = federation.max_growths.map(|most| most.saturating_sub(size));

@@ -309,7 +309,7 @@ impl NodeConfig {
         let genesis = self.find_genesis(joiner)?;
         if let Some(previous) = self.previous_dir.as_ref().filter(|_| is_first_start) {
             match Predecessor::open(previous) {
-                Ok(predecessor) => predecessor.warn_of_differences(&genesis)?,
+                Ok(predecessor) => predecessor.compare_with(&genesis)?,
                 Err(error) => tracing::warn!("--continue: nothing was compared: {error}"),
             }
         }
@@ -350,7 +350,7 @@ impl NodeConfig {
     /// The genesis file with which the node starts, after joining if necessary.
     fn find_genesis(&self, joiner: &Joiner<'_>) -> Result<Genesis, Error> {
         if let Some(previous) = &self.previous_dir {
-            self.dir.copy_key(previous)?;
+            self.dir.inherit_from(previous)?;
         }
         let file = match &self.entry {
             None => return self.dir.genesis(),
@@ -412,6 +412,7 @@ impl NodeConfig {
             })?;
             node::vote_at_once(dir)?;
         }
+        self.dir.check_site_version()?;
         if let Some(publishing) = &self.publish {
             self.dir.set_publishing(publishing)?;
         }

@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::{bounded_toml, files};
+use neuroshard_base::diagnostic::Diagnose;
+use neuroshard_base::files;
+use neuroshard_base::format::Format;
 use neuroshard_node::node;
 use serde::Deserialize;
 
@@ -47,6 +49,14 @@ impl NodeDir {
         Ok(files::replace(&self.path().join(SETTINGS_FILE), settings.to_toml().as_bytes())?)
     }
 
+    /// Fails if the settings are from another release. A running node waits for other repairs.
+    pub(crate) fn check_site_version(&self) -> Result<(), Error> {
+        match SiteSettings::read(self.path()) {
+            Err(error) if error.diagnose().is_from_other_release() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     /// Creates or checks the directory of a site, without publishing there yet. Returns its
     /// absolute path.
     pub(crate) fn prepare_site(&self, path: &Path) -> Result<String, Error> {
@@ -69,17 +79,18 @@ impl SiteSettings {
     pub fn read(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(SETTINGS_FILE);
         let bytes = files::read_start(&path, MAX_BYTES)?.unwrap_or_default();
-        bounded_toml::from_str(&String::from_utf8_lossy(&bytes)).map_err(|error| {
-            let path = path.display();
-            Error::invalid("--publish", format!("{path} is invalid; correct or remove it: {error}"))
-        })
+        let settings = FORMAT.parse(&bytes);
+        Ok(settings
+            .map_err(|error| error.in_file_with_remedy(&path, "correct it, or remove it"))?)
     }
 
     fn to_toml(&self) -> String {
         let [dir, purpose, text, license] = [&self.dir, &self.purpose, &self.text, &self.license]
             .map(|value| toml::Value::from(value.as_str()));
+        let version = FORMAT.version();
         format!(
-            "# A running node notices changes to this file within seconds.\n\n\
+            "# A running node notices changes to this file within seconds.\n\
+             version = {version}\n\n\
              # Where the node keeps the public site. If this is empty, it publishes nothing.\n\
              dir = {dir}\n\n\
              # What the model is for, in a sentence or two.\n\
@@ -94,6 +105,7 @@ impl SiteSettings {
 
 /// The name of the file in a member's directory.
 pub(crate) const SETTINGS_FILE: &str = "publish.toml";
+const FORMAT: Format = Format::toml(1, &[]);
 const MAX_BYTES: u64 = 1 << 16;
 
 #[cfg(test)]
@@ -116,5 +128,9 @@ mod tests {
         dir.set_publishing(&Publishing::To(root.join("second"))).unwrap();
         assert_eq!(dir.site(), Some(root.join("second")));
         assert_eq!(SiteSettings::read(dir.path()).unwrap().purpose, "a \"b\"\nc");
+        fs::write(&file, "dir = '/site'").unwrap();
+        assert!(dir.site().is_some() && dir.check_site_version().is_ok());
+        fs::write(&file, "version = 2").unwrap();
+        assert!(dir.check_site_version().is_err());
     }
 }

@@ -26,7 +26,7 @@ impl HostedAccount {
     /// # Errors
     /// If `dir` names no host, or the host does not answer.
     pub fn open(dir: &VolunteerDir, key: SigningKey) -> Result<Self, Error> {
-        let (address, _) = dir.settings().ok_or_else(|| {
+        let (address, _) = dir.settings()?.ok_or_else(|| {
             Diagnostic::new(format!("{} names no host", dir.path().display())).with_remedy(format!(
                 "run `neuroshard join ADDRESS --dir {}`",
                 neuroshard_base::shell::quote(dir.path())

@@ -1,12 +1,7 @@
-//! A volunteer's directory, in which only the key is precious.
+//! A volunteer's directory.
 //!
-//! | name | contents |
-//! |---|---|
-//! | `key` | its identity, which owns its pay |
-//! | [`OWN`] | the lock, the last address and limits, the status and the month's traffic |
-//! | `previous-run/` | the model of the run before the current one |
-//! | [`CACHE`] | the files of a member's node, which the host can give back |
-//!
+//! [`OWN`] has the lock, the last address and limits, the status and the month's traffic. The files
+//! of its node are replaceable ([`DirectoryKind::Volunteer`]), because the host can give them back.
 //! Nothing else in it is ever changed or deleted.
 
 use std::collections::BTreeMap;
@@ -22,16 +17,15 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_diloco::history::OuterSource;
 use neuroshard_node::node::{self, JoinAddress, KEY_FILE, SPOOL, WORK_FILE};
-use neuroshard_page::SampleLog;
 use neuroshard_protocol::Amount;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use walkdir::WalkDir;
 
-use super::limits::VolunteerLimits;
-use crate::job::Error;
+use super::limits::{Traffic, VolunteerLimits};
+use super::own_files::{self, REPORT_FORMAT, SETTINGS_FORMAT, TRAFFIC_FORMAT};
 use crate::job::federation::agreed::node_history;
 use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir};
+use crate::job::{DirectoryKind, Error};
 
 /// The owner's handle on a volunteer, which may be running in another process.
 #[derive(Clone, Debug)]
@@ -53,6 +47,12 @@ pub struct LastReport {
     pub balance: Option<(Amount, u64)>,
     /// Its traffic in this calendar month.
     pub month_bytes: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Settings {
+    address: String,
+    limits: VolunteerLimits,
 }
 
 impl VolunteerDir {
@@ -77,7 +77,7 @@ impl VolunteerDir {
     /// Locks the directory, and creates it and its key if they are missing.
     ///
     /// # Errors
-    /// If it has other contents, is in use, or has a damaged key.
+    /// If it has other contents, is in use, has a damaged key, or is from another release.
     pub fn claim(&self) -> Result<DirLock, Error> {
         if Self::open(self.path()).is_none() && !self.can_adopt()? {
             return Err(Diagnostic::new(format!(
@@ -108,6 +108,9 @@ impl VolunteerDir {
             ))
         })?;
         files::remove_file(&self.own_file(LEAVE))?;
+        own_files::check::<Settings>(SETTINGS_FORMAT, &self.own_file(SETTINGS))?;
+        own_files::check::<Traffic>(TRAFFIC_FORMAT, &self.traffic_file())?;
+        own_files::check::<LastReport>(REPORT_FORMAT, &self.own_file(STATUS))?;
         self.prepare_key()?;
         self.cached().for_each(|path| make_writable(&path, usize::MAX));
         Ok(lock)
@@ -165,9 +168,20 @@ impl VolunteerDir {
     }
 
     /// The address and the limits with which it last ran.
-    pub fn settings(&self) -> Option<(JoinAddress, VolunteerLimits)> {
-        let (address, limits): (String, VolunteerLimits) = read_json(&self.own_file(SETTINGS))?;
-        Some((address.parse().ok()?, limits))
+    ///
+    /// # Errors
+    /// If their file is damaged, or from another release.
+    pub fn settings(&self) -> Result<Option<(JoinAddress, VolunteerLimits)>, Error> {
+        let path = self.own_file(SETTINGS);
+        let settings = own_files::read::<Settings>(SETTINGS_FORMAT, &path);
+        let remedy = "pass the host's address and your limits to `neuroshard join` again";
+        let settings = settings.map_err(|error| error.in_file_with_remedy(&path, remedy))?;
+        Ok(settings.and_then(|it| Some((it.address.parse().ok()?, it.limits))))
+    }
+
+    /// Whether it is known to have run with another address last.
+    pub fn has_other_address(&self, address: &JoinAddress) -> bool {
+        self.settings().ok().flatten().is_some_and(|(known, _)| known != *address)
     }
 
     pub fn save_settings(
@@ -175,17 +189,17 @@ impl VolunteerDir {
         address: &JoinAddress,
         limits: &VolunteerLimits,
     ) -> Result<(), Error> {
-        let text = serde_json::to_vec(&(address.to_string(), limits)).unwrap_or_default();
-        Ok(files::replace(&self.own_file(SETTINGS), &text)?)
+        let settings = Settings { address: address.to_string(), limits: limits.clone() };
+        Ok(SETTINGS_FORMAT.write(&self.own_file(SETTINGS), &settings)?)
     }
 
     pub fn status(&self) -> Option<LastReport> {
-        read_json(&self.own_file(STATUS))
+        own_files::read(REPORT_FORMAT, &self.own_file(STATUS)).ok()?
     }
 
     /// Overwrites the file in place if the disk has no room for a second one, to say just that.
     pub(super) fn write_status(&self, status: &LastReport) {
-        let text = serde_json::to_vec(status).unwrap_or_default();
+        let text = REPORT_FORMAT.to_text(status).unwrap_or_default().into_bytes();
         let path = self.own_file(STATUS);
         if files::replace(&path, &text).is_err() {
             _ = fs::write(&path, &text);
@@ -233,7 +247,8 @@ impl VolunteerDir {
     /// Notes that work begins, and returns how often it has begun since [`Self::forget_crashes`].
     pub(super) fn count_crashes(&self) -> u32 {
         let path = self.own_file(CRASHES);
-        let crashes: u32 = read_json(&path).unwrap_or(0);
+        let digits = files::read_regular(&path, MAX_COUNT_BYTES).unwrap_or_default();
+        let crashes: u32 = String::from_utf8_lossy(&digits).parse().unwrap_or(0);
         _ = files::replace(&path, crashes.saturating_add(1).to_string().as_bytes());
         crashes
     }
@@ -288,8 +303,13 @@ impl VolunteerDir {
         self.own_file("traffic.json")
     }
 
+    /// The genesis file comes first: the rest is not used without it, so a deletion that a power
+    /// cut interrupts begins again.
     fn cached(&self) -> impl Iterator<Item = PathBuf> {
-        CACHE.iter().map(|name| self.path().join(name)).chain(self.event_files())
+        let mut names = files::list_names(self.path()).unwrap_or_default();
+        names.retain(|name| DirectoryKind::Volunteer.is_replaceable(name));
+        names.sort_by_key(|name| name != GENESIS_FILE);
+        names.into_iter().map(|name| self.path().join(name))
     }
 
     /// Every start of a node begins another file for TensorBoard.
@@ -308,11 +328,6 @@ impl VolunteerDir {
         File::create(&path).map_err(files::Error::new("write", &path))?;
         Ok(())
     }
-}
-
-/// Reads a small file. `None` if it is missing or damaged.
-pub(super) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    serde_json::from_slice(&files::read_regular(path, MAX_FILE_BYTES).ok()?).ok()
 }
 
 /// Removes a file or a directory, but not the target of a link.
@@ -348,34 +363,11 @@ fn damaged_key(path: &Path) -> Diagnostic {
         )
 }
 
-/// All that a volunteer's node and trainer create. The genesis file comes first: the rest is not
-/// used without it, so a deletion that a power cut interrupts begins again.
-const CACHE: [&str; 19] = [
-    GENESIS_FILE,
-    "blobs",
-    "blobs.json",
-    "chain.redb",
-    "contacts",
-    "handover",
-    "invitations",
-    "members.json",
-    METRICS,
-    "network.toml",
-    "proofs",
-    "redeemed",
-    REQUESTS,
-    SampleLog::FILE,
-    SPOOL,
-    "status.json",
-    "trainer",
-    "trusted",
-    WORK_FILE,
-];
 const METRICS: &str = "metrics.jsonl";
 const EVENTS_PREFIX: &str = "events.out.tfevents.";
 const REQUESTS: &str = "requests";
 const PREVIOUS_RUN: &str = "previous-run";
-/// The subdirectory that marks a volunteer's directory, and its files. Its parent's [`CACHE`]
+/// The subdirectory that marks a volunteer's directory, and its files. Most of its parent
 /// may be deleted, so no user must have a directory of this name by chance.
 const OWN: &str = ".neuroshard-volunteer";
 const SETTINGS: &str = "settings.json";
@@ -383,7 +375,7 @@ const STATUS: &str = "status.json";
 const PAUSED: &str = "paused";
 const LEAVE: &str = "leave";
 const CRASHES: &str = "crashes";
-const MAX_FILE_BYTES: u64 = 64 << 10;
+const MAX_COUNT_BYTES: u64 = 16;
 const MAX_LOG_BYTES: u64 = 16 << 20;
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_PERIOD: Duration = Duration::from_millis(100);
@@ -413,6 +405,30 @@ mod tests {
         let _lock = dir.claim().unwrap();
         assert_eq!(dir.node().signing_key().unwrap().public_key(), key);
         assert!(dir.is_running() && refusal(&dir).contains("already"));
+    }
+
+    #[test]
+    fn old_files_are_read_damaged_ones_are_kept_and_newer_ones_are_refused() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = VolunteerDir::new(temp.path());
+        drop(dir.claim().unwrap());
+        let address = "neuroshard4volunteeriyaaaeaaaaaoaaaaamjsg4xdalrqfyytunbzge4tybg5635fjhc5xzr2\
+                       bd5e36nvqplvnuvcevcp7x3r3of5uah4a333vwlhis5ymxazrjpmse4ah3a4";
+        fs::write(dir.own_file(SETTINGS), format!(r#"["{address}",{{"threads":3,"when":[]}}]"#))
+            .unwrap();
+        let (address, limits) = dir.settings().unwrap().unwrap();
+        assert_eq!(limits.threads, Some(3));
+        dir.save_settings(&address, &limits).unwrap();
+        assert!(dir.settings().unwrap() == Some((address, limits)));
+
+        for name in [SETTINGS, STATUS, "traffic.json"] {
+            fs::write(dir.own_file(name), r#"{"version": 9}"#).unwrap();
+            assert!(Diagnostic::from(dir.claim().unwrap_err()).is_from_other_release());
+            fs::write(dir.own_file(name), "[").unwrap();
+            assert_eq!(dir.settings().is_err(), name == SETTINGS);
+            drop(dir.claim().unwrap());
+            assert_eq!(fs::read(dir.own_file(&format!("{name}.damaged"))).unwrap(), b"[");
+        }
     }
 
     #[test]

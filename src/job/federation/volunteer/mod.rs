@@ -12,6 +12,7 @@ mod applying;
 mod costs;
 mod directory;
 mod limits;
+mod own_files;
 mod presence;
 mod recovery;
 mod service;
@@ -75,7 +76,7 @@ pub fn volunteer(
     files::without_retries(|| {
         let Some(_lock) = claim(config, stop, &observer)? else { return Ok(()) };
         // A mistyped or outdated address must not replace one that works.
-        if config.dir.settings().is_none_or(|(address, _)| address == config.address) {
+        if !config.dir.has_other_address(&config.address) {
             _ = config.dir.save_settings(&config.address, &config.limits);
         }
         let mut volunteer = Volunteer {

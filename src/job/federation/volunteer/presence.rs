@@ -78,12 +78,12 @@ pub(super) struct Presence<'a> {
 impl<'a> Presence<'a> {
     pub fn new(config: &'a VolunteerConfig, stop: &'a StopSignal, observer: Observer<'a>) -> Self {
         let dir = &config.dir;
-        let LastReport { run, balance, .. } = dir.status().unwrap_or_default();
+        let LastReport { run, balance, month_bytes, .. } = dir.status().unwrap_or_default();
         let mut presence = Self {
             dir,
             stop,
             observer,
-            limiter: Limiter::new(&config.limits, &dir.traffic_file()),
+            limiter: Limiter::new(&config.limits, &dir.traffic_file(), month_bytes),
             page: None,
             view: VolunteerView { commands: dir.node().start_commands(), ..Default::default() },
             status: LastReport { run, balance, ..LastReport::default() },

@@ -103,18 +103,6 @@ impl JoinCodes {
         Ok(fs::remove_file(&path).map_err(files::Error::new("remove", &path))?)
     }
 
-    /// Copies the codes of `old`, with their users and the line, for a new run with the same key.
-    pub fn copy_from(&self, old: &Self) -> Result<(), Error> {
-        for code in old.read()? {
-            files::create_dir(&self.dir, 0o700)?;
-            FILE.write(&self.path(&code.name)?, &code)?;
-        }
-        if let Some(record) = files::read(&old.record)? {
-            files::replace_private(&self.record, &record)?;
-        }
-        Ok(())
-    }
-
     /// The valid codes, by name. A damaged file admits nobody.
     pub(crate) fn read(&self) -> Result<Vec<Code>, Error> {
         let mut codes = Vec::new();

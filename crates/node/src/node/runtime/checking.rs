@@ -1,11 +1,12 @@
 //! A host's checks and payments. The policy is [`Checks`]; this keeps it in a file, and lets no
 //! order or transfer out before the state that it follows from is on disk.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId};
 use neuroshard_base::files;
+use neuroshard_base::format::Format;
 use neuroshard_diloco::history::History;
 use neuroshard_protocol::participant::{CheckResult, Checks, Inventory};
 use neuroshard_protocol::{Ledger, Payload, Recipient};
@@ -37,9 +38,7 @@ pub(crate) struct Checking {
 impl Checking {
     pub fn open(setup: &NodeSetup, history: History) -> Result<Self, Error> {
         let path = setup.dir.join(CHECKS);
-        let parse = |text: Vec<u8>| serde_json::from_slice::<Checks>(&text);
-        let checks = files::read(&path)?.map(parse).transpose();
-        let checks = checks.map_err(|source| Error::Checks { path: path.clone(), source })?;
+        let checks = read(&path)?;
         // Derived from the key, so that it is as secret and as lasting.
         let about = [&b"checks"[..], &setup.genesis.hash().0].concat();
         Ok(Self {
@@ -160,14 +159,33 @@ impl Checking {
         else {
             return Ok(());
         };
-        // Serializing this type cannot fail.
-        files::replace_private(&self.path, &serde_json::to_vec(checks).unwrap_or_default())?;
+        write(&self.path, checks)?;
         files::keep(&self.path);
         self.saved = Some(checks.revision());
         Ok(())
     }
 }
 
+/// Writes what a successor inherits of the file `old` to `new`, unless that exists. `ledger` is the
+/// old federation's.
+pub fn inherit_checks(old: &Path, new: &Path, ledger: Option<&Ledger>) -> Result<(), Error> {
+    match read(old)?.filter(|_| !files::exists(new)) {
+        Some(checks) => write(new, &checks.into_successor(ledger)),
+        None => Ok(()),
+    }
+}
+
+fn read(path: &Path) -> Result<Option<Checks>, Error> {
+    let checks = files::read(path)?.map(|bytes| FORMAT.parse(&bytes)).transpose();
+    checks.map_err(|source| Error::Checks { path: path.to_owned(), source })
+}
+
+fn write(path: &Path, checks: &Checks) -> Result<(), Error> {
+    // Serializing this type cannot fail.
+    Ok(files::replace_private(path, FORMAT.to_text(checks).unwrap_or_default().as_bytes())?)
+}
+
+const FORMAT: Format = Format::json(1, &[]);
 /// In the node's directory.
 const CHECKS: &str = "checks.json";
 const RESEND_INTERVAL: Duration = Duration::from_secs(30);

@@ -28,6 +28,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub(super) use chain::state_sync::{SyncFailure, SyncedLedger, fetch_ledger};
+pub use checking::inherit_checks;
 use event_loop::Node;
 pub use members::admission::invite;
 pub use members::hosting::HostRecord;

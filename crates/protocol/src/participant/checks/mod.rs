@@ -85,8 +85,20 @@ pub struct CheckCounts {
 impl Checks {
     /// The state of a host that has had no volunteer before the open round.
     pub fn new(ledger: &Ledger) -> Self {
+        Self::starting_at(ledger.open_round())
+    }
+
+    /// The state with which the host begins a successor: its debts, and whom it has barred. The
+    /// lots are gone, because nobody can check their updates there. `ledger` is the old one.
+    pub fn into_successor(mut self, ledger: Option<&Ledger>) -> Self {
+        self.payments.close(ledger, &mut self.record);
+        self.record.restart_rounds();
+        Self { record: self.record, counts: self.counts, ..Self::starting_at(0) }
+    }
+
+    fn starting_at(next_round: u64) -> Self {
         Self {
-            next_round: ledger.open_round(),
+            next_round,
             lots: BTreeMap::new(),
             open: None,
             turn: CodeKind::Personal,

@@ -58,6 +58,18 @@ impl Payments {
         }
     }
 
+    /// Decides the transfer in flight for a `ledger` that has ended. If that is unknown, the
+    /// transfer counts as paid, so that no debt is paid twice.
+    pub fn close(&mut self, ledger: Option<&Ledger>, record: &mut Record) {
+        let Some(sent) = &self.0 else { return };
+        match (ledger, sent.transfers.last()) {
+            (Some(ledger), _) => self.resolve(ledger, sent.payer, record, |_| None),
+            (None, Some(transfer)) => record.add_payment(&transfer.to, transfer.debt),
+            (None, None) => {}
+        }
+        self.0 = None;
+    }
+
     /// The transfer to send now. A debt that cannot be paid does not hold up the others.
     pub fn next(&mut self, ledger: &Ledger, payer: PeerId, record: &Record) -> Option<Payload> {
         let height = self.0.as_ref().map_or(ledger.next_height(), |sent| sent.height);

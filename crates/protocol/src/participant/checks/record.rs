@@ -100,6 +100,14 @@ impl Record {
         has_changed
     }
 
+    /// Ends all spans, for a federation whose rounds count from zero again.
+    pub fn restart_rounds(&mut self) {
+        for record in self.0.values_mut() {
+            record.end_span();
+            record.readmitted_at = 0;
+        }
+    }
+
     pub fn add_pass(&mut self, key: PeerId, prize: Amount) {
         let record = self.make_room_for(key);
         record.passed_checks += 1;
@@ -167,5 +175,20 @@ mod tests {
         }
         assert_eq!(record.0.len(), MAX_PUBLIC_RECORDS + 1);
         assert!((0..3).all(|index| record.0.contains_key(&key(index))));
+    }
+
+    #[test]
+    fn a_successor_keeps_debts_and_bars_and_can_bar_a_readmitted_key() {
+        let [earning, barred, readmitted] = [0, 1, 2].map(PeerId::from_index);
+        let mut record = Record::default();
+        let span = Some(RunningSpan { first: 40, end: 42, pay: Amount(7) });
+        record.0.insert(earning, VolunteerRecord { span, owed: Amount(5), ..Default::default() });
+        record.add_failure(barred, 30);
+        record.add_failure(readmitted, 30);
+        record.readmit(&readmitted, 35);
+        record.restart_rounds();
+        record.add_failure(readmitted, 1);
+        assert_eq!((record.0[&earning].owed, record.0[&earning].span), (Amount(12), None));
+        assert!(record.0[&barred].is_barred && record.0[&readmitted].is_barred);
     }
 }

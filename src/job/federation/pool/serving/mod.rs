@@ -16,7 +16,9 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_kernels::ops::attention::CACHE_BLOCK;
-use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation, describe_unreliable, without_unreliable};
+use neuroshard_node::pool::{
+    Candidate, FailureOrigin, FileAccess, Formation, describe_unreliable, without_unreliable,
+};
 use neuroshard_serve::{PIPELINE_LANES, ServedModel};
 use neuroshard_train::model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
 use neuroshard_train::train::BaseModel;

@@ -3,6 +3,8 @@
 mod data_volume;
 mod sensors;
 
+pub(super) use data_volume::Traffic;
+
 use std::fmt;
 use std::num::NonZeroU64;
 use std::path::Path;
@@ -71,13 +73,13 @@ struct Readings {
 }
 
 impl Limiter {
-    /// Continues the count of traffic in `volume_file`.
-    pub fn new(limits: &VolunteerLimits, volume_file: &Path) -> Self {
+    /// Continues the count of traffic in `volume_file`, or else from the last `reported_bytes`.
+    pub fn new(limits: &VolunteerLimits, volume_file: &Path, reported_bytes: u64) -> Self {
         Self {
             when: limits.when.clone(),
             monthly_bytes: limits.monthly_bytes,
             idle: IdleWatch::default(),
-            volume: DataVolume::open(volume_file),
+            volume: DataVolume::open(volume_file, Local::now().date_naive(), reported_bytes),
             meter: TrafficMeter::default(),
         }
     }
