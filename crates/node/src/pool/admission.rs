@@ -35,17 +35,21 @@ pub(super) async fn serve(shared: Arc<Shared>) {
         let Opening::Join { token, secret, offer, addresses } = opening else { return };
         let id = offer.identity.max(MachineId(MachineId::LEADER.0 + 1));
         let shown = Credentials { id, token, secret };
+        let name = wire::printable(&offer.name, MAX_NAME_CHARS);
+        let offer = Offer { name, identity: id, ..offer };
         // Before the channel can reach any file.
-        let objection = lock(&shared.roster).access.objection(&shown);
-        if let Some(reason) = objection {
+        let mut roster = lock(&shared.roster);
+        if let Some(reason) = roster.access.objection(&shown) {
             Close::Refused.close(&channel, &reason);
             return refused(reason);
         }
+        roster.access.remember(&shown, &offer.name);
+        drop(roster);
         if shared.register(channel.peer()) {
             return Close::Registered.close(&channel, "");
         }
         channel.trust();
-        tokio::spawn(shared.clone().run_channel(channel, stream, shown, offer, addresses));
+        tokio::spawn(shared.clone().run_channel(channel, stream, offer, addresses));
     };
     shared.port.clone().serve(handle, &refused).await;
 }
@@ -72,7 +76,6 @@ impl Shared {
         self: Arc<Self>,
         channel: Channel,
         stream: SecureStream,
-        shown: Credentials,
         offer: Offer,
         addresses: Vec<NodeAddress>,
     ) {
@@ -86,8 +89,7 @@ impl Shared {
                 _ = wire::send(&mut writer, &command).await;
             }
         });
-        let identity = shown.id;
-        let offer = Offer { name: wire::printable(&offer.name, MAX_NAME_CHARS), identity, ..offer };
+        let identity = offer.identity;
         let name = offer.name.clone();
         let serve = async {
             let candidate = self.measured(channel.peer(), offer, &mut reports).await?;
@@ -110,7 +112,7 @@ impl Shared {
                 failure: None,
                 recent_failures: Vec::new(),
             };
-            self.add(entry, &shown)?;
+            self.add(entry)?;
             Ok(self.read_reports(id, identity, &name, &mut reports).await)
         };
         let (Ok(error) | Err(error)) = serve.await;
@@ -138,7 +140,7 @@ impl Shared {
         }
     }
 
-    fn add(&self, entry: Entry, shown: &Credentials) -> io::Result<()> {
+    fn add(&self, entry: Entry) -> io::Result<()> {
         let mut roster = lock(&self.roster);
         let candidate = entry.candidate.clone();
         // It may be back before its old channel has timed out here.
@@ -151,10 +153,9 @@ impl Shared {
             return Err(wire::invalid(format!("the pool has its {MAX_MACHINES} machines")));
         }
         // A removal may have come while it measured its link.
-        if let Some(reason) = roster.access.objection(shown) {
+        if let Some(reason) = roster.objection(&entry) {
             return Err(wire::invalid(reason));
         }
-        roster.access.remember(shown, &candidate.offer.name);
         roster.machines.push(entry);
         (self.observer)(PoolEvent::Joined(candidate));
         Ok(())
