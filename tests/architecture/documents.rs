@@ -249,6 +249,6 @@ fn the_backup_guide_has_the_lasting_state_of_each_directory() {
             documented.extend(paths.map(|path| (path, row.ends_with("| yes |"))));
         }
         let listed = kind.lasting().iter().map(|it| (it.path, kind == Member && it.is_inherited()));
-        assert_eq!(documented, listed.collect(), "{title}");
+        assert_eq!(documented, BTreeSet::from_iter(listed), "{title}");
     }
 }

@@ -103,8 +103,8 @@ pub struct FederationConfig {
     #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
     pub volunteer_totals: Option<VolunteerTotals>,
     /// The inner steps that the privacy budget covers (`total`), and those of them that earlier
-    /// federations have taken (`spent`). `federation create --continue` sets it. Default:
-    /// `train.steps`, and none.
+    /// federations have taken (`spent`). `federation create --continue` sets it. Default: all
+    /// of `train.steps` are left.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
     pub privacy_steps: Option<PrivacySteps>,

@@ -11,7 +11,7 @@
 //! * `leader`, `admission`: the roster, and the leader's end of each control channel.
 //! * `machine`: the other end. `wire`: their messages.
 //! * `access`: who may join. `health`: which machines are sent away. `reliability`: which get no
-//!   layers. `probe`: the test that each repeats. `status`: the files of `status` and `pool remove`.
+//!   layers. `probe`: the test that each repeats. `status`: the files of the operator's commands.
 //! * `link`: the bytes between the ranks of a formation. `port`: incoming connections.
 //! * `file_service`: reads and writes of the leader's files.
 

@@ -80,7 +80,8 @@ pub fn without_unreliable(
 pub fn describe_unreliable(machines: &[Candidate]) -> String {
     let describe = |Candidate { offer, failures, .. }: &Candidate| {
         format!(
-            "; {} has failed {failures} times in a row, and gets no layers while the others suffice",
+            "; {} has failed {failures} times in a row, and gets no layers while the others \
+             suffice",
             offer.name
         )
     };

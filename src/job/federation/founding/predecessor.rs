@@ -23,8 +23,8 @@ use crate::job::federation::node_dir::NodeDir;
 /// A successor starts from the weights of the last agreed snapshot, and has the remaining token
 /// budget. Its settings are the old ones with all amendments, its learning-rate schedule continues
 /// where that snapshot was taken, and a new seed reshuffles the data. Balances and deposits become
-/// its initial balances, and the volunteers' totals and the privacy budget go on. The outer momentum
-/// starts from zero.
+/// its initial balances, and the volunteers' totals and the privacy budget go on. The outer
+/// momentum starts from zero.
 #[derive(Clone, Debug)]
 pub struct Predecessor {
     dir: NodeDir,
