@@ -62,6 +62,6 @@ pub(super) fn other_trained_config(
     Some(trained)
 }
 
-const IF_DAMAGED: &str = "If you have not edited it, it is damaged: move it away, and the run takes \
-                          its settings from that checkpoint";
+const IF_DAMAGED: &str = "If you have not edited it, it is damaged: move it away, and the run \
+                          takes its settings from that checkpoint";
 const MAX_BYTES: u64 = 1 << 20;

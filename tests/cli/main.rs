@@ -19,6 +19,8 @@ mod commands;
 mod config;
 mod continued_runs;
 mod conversation;
+#[path = "../support/damage.rs"]
+mod damage;
 mod dataset;
 mod dataset_reports;
 mod document_masking;
@@ -50,6 +52,7 @@ mod lora;
 mod mistakes;
 mod mixture;
 mod model_handle;
+mod outputs;
 mod own_files;
 #[cfg(target_os = "linux")]
 mod page_fixtures;
@@ -81,6 +84,7 @@ mod simulate;
 mod stand_in_hub;
 mod starts;
 mod status;
+mod stored_files;
 mod structured_output;
 mod surroundings;
 #[path = "../support/sweep.rs"]

@@ -23,11 +23,16 @@ impl SampleLog {
             |Sample { label, text }| json!({ "label": truncated(label), "text": truncated(text) }),
         );
         let log = json!({ "version": VERSION, "samples": entries.collect::<Vec<_>>() });
-        files::replace(&dir.join(Self::FILE), log.to_string().as_bytes())
+        let path = dir.join(Self::FILE);
+        let old = files::read_regular(&path, MAX_FILE_BYTES);
+        if old.is_ok_and(|bytes| serde_json::from_slice::<Value>(&bytes).is_err()) {
+            files::set_aside(&path)?;
+        }
+        files::replace(&path, log.to_string().as_bytes())
     }
 
     /// Returns the first sample and then the latest, as far as they exist. A file that is damaged
-    /// counts as empty, and the next sample replaces it.
+    /// counts as empty, and the next sample sets it aside.
     pub fn read(dir: &Path) -> Vec<Sample> {
         let bytes = files::read_regular(&dir.join(Self::FILE), MAX_FILE_BYTES).unwrap_or_default();
         let log: Value = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -73,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn long_samples_are_cut_and_damaged_files_are_replaced() {
+    fn long_samples_are_cut_and_damaged_files_are_set_aside() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         std::fs::write(dir.join(SampleLog::FILE), "[1, ").unwrap();
@@ -84,5 +89,6 @@ mod tests {
         }
         let lengths: Vec<_> = SampleLog::read(dir).iter().map(|it| it.text.len()).collect();
         assert_eq!(lengths, [MAX_CHARS; 2]);
+        assert_eq!(std::fs::read(dir.join("samples.json.damaged")).unwrap(), b"[1, ");
     }
 }

@@ -55,7 +55,7 @@ pub(super) fn verify_receipt_log(
     trusted: Option<Hash>,
     found: &mut Verification,
 ) -> Result<(), Error> {
-    if let Some(receipts) = read_receipts(path, None, |_| false, found) {
+    if let Some(receipts) = read_receipts(path, None, None, found) {
         found.add_fact("chain", receipts.chain());
         compare_chain(&receipts, trusted, found);
         found.add(NotCovered, "the checkpoints; name the run's directory to include them");
@@ -73,15 +73,11 @@ pub(super) fn verify_run(
     // A running run writes a receipt before the checkpoint of its step, so list those first.
     let steps = checkpoint::list_steps(&checkpoints)?;
     let has_receipts = run.receipts().exists();
-    let config = match read_config(&run) {
-        Err(error) if error.diagnose().is_from_other_release() => return Err(error),
-        read => read.ok(),
-    };
+    let config = usable_config(&run)?;
     let parent = config.as_ref().and_then(|config| config.run.parent.as_deref());
-    let is_cut =
-        |last| config.as_ref().zip(steps.last()).is_some_and(|(it, &step)| is_due(it, step, last));
-    let receipts =
-        has_receipts.then(|| read_receipts(&run.receipts(), parent, is_cut, found)).flatten();
+    let due = config.as_ref().zip(steps.last().copied());
+    let receipts = has_receipts.then(|| read_receipts(&run.receipts(), parent, due, found));
+    let receipts = receipts.flatten();
     let is_chain_trusted = receipts.as_ref().is_some_and(|it| Some(it.chain()) == trusted);
     let dataset = receipts.as_ref().and(config.as_ref()).and_then(open_dataset);
     let job = receipts.as_ref().map(|receipts| ClaimedJob::new(receipts, dataset.as_ref()));
@@ -184,6 +180,14 @@ fn verify_base_model(adapter: &SavedCheckpoint, found: &mut Verification) {
     }
 }
 
+/// The checkpoints and the receipts can be verified without it.
+fn usable_config(run: &RunDir) -> Result<Option<RunConfig>, Error> {
+    match read_config(run) {
+        Err(error) if error.diagnose().is_from_other_release() => Err(error),
+        read => Ok(read.ok()),
+    }
+}
+
 fn read_config(run: &RunDir) -> Result<RunConfig, Error> {
     let newest = newest_checkpoint(run.path())?.map(|(_, manifest)| manifest);
     let mut config = read_stored_config(run, newest.as_ref())?;
@@ -198,11 +202,11 @@ fn is_due(config: &RunConfig, step: u64, last: u64) -> bool {
     step > last && (step >= config.train.steps || step / every > last / every)
 }
 
-/// `is_cut` tells from their last step whether the receipts end too early.
+/// `due` has the settings of their run and the step of its newest checkpoint.
 fn read_receipts(
     path: &Path,
     parent: Option<&str>,
-    is_cut: impl Fn(u64) -> bool,
+    due: Option<(&RunConfig, u64)>,
     found: &mut Verification,
 ) -> Option<SegmentReceiptLog> {
     let read = SegmentReceiptLog::read(path);
@@ -215,7 +219,7 @@ fn read_receipts(
         0 => "no segment is complete yet".to_owned(),
         _ => format!("{}, steps {first} to {last} of {all}", count(segments as u64, "segment")),
     };
-    match is_cut(last) {
+    match due.is_some_and(|(config, step)| is_due(config, step, last)) {
         true => found.add(NotCovered, format!("{} ends too early: {extent}", path.display())),
         false => found.add(Verified, format!("the receipts are intact: {extent}")),
     }

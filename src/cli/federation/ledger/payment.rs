@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::diagnostic::Diagnose;
-use neuroshard_base::files;
+use neuroshard_base::files::StagedFile;
 use neuroshard_diloco::history::check_tag;
 use neuroshard_node::billing::CustomerKey;
 use neuroshard_node::node;
@@ -130,10 +130,7 @@ impl SigningArgs {
         };
         let (federation, height) = parse_at(at)?;
         let transaction = Transaction::new(&key, federation, payload(height));
-        if file.exists() {
-            return Err(format!("{} already exists; name another file", file.display()).into());
-        }
-        files::write_new(file, &[MAGIC, &borsh::to_vec(&transaction)?])?;
+        StagedFile::create(file)?.write(&[MAGIC, &borsh::to_vec(&transaction)?].concat())?;
         out.line(format_args!("{} is signed; nothing has happened yet", file.display()))?;
         let file = file.display().to_string();
         let line = command_line(["ledger", "submit", "DIR", &file]);

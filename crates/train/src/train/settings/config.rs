@@ -123,7 +123,8 @@ pub struct Config {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint_every_s: Option<u64>,
     /// How many of the latest checkpoints to keep. 0: all. With 2 or more, up to three older ones
-    /// stay until spot checks have verified a newer one (`parallel.compare_every`).
+    /// stay until spot checks have verified a newer one (`parallel.compare_every`). The one with
+    /// the lowest held-out loss stays too, and so does each that another run began with.
     pub keep_checkpoints: usize,
     /// Steps between Hugging Face exports to `exports/` in the run directory, each with a
     /// checkpoint; the last step is exported too. 0: no exports.
