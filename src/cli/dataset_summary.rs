@@ -35,7 +35,9 @@ pub fn print(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(), Fa
     }
     super::dataset_report::print(&Report::load(dir, manifest), out)?;
     let recipe = &manifest.recipe;
-    out.line(format_args!("recipe       {}", recipe.hash()))?;
+    if manifest.has_recipe() {
+        out.line(format_args!("recipe       {}", recipe.hash()))?;
+    }
     if let Some(HubSource { repository, commit, subset, split, .. }) = &recipe.options.hub {
         let text = format!("{repository}@{commit}, subset {subset}, split {split}");
         out.line(format_args!("from         {}", text.escape_debug()))?;

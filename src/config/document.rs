@@ -61,7 +61,7 @@ pub fn changes(old: &str, new: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<St
         let name = format!("{section}.{key}");
         let value = new.text(section, key)?;
         let is_changed = old.text(section, key).as_ref() != Some(&value);
-        (is_changed && is_wanted(&name)).then(|| format!("{name}={value}"))
+        (is_changed && !key.is_empty() && is_wanted(&name)).then(|| format!("{name}={value}"))
     };
     new.entries.keys().filter_map(change).collect()
 }
@@ -182,6 +182,14 @@ impl Document {
                 self.entries.entry((section, key)).or_insert(entry);
             }
         }
+    }
+
+    /// Removes the number `version` from before the first table, and returns it.
+    pub fn take_version(&mut self) -> Option<u64> {
+        let key = ("version".to_owned(), String::new());
+        let version = self.entries.get(&key)?.value.as_integer()?.try_into().ok()?;
+        self.entries.remove(&key);
+        Some(version)
     }
 
     /// The name of its file.

@@ -48,7 +48,7 @@ impl GivenSettings {
         other: &RunConfig,
         takes: impl Fn(&str) -> bool,
     ) -> Result<Self, Error> {
-        self.document.fill_from(Document::parse(name, &other.to_toml()?)?, takes);
+        self.document.fill_from(Document::parse(name, &other.tables()?)?, takes);
         let mut layered = Self::from_document(self.document)?;
         layered.config.given = self.config.given;
         Ok(layered)

@@ -35,6 +35,7 @@ pub use genesis::load_genesis;
 #[cfg(feature = "federation")]
 pub use genesis_file::GenesisFile;
 pub(crate) use given::GivenSettings;
+use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_base::files;
 use neuroshard_base::metrics;
 use neuroshard_data as data;
@@ -89,9 +90,9 @@ impl RunConfig {
     }
 
     /// Parses `text`, the stored config called `name`, and applies `overrides`. Nothing is derived:
-    /// a key that is missing has the constant default of its type.
+    /// a key that is missing has the constant default of its type, which never changes.
     pub fn from_text(name: &str, text: &str, overrides: &[String]) -> Result<Self, Error> {
-        let document = Document::with_overrides(name, text, overrides)?;
+        let document = parse_document(name, text, overrides)?;
         GivenSettings::from_document(document)?.into_existing()
     }
 
@@ -129,6 +130,11 @@ impl RunConfig {
 
     /// Serializes all settings as a config file.
     pub fn to_toml(&self) -> Result<String, Error> {
+        Ok(format!("version = {VERSION}\n\n{}", self.tables()?))
+    }
+
+    /// The text of a config file without its version.
+    fn tables(&self) -> Result<String, Error> {
         let text = toml::to_string(self);
         text.map_err(|e| Error::invalid_file("the configuration", e.to_string()))
     }
@@ -157,11 +163,17 @@ impl RunConfig {
 /// Parses the config file at `path`, if any, and applies `overrides`.
 fn load_document(path: Option<&Path>, overrides: &[String]) -> Result<Document, Error> {
     match path {
-        Some(path) => {
-            Document::with_overrides(&path.display().to_string(), &read(path)?, overrides)
-        }
-        None => Document::with_overrides("the defaults", "", overrides),
+        Some(path) => parse_document(&path.display().to_string(), &read(path)?, overrides),
+        None => parse_document("the defaults", "", overrides),
     }
+}
+
+/// Parses the text of the config file `name`, which need not state its version.
+fn parse_document(name: &str, text: &str, overrides: &[String]) -> Result<Document, Error> {
+    let mut document = Document::with_overrides(name, text, overrides)?;
+    OtherVersion::check(document.take_version().unwrap_or(1), VERSION)
+        .map_err(|versions| Error::OtherVersion { place: name.to_owned(), versions })?;
+    Ok(document)
 }
 
 /// Reads a config file.
@@ -181,5 +193,7 @@ pub(crate) fn read_text(path: &Path) -> io::Result<String> {
         .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "not valid UTF-8"))
 }
 
+/// The version of a config file. Adding or retiring a key does not change it.
+const VERSION: u64 = 1;
 /// The size limit of a config file.
 const MAX_BYTES: u64 = 1 << 20;

@@ -8,7 +8,7 @@ use neuroshard_data::Dataset;
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::export::TOKENIZER_FILE;
 use neuroshard_train::run_audit::Mismatch;
-use neuroshard_train::train::{Parent, Plan, SegmentReceiptLog, saved_dims};
+use neuroshard_train::train::{ARITHMETIC_KEY, Parent, Plan, SegmentReceiptLog, saved_dims};
 use serde_json::json;
 
 use super::Error;
@@ -71,6 +71,8 @@ impl<'a> ClaimedJob<'a> {
         if let Some(parent) = Parent::from_settings(&head.plan) {
             plan = plan.with_parent(parent);
         }
+        // Nothing is computed here, so any arithmetic will do.
+        plan.hashed_settings.insert(ARITHMETIC_KEY.to_owned(), head.arithmetic.to_string());
         let mut settings = plan.differences(&head.plan, head.plan_hash);
         if settings.is_empty() {
             settings = plan.differences(&manifest.plan, manifest.plan_hash);

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use neuroshard_base::diagnostic::Diagnose;
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion, Section};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Dataset;
 use neuroshard_kernels::ops::Precision;
@@ -26,8 +26,8 @@ use super::request::RequestRecord;
 use super::resolved::{JobStart, LocalParts};
 use super::setup::{for_pool, plan_on};
 use super::{
-    Error, JobConfig, PreparationLevel, ResolvedJob, SET_GRID, check_plan, command_line,
-    tokenizer_file,
+    Error, JobConfig, PreparationLevel, ResolvedJob, SET_GRID, TOKENIZER_FILE, check_plan,
+    command_line, tokenizer_file,
 };
 use crate::config::{self, Context, Fit, GivenSettings, Hardware, Origin, ParentRun, RunConfig};
 
@@ -241,6 +241,9 @@ impl JobInputs {
     }
 
     fn check_same_plan(&self, manifest: &Manifest, plan: &Plan) -> Result<(), Error> {
+        OtherVersion::check(manifest.arithmetic, checkpoint::ARITHMETIC).map_err(|versions| {
+            versions.diagnose().at(format!("{}: its arithmetic", self.config.run.dir.display()))
+        })?;
         let differences = plan.differences(&manifest.plan, manifest.plan_hash);
         if differences.is_empty() {
             return Ok(());
@@ -365,6 +368,14 @@ impl JobInputs {
         let parent = self.parent_checkpoint().map(|path| run_of(path).unwrap_or(path));
         let run = parent.unwrap_or(&self.config.run.dir);
         let name = run.display().to_string();
+        if let FirstState::Resumed(Some(manifest)) | FirstState::Parent(_, manifest) = &self.state
+            && manifest.progress.step > 0
+            && manifest.file(TOKENIZER_FILE).is_none()
+        {
+            let problem = format!("{name} was trained on a synthetic language of an older release");
+            let remedy = "continue with that release, or take its weights with `neuroshard export`";
+            return Err(Diagnostic::new(problem).with_remedy(remedy).see(Section::Upgrade).into());
+        }
         let command = ["train", "DATA", "--out", &free_name(run), "--from", &name];
         let reason = format!(
             "{name} has a model with its own tokenizer, and no text to train on; name the \
@@ -401,8 +412,14 @@ pub fn newest_checkpoint(dir: &Path) -> Result<Option<(PathBuf, Manifest)>, Erro
         };
     };
     let steps = checkpoint::list_steps(&checkpoints)?;
-    let mut paths = steps.iter().rev().map(|&step| checkpoint::path_for_step(&checkpoints, step));
-    Ok(paths.find_map(|path| Some((path.clone(), Manifest::read(&path).ok()?))))
+    for path in steps.iter().rev().map(|&step| checkpoint::path_for_step(&checkpoints, step)) {
+        match Manifest::read(&path) {
+            Ok(manifest) => return Ok(Some((path, manifest))),
+            Err(error @ checkpoint::Error::Version { .. }) => return Err(error.into()),
+            Err(_) => {}
+        }
+    }
+    Ok(None)
 }
 
 /// An unused directory name next to `run`, for a run that continues it.

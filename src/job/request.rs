@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
+use neuroshard_base::format::{self, Format};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::shell::quote;
 use neuroshard_train::train::{self, Parent};
@@ -24,7 +25,6 @@ use crate::config::GivenSettings;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RequestRecord {
-    version: u32,
     /// What the command chose that affects results: the keys of settings, and some flags.
     chosen: BTreeSet<String>,
     /// The model as the command named it.
@@ -37,7 +37,6 @@ impl RequestRecord {
     /// The record of a new run. `pretrained` are the files of its model.
     pub fn new(request: &JobConfig, pretrained: Option<&HfFiles>) -> Result<Self, Error> {
         Ok(Self {
-            version: VERSION,
             chosen: request.choices()?,
             from: request.from.as_ref().map(|from| from.display().to_string()),
             fingerprint: pretrained.map(fingerprint).transpose()?,
@@ -47,16 +46,23 @@ impl RequestRecord {
     /// The run does not depend on its record, so a failure is only a warning.
     pub fn write(&self, run: &Path) {
         let path = run.join(FILE);
-        let text = serde_json::to_string_pretty(self).unwrap_or_default() + "\n";
+        let text = FORMAT.to_text(self).unwrap_or_default();
         files::optional(&path, || files::replace(&path, text.as_bytes()));
         files::keep(&path);
     }
 
     /// The record of a run. It is empty if the run has lost it, or was killed before it had one.
-    fn read(run: &RunDir) -> Self {
-        let bytes = files::read_regular(&run.path().join(FILE), MAX_BYTES).unwrap_or_default();
-        let record = serde_json::from_slice::<Self>(&bytes).ok();
-        record.filter(|record| record.version == VERSION).unwrap_or_default()
+    fn read(run: &RunDir) -> Result<Self, Diagnostic> {
+        let path = run.path().join(FILE);
+        let Ok(bytes) = files::read_regular(&path, MAX_BYTES) else { return Ok(Self::default()) };
+        FORMAT.parse(&bytes).or_else(|error| match error {
+            format::Error::Version(_) => Err(error.in_file(&path)),
+            format::Error::Damaged(_) => {
+                let problem = error.in_file(&path);
+                tracing::warn!("{problem}; this command is compared only with the run's settings");
+                Ok(Self::default())
+            }
+        })
     }
 }
 
@@ -69,7 +75,7 @@ impl JobConfig {
         origin: Option<&str>,
         parent: Option<Parent>,
     ) -> Result<(), Error> {
-        let record = RequestRecord::read(run);
+        let record = RequestRecord::read(run)?;
         let dir = run.path().display();
         let refuse = |problem: String| {
             let remedy = format!(
@@ -191,7 +197,7 @@ fn read_samples(path: &Path) -> std::io::Result<Vec<u8>> {
 }
 
 const FILE: &str = "request.json";
-const VERSION: u32 = 1;
+const FORMAT: Format = Format::json(1, &[]);
 const MAX_BYTES: u64 = 1 << 20;
 /// So many that some are in the attention weights, which may be all that a merged adapter changes.
 const SAMPLES: u64 = 256;

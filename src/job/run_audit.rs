@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::shell::quote;
 use neuroshard_data::{Dataset, Loader};
@@ -20,7 +21,7 @@ use neuroshard_train::run_audit::{
 use neuroshard_train::train::provenance::RunOrigin;
 use neuroshard_train::train::{
     Parent, Plan, Profile, RunSetup, SegmentReceiptLog, StartMode, StopReasons, StopSignal,
-    Trainer, start_trainer,
+    Trainer, check_arithmetic, start_trainer,
 };
 use neuroshard_train::{collective, parallel, run_audit};
 
@@ -441,6 +442,7 @@ fn replay_config(run: &Path, mut own: RunConfig, overrides: &[String]) -> Result
 
 /// Opens the dataset, and checks that `config` describes the job of the receipts.
 fn open_replay(config: &RunConfig, receipts: &SegmentReceiptLog) -> Result<(Plan, Loader), Error> {
+    check_arithmetic(&receipts.head.plan).map_err(|it| it.diagnose().at("the run's arithmetic"))?;
     if let Some(dir) = config.data.dirs().find(|dir| !dir.exists()) {
         let set = if config.data.dir.is_some() { "data.dir=DIR" } else { "data.mixture=[...]" };
         let reason = format!("{} does not exist; pass --set {}", dir.display(), quote(set));

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use neuroshard_train::train::is_retired;
 use toml::{Table, Value};
 
 /// Settings by dotted key, as text.
@@ -13,6 +14,7 @@ pub(super) fn flatten(table: &Table) -> FlatSettings {
     for (key, value) in table {
         add(key, value, &mut out);
     }
+    out.retain(|key, _| key != "version" && !is_retired(key));
     if out.contains_key("optim.betas") {
         // A complete file names only other optimizers.
         out.entry("optim.kind".into()).or_insert_with(|| "adamw".into());

@@ -4,3 +4,4 @@ mod architectures;
 mod genesis;
 mod hostile;
 mod spool;
+mod stored;

@@ -28,7 +28,14 @@ resume() {
   run export "$1" "/mnt/out/${1##*/}" --dtype master; json eval "/mnt/out/${1##*/}" book.txt --sequences 2 --seq-len 16 $one | get loss
 }
 # audited EXPORT ARGUMENTS: the hash of its manifest, and an audit with the exit code 0.
-audited() { json verify "./$1" | get manifest; run audit "./$1" "${@:2}" $one; }
+# Only the tensors of manifest 1 can be compared, so its audit ends with 2, and must find those equal.
+audited() {
+  json verify "./$1" | get manifest
+  local manifest=$1/provenance.json code=0; [ -d "$1" ] || manifest=$1.provenance.json
+  if [ "$(get version < "$manifest")" != "version 1" ]; then run audit "./$1" "${@:2}" $one; return; fi
+  ns audit "./$1" "${@:2}" $one > /mnt/out/audit || code=$?
+  cat /mnt/out/audit >&2; echo "exit $code"; grep -oE '^equal +the tensors' /mnt/out/audit | tr -s ' '
+}
 loaded() { json eval "$1" book.txt --sequences 2 --seq-len 16 $one | get loss; }
 # What an export hands on to a model that is derived from it.
 lineage() { run export "./$1" "/mnt/out/derived-${1##*/}"; get lineage.privacy lineage.volunteer_updates < "/mnt/out/derived-${1##*/}/provenance.json"; }

@@ -171,6 +171,9 @@ impl Diagnose for DataError {
                 .at(path.display())
                 .with_remedy("prepare the data again, or restore the file")
                 .blaming(Blame::Machine),
+            Self::Version { path, versions } if versions.found > versions.own => {
+                versions.diagnose().at(path.display())
+            }
             Self::Version { path, versions } => versions.diagnose().at(path.display()).with_remedy(
                 "remove its directory and prepare the data again, or use the release that \
                  prepared it",

@@ -2,12 +2,11 @@
 
 use hyper::StatusCode;
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::diagnostic::Diagnose;
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion};
 use neuroshard_data::DataError;
 use neuroshard_train::model::ModelError;
 use serde_json::{Value, json};
 
-use super::CompletionReceipt;
 use super::grammar::GrammarError;
 
 /// Why a completion cannot be verified.
@@ -22,13 +21,9 @@ pub enum Error {
     /// The response has no receipt.
     #[error("there is no field `neuroshard`: save the whole response, or all events of a stream")]
     NoReceipt,
-    /// The receipt has this unsupported version.
-    #[error(
-        "`neuroshard` has version {0}, but this program reads {own}; audit it with the server's \
-         release",
-        own = CompletionReceipt::VERSION
-    )]
-    Version(Value),
+    /// Another release has written the receipt.
+    #[error("`neuroshard`: {0}")]
+    Version(#[from] OtherVersion),
     /// Clients could show something other than the text that a replay checks.
     #[error("no server of NeuroShard sends {0}; the response is forged or was edited")]
     Ambiguous(&'static str),
@@ -59,7 +54,14 @@ pub enum Error {
     Text(#[from] DataError),
 }
 
-impl Diagnose for Error {}
+impl Diagnose for Error {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::Version(versions) => versions.diagnose().at("`neuroshard`"),
+            _ => Diagnostic::from_error(self),
+        }
+    }
+}
 
 /// Why a request was rejected or failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
+use neuroshard_base::format::json_in_order;
 use neuroshard_data::OutputFormat;
 use neuroshard_train::model::{CacheScope, DecodingRequest, LogitBias, Sampling};
 use serde::{Deserialize, Serialize};
@@ -91,6 +92,38 @@ impl CompletionReceipt {
 
     /// The canonical JSON without the signature.
     fn signed(&self) -> Vec<u8> {
-        serde_json::to_vec(&Self { signature: None, ..self.clone() }).unwrap_or_default()
+        let order = Vec::from_iter(SIGNED_ORDER.split(' '));
+        json_in_order(&Self { signature: None, ..self.clone() }, &order).into_bytes()
+    }
+}
+
+/// The order of the keys in every object of a signed receipt. A new key comes last, and is omitted
+/// while it has the value that earlier receipts imply.
+const SIGNED_ORDER: &str = "version model sampling logit_bias logprobs seed prompt_tokens \
+    output_tokens max_tokens stop echo output output_format choices \
+    temperature top_k top_p min_p repetition_penalty frequency_penalty presence_penalty \
+    penalty_window name schema tools requires_call single_call shows_special_tokens \
+    reasoning tool_calls open call separator close before_id before_arguments";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_signed_text_never_changes() {
+        let text = concat!(
+            r#"{"version":1,"model":"HASH","sampling":{"temperature":1e-7,"top_k":2,"top_p":1.0,"#,
+            r#""min_p":0.1,"repetition_penalty":1.5,"frequency_penalty":0.5,"#,
+            r#""presence_penalty":-1.0,"penalty_window":3},"logit_bias":{"9":1.0,"10":-2.5},"#,
+            r#""logprobs":1,"max_tokens":4,"stop":["é\n"],"echo":false,"output":{"schema":"{}","#,
+            r#""tools":[{"name":"f","schema":"{}"}],"requires_call":true,"single_call":true,"#,
+            r#""shows_special_tokens":true},"output_format":{"reasoning":["<a>","</a>"],"#,
+            r#""tool_calls":{"open":["["],"call":{"named":{"before_id":["i"],"#,
+            r#""before_arguments":["a"]}},"separator":[","],"close":["]"]}},"#,
+            r#""choices":[{"seed":5,"prompt_tokens":[1],"output_tokens":[2],"max_tokens":3}]}"#,
+        );
+        let text = text.replace("HASH", &"0".repeat(64));
+        let receipt: CompletionReceipt = serde_json::from_str(&text).unwrap();
+        assert_eq!(String::from_utf8(receipt.signed()).unwrap(), text);
     }
 }

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use neuroshard_base::diagnostic::OtherVersion;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -170,9 +171,8 @@ fn read_receipt(value: &Value) -> Result<CompletionReceipt, Error> {
     if value.is_null() {
         return Err(Error::NoReceipt);
     }
-    let version = value["version"].clone();
-    if version != CompletionReceipt::VERSION {
-        return Err(Error::Version(version));
+    if let Some(version) = value["version"].as_u64() {
+        OtherVersion::check(version, CompletionReceipt::VERSION)?;
     }
     let receipt = serde_json::from_value::<CompletionReceipt>(value.clone());
     let receipt = receipt.map_err(|error| Error::Json("`neuroshard`", error))?;

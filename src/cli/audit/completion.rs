@@ -18,7 +18,11 @@ use crate::job::{AuditReport, AuditSubject, MAX_TOKENS, Model, ModelOptions, Pat
 pub fn run(args: &Args, model: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let place = args.path.display();
     let text = read(&args.path).map_err(|error| Failure::from(error).at(&place))?;
-    let saved = SavedCompletion::parse(&text).map_err(|error| format!("{place}: {error}"))?;
+    let saved = SavedCompletion::parse(&text).map_err(|error| match error {
+        neuroshard_serve::Error::Version(_) => Failure::from(error).at(&place),
+        // Its text has its cause already.
+        _ => format!("{place}: {error}").into(),
+    })?;
     let positions = saved.positions();
     if positions > MAX_TOKENS {
         return Err(format!("{place}: {positions} tokens exceed any model's context").into());

@@ -3,8 +3,8 @@
 use std::io::{self, IsTerminal};
 use std::path::Path;
 
-use neuroshard_base::files;
 use neuroshard_base::units::format_si;
+use neuroshard_base::{files, format};
 use neuroshard_kernels::cases::Case;
 use neuroshard_train::bench::{Ceilings, Change, Effort, Report};
 
@@ -101,9 +101,12 @@ fn verdict(report: &Report, earlier: &Report) -> CommandStatus {
 pub fn read_report(path: &Path) -> Result<Report, Failure> {
     let text = files::read_bounded(path, MAX_REPORT_BYTES);
     let text = text.map_err(|e| Failure::from(e).at(path.display()))?;
-    serde_json::from_slice(&text).map_err(|error| {
-        Failure::from(format!("{} is not a result of `bench`: {error}", path.display()))
-            .with_remedy("`neuroshard bench --json FILE` writes one")
+    Report::FORMAT.parse(&text).map_err(|error| match error {
+        format::Error::Version(_) => error.in_file(path),
+        format::Error::Damaged(why) => {
+            Failure::from(format!("{} is not a result of `bench`: {why}", path.display()))
+                .with_remedy("`neuroshard bench --json FILE` writes one")
+        }
     })
 }
 

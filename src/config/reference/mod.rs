@@ -167,6 +167,7 @@ rejects a `--set` that it does not use, or that one of its flags would override.
 
 `neuroshard plan --config run.toml --json` validates a config file, and prints the complete settings
 under the key `config`. Every run saves them as `config.toml` in its directory.
+That file begins with the `version` of its format, which your own files may leave out.
 [Default hyperparameters](../internals/default-hyperparameters.md) explains those that are derived.
 
 A *keyword* is one of the values listed below its table. In a file, keywords, strings and paths need

@@ -19,6 +19,8 @@ use crate::job::{Error, TOKENIZER_FILE};
 /// A dataset as its author describes it.
 pub(crate) struct ClaimedDataset<'a> {
     pub recipe: &'a Recipe,
+    /// Whether the recipe has only the inputs, so that the dataset cannot be prepared again.
+    pub lacks_options: bool,
     /// `None` if the dataset was gone at the time of the export.
     pub root: Option<Hash>,
     /// A directory of the author's that has its tokenizer. That is used only if no other fits, and
@@ -178,6 +180,10 @@ impl DatasetCheck<'_> {
     ) -> Result<Option<PathBuf>, Error> {
         let Self { number, claimed, text, .. } = *self;
         let recipe = claimed.recipe;
+        if claimed.lacks_options {
+            report.not_checked(self.tokens(), "an older release made them, without a recipe", None);
+            return Ok(None);
+        }
         let found = text.select(recipe);
         let Some(files) = found.iter().copied().collect::<Option<Vec<_>>>() else {
             let missing = recipe.inputs.iter().zip(found).filter(|(_, file)| file.is_none());

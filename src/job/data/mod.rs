@@ -6,6 +6,7 @@ mod hub;
 mod locate;
 mod reports;
 mod stories;
+mod unrecorded;
 
 use std::path::{Path, PathBuf};
 
@@ -26,6 +27,7 @@ pub use self::reports::NamedReport;
 pub(crate) use self::reports::dataset_reports;
 pub use self::stories::prepare_stories;
 pub(crate) use self::stories::{is_stories, prepare_stories_for_model, restore_stories};
+pub(crate) use self::unrecorded::likely_options;
 use super::inputs::newest_checkpoint;
 use super::{Error, JobConfig, TOKENIZER_FILE, tokenizer_file};
 use crate::config::{GivenSettings, RunConfig};
@@ -115,6 +117,10 @@ impl JobConfig {
             return Err(Error::invalid("DATA", reason));
         };
         let is_deleted = !data::is_prepared(own);
+        if is_deleted && !files::exists(&run.join(Recipe::FILE)) {
+            settings.data.dir = Some(self.restore_unrecorded(settings)?);
+            return Ok(());
+        }
         let recipe = if is_deleted { Recipe::load(run)? } else { Manifest::load(own)?.recipe };
         check_same_text_options(&self.text, &recipe)?;
         let changed = || Error::TextChanged { run: run.clone(), data: names(&self.data) };

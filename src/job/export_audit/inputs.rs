@@ -11,13 +11,15 @@ use neuroshard_train::{checkpoint, parallel};
 use serde::{Deserialize, Serialize};
 
 use super::settings::{ParentShape, report_settings};
+use super::unrecorded::UnrecordedData;
 use super::{ExportAudit, create_scratch};
 use crate::config::RunConfig;
 use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
+use crate::job::data::likely_options;
 use crate::job::model::ConvertedRun;
 use crate::job::{
-    AuditReport, Error, Model, ModelError, ModelOptions, NamedInputs, check_vocab, plan_for,
-    tokenizer_file,
+    AuditReport, Error, Model, ModelError, ModelOptions, NamedInputs, TOKENIZER_FILE, check_vocab,
+    plan_for, tokenizer_file,
 };
 
 /// What all ranks need to train a model again.
@@ -95,7 +97,12 @@ impl<'a> InputSearch<'a> {
             None => self.parent.as_ref().map(|model| self.checkpoint_of(model)).transpose()?,
         };
         if let Some(path) = &parent {
-            let found = Parent::new(&checkpoint::Manifest::read(path)?, &plan);
+            let mut found = Parent::new(&checkpoint::Manifest::read(path)?, &plan);
+            // No job has trained an imported model. Its plan has only the defaults of whichever
+            // release converted it, and no step depends on them.
+            if self.parent.as_ref().is_some_and(Model::is_hugging_face) {
+                found.plan = size.parent_state().map_or(found.plan, |claimed| claimed.plan);
+            }
             plan = plan.with_parent(found);
         }
         let head = &size.log.head;
@@ -134,7 +141,11 @@ impl<'a> InputSearch<'a> {
                     0 => "an export or a Hugging Face model".to_owned(),
                     _ => format!("the checkpoint of step {step} of another run"),
                 };
-                let reason = format!("the run began with {needed}, not with {}", name.display());
+                let mut reason =
+                    format!("the run began with {needed}, not with {}", name.display());
+                if step > 0 {
+                    reason += "; the run that was exported may have it in its parent-state";
+                }
                 return Err(Error::invalid("--from", reason));
             }
             opened => Some(opened?),
@@ -161,14 +172,27 @@ impl<'a> InputSearch<'a> {
     fn find_datasets(&mut self, report: &mut AuditReport) -> Result<bool, Error> {
         let RunOrigin { datasets, dataset_weights, .. } = self.run;
         if datasets.is_empty() {
-            let why = "the manifest lacks their recipes, since they were gone when it was written";
-            report.not_checked("the datasets", why, None);
-            return Ok(false);
+            let own = self.audit.export.location.path().join(TOKENIZER_FILE);
+            let tokenizers =
+                self.parent_tokenizer.iter().chain(&self.named.tokenizer).chain([&own]);
+            let search = UnrecordedData {
+                run: self.run,
+                named: &self.named.data,
+                preparations: likely_options(&self.config, tokenizers.cloned()),
+                scratch: self.temporary("data"),
+            };
+            let Some(sources) = search.find(report)? else { return Ok(false) };
+            self.config.data.mixture = sources;
+            return Ok(true);
         }
         Recipe::check_mixture(datasets.iter().map(|it| &it.recipe))?;
         let copy = Some(self.audit.export.location.path());
-        let claimed =
-            datasets.iter().map(|it| ClaimedDataset { recipe: &it.recipe, root: it.root, copy });
+        let claimed = datasets.iter().map(|it| ClaimedDataset {
+            recipe: &it.recipe,
+            lacks_options: false,
+            root: it.root,
+            copy,
+        });
         let claimed = Vec::from_iter(claimed);
         let tokenizer = self.parent_tokenizer.as_deref();
         let dirs =

@@ -7,7 +7,9 @@
 mod inputs;
 mod loaders;
 mod settings;
+mod unrecorded;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
@@ -15,7 +17,7 @@ use neuroshard_base::diagnostic::{Diagnose, OtherVersion};
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
 use neuroshard_train::checkpoint::ARITHMETIC;
-use neuroshard_train::export::DEFAULT_FILE_BYTES;
+use neuroshard_train::export::{self, DEFAULT_FILE_BYTES, StoredTensor};
 use neuroshard_train::train::provenance::{
     ExportLocation, ExportManifest, Lineage, ModelOrigin, RunOrigin,
 };
@@ -54,7 +56,7 @@ impl ExportAudit {
     /// `OWNER/MODEL[@REVISION]` on the Hub, whose files it downloads.
     ///
     /// # Errors
-    /// If it has none, or that is malformed or from another version of the arithmetic.
+    /// If it has none, or that is malformed or has an unknown version.
     pub fn open(name: impl AsRef<Path>) -> Result<Self, Error> {
         let name = name.as_ref();
         Self::new(Self::find(name)?.ok_or_else(|| Error::no_manifest(name))?)
@@ -71,14 +73,6 @@ impl ExportAudit {
 
     pub(crate) fn new(export: FoundExport) -> Result<Self, Error> {
         let manifest = export.location.read_manifest()?;
-        if let Err(versions) = OtherVersion::check(manifest.arithmetic, ARITHMETIC) {
-            let remedy = format!("audit it with neuroshard {:?}", manifest.program);
-            return Err(versions
-                .diagnose()
-                .at("the export's arithmetic")
-                .with_remedy(remedy)
-                .into());
-        }
         Ok(Self { export, manifest })
     }
 
@@ -92,8 +86,9 @@ impl ExportAudit {
     /// report so far before the steps are replayed. Collective.
     ///
     /// # Errors
-    /// If an input cannot be read, the device is unavailable, or the model is a federation's. A
-    /// difference is not an error: see [`AuditReport::verdict`].
+    /// If an input cannot be read, the device is unavailable, or the model is a federation's or
+    /// from another version of the arithmetic. A difference is not an error: see
+    /// [`AuditReport::verdict`].
     pub fn replay(
         &self,
         options: &ExportAuditOptions,
@@ -129,6 +124,10 @@ impl ExportAudit {
     /// Begins the report, and compares the files with the manifest. From then on, its hashes stand
     /// for them.
     pub(crate) fn start_report(&self) -> Result<AuditReport, Error> {
+        OtherVersion::check(self.manifest.arithmetic, ARITHMETIC).map_err(|versions| {
+            let remedy = "audit it with the release that trained it";
+            versions.diagnose().at("the export's arithmetic").with_remedy(remedy)
+        })?;
         let mut report = AuditReport::new(AuditSubject::Export);
         let FoundExport { location, repository, .. } = &self.export;
         if let Some(repository) = repository {
@@ -144,6 +143,9 @@ impl ExportAudit {
         }
         if !report.has_difference() {
             self.check_loaders(&mut report)?;
+        }
+        if self.manifest.writer().is_none() {
+            report.not_checked("all in its files but the tensors", OTHER_WRITER, None);
         }
         Ok(report)
     }
@@ -226,9 +228,12 @@ impl ExportAudit {
         }
         let scratch = create_scratch()?;
         let out = scratch.path().join("export");
-        let origin = claimed.origin.clone();
-        write(&out, ExportManifest::new(claimed.export, claimed.profile, origin, lineage))?;
-        let derived = ExportLocation::new(&out).read_manifest()?;
+        write(&out, claimed.for_replay(lineage))?;
+        let location = ExportLocation::new(&out);
+        let derived = location.read_manifest()?;
+        if claimed.writer().is_none() {
+            return self.compare_tensors(&location.tensors(&derived)?, report);
+        }
         for (name, file) in &derived.files {
             if claimed.files.get(name) != Some(file) {
                 report.different(FILES, format!("{name} is not what the replay gives"));
@@ -239,9 +244,29 @@ impl ExportAudit {
         }
         if claimed.files == derived.files {
             report.equal(format!("{FILES}, {} in all", derived.files.len()));
-        } else if claimed.program != derived.program {
-            let version = abbreviate(&claimed.program, 40);
-            report.limit(format!("The version that wrote it, {version}, may write other files."));
+        }
+        Ok(())
+    }
+
+    /// Compares the export's tensors with the `derived` ones.
+    fn compare_tensors(
+        &self,
+        derived: &BTreeSet<StoredTensor>,
+        report: &mut AuditReport,
+    ) -> Result<(), Error> {
+        let claimed = match self.export.location.tensors(&self.manifest) {
+            Err(export::Error::Rejected { what, .. }) => {
+                report.different(TENSORS, abbreviate(&what, 200));
+                return Ok(());
+            }
+            read => read?,
+        };
+        match claimed.symmetric_difference(derived).next() {
+            Some(tensor) => {
+                let name = abbreviate(&tensor.name, 200);
+                report.different(TENSORS, format!("{name} is not what the replay gives"));
+            }
+            None => report.equal(format!("{TENSORS}, {} in all", derived.len())),
         }
         Ok(())
     }
@@ -276,6 +301,8 @@ pub(super) fn create_scratch() -> Result<ConvertedRun, files::Error> {
 }
 
 const FILES: &str = "the files";
+const TENSORS: &str = "the tensors";
+const OTHER_WRITER: &str = "an older release wrote them, and this one writes other bytes";
 const PRIVATE: &str = "its steps were private, and nobody can replay them without their data and \
                        their noise";
 const ONE_FILE: &str = "This covers one file. llama.cpp also reads those beside it, if it is given \

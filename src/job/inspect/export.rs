@@ -126,6 +126,11 @@ impl FoundExport {
             1 => found.add(Verified, "the file matches the manifest"),
             count => found.add(Verified, format!("all {count} files match the manifest")),
         }
+        if differences.is_empty() && manifest.writer().is_none() {
+            for risk in location.find_redirections(&manifest) {
+                found.add(NotCovered, format!("what a loader makes of an older export: {risk}"));
+            }
+        }
         for difference in differences {
             found.add(Invalid, difference);
         }

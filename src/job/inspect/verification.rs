@@ -146,17 +146,17 @@ impl Verification {
         self.checks.push(Check { outcome, text: text.into(), cause: Some(cause.into()) });
     }
 
-    /// Records that reading `path` has failed. That is damage, unless the operating system has
-    /// refused to read a file that exists.
+    /// Records that reading `path` has failed. That is damage, unless another release has written
+    /// it, or the operating system has refused to read a file that exists.
     pub(crate) fn add_damage(&mut self, path: &Path, cause: impl Into<Diagnostic>) {
         let cause = cause.into();
         let is_unreadable = cause.errno().is_some_and(|errno| errno != Errno::NOENT);
         let path = path.display();
-        match is_unreadable {
-            true => {
-                self.add_failure(VerifyOutcome::Inconclusive, format!("{path}: unreadable"), cause)
-            }
-            false => self.add_failure(VerifyOutcome::Invalid, format!("{path}: DAMAGED"), cause),
-        }
+        let (outcome, state) = match is_unreadable {
+            _ if cause.is_from_other_release() => (VerifyOutcome::Inconclusive, "another format"),
+            true => (VerifyOutcome::Inconclusive, "unreadable"),
+            false => (VerifyOutcome::Invalid, "DAMAGED"),
+        };
+        self.add_failure(outcome, format!("{path}: {state}"), cause);
     }
 }

@@ -10,8 +10,8 @@ use neuroshard_train::export::{
 };
 use neuroshard_train::model::MergeLoss;
 use neuroshard_train::train::provenance::{
-    CARD_FILE, ExportFormat, ExportManifest, ExportedWeights, Lineage, ModelOrigin, public_name,
-    publish,
+    CARD_FILE, ExportFormat, ExportManifest, ExportWriter, ExportedWeights, Lineage, ModelOrigin,
+    public_name, publish,
 };
 use neuroshard_train::train::{ExportOptions, StopSignal, export_adapter, export_checkpoint};
 
@@ -42,14 +42,15 @@ impl Model {
         base: Option<BaseModelName>,
     ) -> Result<ExportSummary, ModelError> {
         let format = manifest.export;
+        let Some(writer) = manifest.writer() else {
+            unreachable!("a manifest is made for a writer that exists")
+        };
         let note = manifest.lineage.volunteer_warning();
         publish(out, manifest, self.checkpoint.attachment(CARD_FILE)?.as_deref(), |draft| {
-            let mut written = match format {
-                ExportFormat::HuggingFace { weights, max_file_bytes } => {
-                    self.export_directory(draft, weights, max_file_bytes)
+            let mut written = match writer {
+                ExportWriter::Version3 => {
+                    self.write_version_3(draft, format, note.as_deref(), base)
                 }
-                ExportFormat::Gguf(weights) => self.export_gguf(draft, weights, note.as_deref()),
-                ExportFormat::Adapter => self.export_adapter(draft, base),
             };
             // The user does not know the draft.
             if let Err(ModelError::Export(error)) = &mut written
@@ -60,6 +61,24 @@ impl Model {
             }
             written
         })
+    }
+
+    /// Audits compare these bytes with those that earlier releases wrote (tests/stored). To write
+    /// others, add an [`ExportWriter`].
+    fn write_version_3(
+        &self,
+        out: &Path,
+        format: ExportFormat,
+        note: Option<&str>,
+        base: Option<BaseModelName>,
+    ) -> Result<ExportSummary, ModelError> {
+        match format {
+            ExportFormat::HuggingFace { weights, max_file_bytes } => {
+                self.export_directory(out, weights, max_file_bytes)
+            }
+            ExportFormat::Gguf(weights) => self.export_gguf(out, weights, note),
+            ExportFormat::Adapter => self.export_adapter(out, base),
+        }
     }
 
     /// What this model passes on to its exports.

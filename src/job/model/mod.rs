@@ -280,9 +280,14 @@ impl Model {
         Tokenizer::from_files(&path, json, read)
     }
 
-    /// Checks that a Hugging Face model came with a tokenizer that can be used.
+    /// Checks that the model came with a tokenizer that can be used.
     pub(crate) fn check_has_tokenizer(&self) -> Result<(), ModelError> {
-        match self.pretrained.as_ref().and_then(|it| it.model.tokenizer_problem.clone()) {
+        let is_missing = self.checkpoint.manifest().file(TOKENIZER_FILE).is_none();
+        let problem = match &self.pretrained {
+            Some(weights) => weights.model.tokenizer_problem.clone(),
+            None => is_missing.then(|| format!("no {TOKENIZER_FILE}")),
+        };
+        match problem {
             Some(problem) => Err(ModelError::NoTokenizer(self.path().to_owned(), problem)),
             None => Ok(()),
         }

@@ -85,7 +85,7 @@ impl Pretrained {
             }
         }
         attachments.extend(kept.into_iter().map(to_attachment));
-        read_lineage(&files).attach(&mut attachments);
+        read_lineage(&files)?.attach(&mut attachments);
         keep_context(&mut attachments, positions, config.train.seq_len);
         let name = name.to_owned();
         Ok(Self { name, files, source, adapter, config, attachments, tokenizer, tokenizer_problem })
@@ -223,9 +223,10 @@ fn to_attachment(file: KeptFile) -> Attachment {
 }
 
 /// What the manifests of the model and its adapter pass on.
-fn read_lineage(files: &HfFiles) -> Lineage {
-    let base = Lineage::from_export(files.base.dir());
-    files.adapter.as_ref().map_or(base, |it| base.with_adapter(Lineage::from_export(it.dir())))
+fn read_lineage(files: &HfFiles) -> Result<Lineage, Error> {
+    let base = Lineage::from_export(files.base.dir())?;
+    let Some(adapter) = &files.adapter else { return Ok(base) };
+    Ok(base.with_adapter(Lineage::from_export(adapter.dir())?))
 }
 
 /// Opens the adapter, if there is one. Its side files replace those of `source`.
@@ -236,7 +237,7 @@ fn open_adapter(files: &HfFiles, source: &mut HfDir) -> Result<Option<PeftAdapte
     let adapter =
         PeftAdapter::open(dir, &source.model().dims).map_err(|it| location.name_in(it))?;
     // Neither one's privacy statement would hold for the combination.
-    if Lineage::from_export(files.base.dir()).privacy.is_some() {
+    if Lineage::from_export(files.base.dir())?.privacy.is_some() {
         return Err(Error::private_parent(files.base.dir()));
     }
     source.overlay_side_files(dir);

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use borsh::BorshSerialize;
 use rayon::prelude::*;
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +11,7 @@ use super::{DEFAULT_FIELD, FileKind, Input, Missing};
 use crate::{DataError, Options};
 
 /// The fields of JSON records, or the columns of a table, that are read.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Columns {
     /// This one has plain text. It may be nested, as in `meta.body`.

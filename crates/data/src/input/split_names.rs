@@ -4,25 +4,12 @@ use std::collections::HashSet;
 use std::fmt;
 use std::path::{Path, absolute};
 
-use borsh::BorshSerialize;
 use serde::{Deserialize, Serialize};
 
 use super::Input;
 
 /// One of the splits that a corpus comes with, in the order of a dataset's tokens.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Serialize,
-    Deserialize,
-    BorshSerialize,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NamedSplit {
     /// Trained on.

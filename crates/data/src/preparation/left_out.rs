@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use borsh::BorshSerialize;
 use serde::{Deserialize, Serialize};
 
 use crate::input::{BadRecord, PassedOver};
@@ -130,7 +129,7 @@ pub fn list_names(names: impl IntoIterator<Item: fmt::Display>) -> String {
 }
 
 /// The maximum number of unreadable records to skip. Records are lines, rows and text files.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MaxBadRecords {
     /// 1% or ten records, whichever is more, but never a whole file or the rest of one.

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use borsh::BorshSerialize;
 use serde::{Deserialize, Serialize};
 
 use super::left_out::MaxBadRecords;
@@ -12,24 +11,21 @@ use crate::{Columns, DataError};
 
 /// How text becomes a dataset.
 ///
-/// A [`Recipe`](crate::Recipe) stores and hashes this very value, so it cannot miss an option. A
-/// path has no Borsh encoding, and compiles only if it is skipped: the recipe then needs the hash
-/// of what it names.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+/// A [`Recipe`](crate::Recipe) stores and hashes this very value, so it cannot miss an option. It
+/// skips the paths, and has the hashes of what they name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Options {
     /// Number of tokens in the vocabulary that is trained. Default 0: it suits the amount of text.
     pub vocab_size: usize,
     /// A `tokenizer.json` to use instead. Default none.
     #[serde(skip)]
-    #[borsh(skip)]
     pub tokenizer: Option<PathBuf>,
     /// The text of its end-of-document token. Default: from the files next to it, or found by name.
     pub end_token: Option<String>,
     /// A chat template for that tokenizer: `chatml`, or a Jinja file. Default none. A tokenizer
     /// that is trained on chats always gets `chatml`.
     #[serde(skip)]
-    #[borsh(skip)]
     pub chat_template: Option<PathBuf>,
     /// Whether a given tokenizer without a template gets `chatml` for chats. Default false.
     pub add_missing_template: bool,
@@ -46,11 +42,9 @@ pub struct Options {
     pub max_bad_records: MaxBadRecords,
     /// A TOML file with the licences and sources of the inputs. Default none.
     #[serde(skip)]
-    #[borsh(skip)]
     pub inputs_info: Option<PathBuf>,
     /// The file with the key that signs the root. Default none: it is not signed.
     #[serde(skip)]
-    #[borsh(skip)]
     pub sign: Option<PathBuf>,
     /// The maximum number of tokens in a shard. Default 2^26: 128 MiB of two-byte tokens.
     pub shard_tokens: u64,
@@ -73,7 +67,7 @@ pub struct Options {
 }
 
 /// How records become documents: the options that `train` shares with `prepare`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TextOptions {
     /// What to read from JSON records and tables. Default: chats in a known layout, or else `text`.
@@ -83,7 +77,7 @@ pub struct TextOptions {
 }
 
 /// A part of a dataset on the Hugging Face Hub.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HubSource {
     /// `OWNER/DATASET`.

@@ -1,10 +1,9 @@
 //! What a manifest records about the documents that were filtered out.
 
-use borsh::BorshSerialize;
 use serde::{Deserialize, Serialize};
 
 /// A rule that removed documents.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FilterEntry {
     /// Such as `empty` or `exact-duplicate`.

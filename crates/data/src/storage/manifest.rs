@@ -3,14 +3,15 @@
 use std::path::Path;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher, PeerId, PeerSignature, SigningKey, merkle};
-use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
+use neuroshard_base::format::{self, Evidence};
 use serde::{Deserialize, Serialize};
 
 use super::documents::separator_bytes;
 use super::facts::{Facts, shard_leaf};
 use super::shard::read_bounded;
+use super::{identity, version_2};
 use crate::preparation::split::{Split, SplitRule};
 use crate::tokenization::tokenizer::MAX_VOCAB;
 use crate::{DataError, FilterEntry, Recipe};
@@ -19,7 +20,7 @@ use crate::{DataError, FilterEntry, Recipe};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// [`Manifest::VERSION`].
+    /// The version that it is stored in: [`Manifest::VERSION`], or an earlier one.
     pub version: u32,
     /// The root of the dataset, see [`Manifest::compute_root`].
     pub root: Hash,
@@ -50,7 +51,7 @@ pub struct Manifest {
     pub filters: Vec<FilterEntry>,
     /// The shards, in the order of the tokens.
     pub shards: Vec<ShardEntry>,
-    /// The inputs and options from which all of this follows.
+    /// The inputs and options from which all of this follows. See [`Manifest::has_recipe`].
     pub recipe: Recipe,
 }
 
@@ -66,7 +67,7 @@ pub struct ShardEntry {
 }
 
 impl Manifest {
-    /// The version of this format, and of the rules by which a recipe becomes tokens.
+    /// The version that is written. A recipe gives the same root in every release.
     pub const VERSION: u32 = 3;
     /// The name of the manifest in its directory.
     pub const FILE: &str = "manifest.json";
@@ -92,14 +93,17 @@ impl Manifest {
         if bytes.len() as u64 > MAX_FILE_BYTES {
             return Err(fail(format!("over {MAX_FILE_BYTES} bytes")));
         }
-        // Check the version first: other versions have other fields.
-        let Version { version } =
-            serde_json::from_slice(bytes).map_err(|e| fail(format!("not a manifest: {e}")))?;
-        OtherVersion::check(version, Self::VERSION)
-            .map_err(|versions| DataError::Version { path: path.to_owned(), versions })?;
-        let manifest: Self = serde_json::from_slice(bytes).map_err(|e| fail(e.to_string()))?;
+        let manifest = FORMAT.parse(bytes).map_err(|error| match error {
+            format::Error::Version(versions) => DataError::Version { path: path.into(), versions },
+            format::Error::Damaged(why) => fail(format!("not a manifest: {why}")),
+        })?;
         manifest.check().map_err(|e| fail(e.to_string()))?;
         Ok(manifest)
+    }
+
+    /// Whether its recipe can prepare it again. That of version 2 has only the inputs.
+    pub fn has_recipe(&self) -> bool {
+        self.version != version_2::VERSION
     }
 
     /// The names of all files that may belong to the dataset.
@@ -195,10 +199,10 @@ impl Manifest {
 
     /// The contents of the root besides the shards.
     pub(crate) fn facts(&self) -> Facts {
-        let parts =
-            (self.recipe.hash(), &self.documents_by_input, &self.filters, self.tokenizer_settings);
-        // Writing to memory cannot fail for these types.
-        let bytes = borsh::to_vec(&parts).unwrap_or_default();
+        let provenance = match self.version {
+            version_2::VERSION => version_2::hash_provenance(self),
+            _ => identity::hash_provenance(self),
+        };
         Facts {
             tokenizer: self.tokenizer,
             vocab_size: self.vocab_size as u64,
@@ -208,7 +212,7 @@ impl Manifest {
             split: self.split,
             separator: self.separator,
             shards: self.shards.len() as u64,
-            provenance: Hash::digest(Domain::Provenance, &bytes),
+            provenance,
         }
     }
 
@@ -330,11 +334,10 @@ pub(crate) fn shard_name(index: usize) -> String {
     format!("shard-{index:06}.tokens")
 }
 
-/// The field that all versions of the manifest have.
-#[derive(Deserialize)]
-struct Version {
-    version: u32,
-}
+const FORMAT: Evidence<Manifest> = Evidence(&[
+    (version_2::VERSION as u64, version_2::read),
+    (Manifest::VERSION as u64, |bytes| serde_json::from_slice(bytes)),
+]);
 
 pub(super) const MAX_FILE_BYTES: u64 = 256 << 20;
 /// The maximum number of shards a directory may have.

@@ -3,6 +3,7 @@
 pub(crate) mod documents;
 pub(crate) mod facts;
 pub(crate) mod filters;
+mod identity;
 pub(crate) mod manifest;
 pub(crate) mod opening;
 pub(crate) mod proof;
@@ -11,3 +12,4 @@ pub(crate) mod report;
 #[allow(unsafe_code, reason = "memory-mapped files")]
 pub(crate) mod shard;
 pub(crate) mod shard_header;
+mod version_2;

@@ -3,13 +3,14 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use borsh::BorshSerialize;
-use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
+use neuroshard_base::format::{self, Format};
 use serde::{Deserialize, Serialize};
 
-use super::manifest::{MAX_FILE_BYTES, Manifest};
+use super::identity::hash_recipe;
+use super::manifest::MAX_FILE_BYTES;
 use super::shard::read_bounded;
 use crate::{Columns, DataError, NamedSplit, Options};
 
@@ -17,7 +18,7 @@ use crate::{Columns, DataError, NamedSplit, Options};
 ///
 /// With the same files, [`Preparation::from_recipe`](crate::Preparation::from_recipe) gives the
 /// same root on any machine. So it holds nothing about the machine: no path, time or thread count.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Recipe {
     /// The options, without their paths. Those that follow from a tokenizer's files are filled in.
@@ -32,7 +33,7 @@ pub struct Recipe {
 }
 
 /// An input of a recipe.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, BorshSerialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InputEntry {
     /// The file's name. For a file in a directory: the directory's name and the path within it.
@@ -50,7 +51,7 @@ pub struct InputEntry {
 }
 
 /// What identifies an input under any name.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, BorshSerialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InputFile {
     /// `txt`, `jsonl`, `csv`, `parquet` or a token format, with `+gz` or `+zst` if compressed.
@@ -70,9 +71,7 @@ impl Recipe {
 
     /// Identifies the preparation: `docs/internals/datasets.md`, section 4.
     pub fn hash(&self) -> Hash {
-        // Writing to memory cannot fail for this type.
-        let bytes = borsh::to_vec(&(Manifest::VERSION, self)).unwrap_or_default();
-        Hash::digest(Domain::Preparation, &bytes)
+        hash_recipe(self)
     }
 
     /// Whether the inputs are chats.
@@ -102,14 +101,21 @@ impl Recipe {
     /// Reads the copy in the directory of a `run`.
     pub fn load(run: &Path) -> Result<Self, DataError> {
         let path = run.join(Self::FILE);
-        serde_json::from_slice(&read_bounded(&path, MAX_FILE_BYTES)?).map_err(|error| {
-            let reason = format!("not a recipe: {}", abbreviate(&error.to_string(), 1000));
-            DataError::Input { path, reason }
+        FORMAT.parse(&read_bounded(&path, MAX_FILE_BYTES)?).map_err(|error| match error {
+            format::Error::Version(versions) => DataError::Version { path, versions },
+            format::Error::Damaged(why) => {
+                let reason = format!("not a recipe: {}", abbreviate(&why.to_string(), 1000));
+                DataError::Input { path, reason }
+            }
         })
     }
 
     /// Writes a copy into the directory of a `run`.
     pub fn save(&self, run: &Path) -> Result<(), files::Error> {
-        files::replace_json(&run.join(Self::FILE), self)
+        let Ok(text) = FORMAT.to_text(self) else { unreachable!("a recipe is plain JSON") };
+        files::replace(&run.join(Self::FILE), text.as_bytes())
     }
 }
+
+/// Of the copy in a run's directory.
+const FORMAT: Format = Format::json(1, &[]);

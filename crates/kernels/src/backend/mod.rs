@@ -17,9 +17,10 @@ use cuda::device::CudaError;
 use cuda::driver::{Gpu, GpuInfo, detect_gpus, is_gpu_present, usable_gpu};
 use cuda::graphs::GraphDevice;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic, Section};
+use neuroshard_base::format;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tuning::{Launches, Tuning};
+use tuning::{Launches, Tuning, TuningError};
 
 use crate::ops::Kernels;
 
@@ -131,10 +132,14 @@ impl Diagnose for Unavailable {
         let diagnostic = Diagnostic::new(self);
         match self.key {
             "device.kind" | "device.self_test" => diagnostic.see(Section::Gpu),
+            TUNING_VERSION => diagnostic.see(Section::Upgrade),
             _ => diagnostic,
         }
     }
 }
+
+/// The key of an error about a tuning file that another release has written.
+const TUNING_VERSION: &str = "the file of device.tuning";
 
 impl Unavailable {
     fn new(key: &'static str, reason: impl Display) -> Self {
@@ -191,7 +196,11 @@ pub fn load_tuning(config: &Config) -> Result<Option<Tuning>, Unavailable> {
     let Some(path) = path else { return Ok(None) };
     Tuning::load(path).map(Some).map_err(|error| {
         let remedy = "`neuroshard bench --sweep FILE` writes one";
-        Unavailable::new("device.tuning", format!("{}: {error}; {remedy}", path.display()))
+        let key = match error {
+            TuningError::Format(format::Error::Version(_)) => TUNING_VERSION,
+            _ => "device.tuning",
+        };
+        Unavailable::new(key, format!("{}: {error}; {remedy}", path.display()))
     })
 }
 

@@ -5,9 +5,10 @@
 
 use std::path::Path;
 
-use neuroshard_base::bounded_toml;
 use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::read_bounded;
+use neuroshard_base::format::{self, Fields, Format};
 use serde::{Deserialize, Serialize};
 
 /// The content of a tuning file.
@@ -148,9 +149,9 @@ impl Launches {
 pub enum TuningError {
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// It is not valid TOML, or has unknown keys.
-    #[error("{}", .0.message().replace('\n', "; "))]
-    Syntax(toml::de::Error),
+    /// It is not valid TOML, or has unknown keys or an unknown version.
+    #[error("{}", .0.to_string().replace('\n', "; "))]
+    Format(#[from] format::Error),
     /// A parameter has an unsupported value.
     #[error("launch.{} = {} is not one of {:?}", .0.key, .1, .0.values)]
     Value(LaunchParam, usize),
@@ -164,7 +165,7 @@ impl Tuning {
 
     /// Parses the text of a file.
     pub fn from_toml(text: &str) -> Result<Self, TuningError> {
-        let tuning: Self = bounded_toml::from_str(text).map_err(TuningError::Syntax)?;
+        let tuning: Self = FORMAT.parse(text.as_bytes())?;
         for param in LAUNCH_PARAMS {
             let value = tuning.launch.get(param.key).unwrap_or_default();
             if !param.values.contains(&value) {
@@ -175,8 +176,8 @@ impl Tuning {
     }
 
     /// The text of a file.
-    pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
-        toml::to_string(self)
+    pub fn to_toml(&self) -> Result<String, Diagnostic> {
+        FORMAT.to_text(self)
     }
 
     /// A hash of everything, for the records of a run.
@@ -198,6 +199,24 @@ pub fn device_model(device: &str) -> &str {
     }
 }
 
+const FORMAT: Format = Format::toml(1, &[drop_retired_parameters]).beside_program_version();
+
+/// Version 1 may have block sizes that the kernels fix for themselves.
+fn drop_retired_parameters(mut fields: Fields) -> Result<Fields, Diagnostic> {
+    const RETIRED: [&str; 6] = [
+        "swiglu_threads",
+        "rope_threads",
+        "elementwise_threads",
+        "adamw_threads",
+        "embedding_threads",
+        "embedding_blocks",
+    ];
+    if let Some(launch) = fields.get_mut("launch").and_then(|it| it.as_object_mut()) {
+        launch.retain(|key, _| !RETIRED.contains(&key.as_str()));
+    }
+    Ok(fields)
+}
+
 /// Larger files cannot be tuning files.
 const MAX_BYTES: u64 = 1 << 16;
 
@@ -215,6 +234,18 @@ mod tests {
         let text = tuning().to_toml().unwrap();
         assert_eq!(Tuning::from_toml(&text).unwrap(), tuning());
         assert_ne!(tuning().hash(), Tuning { launch: Launches::default(), ..tuning() }.hash());
+    }
+
+    #[test]
+    fn a_file_of_the_first_release_keeps_the_parameters_that_remain() {
+        let text = "device = 'cuda:0 NVIDIA H200'\nversion = '0.9.0'\n[launch]\nrmsnorm_rows = 4\n\
+                    swiglu_threads = 64\nrope_threads = 64\nelementwise_threads = 64\n\
+                    adamw_threads = 64\ncross_entropy_cache_kib = 100\nembedding_threads = 64\n\
+                    embedding_blocks = 64\nmatmul_wgmma = 1\nattention_wgmma = 1\n";
+        let launch = Launches::default().with_value("rmsnorm_rows", 4);
+        assert_eq!(Tuning::from_toml(text).unwrap().launch, launch);
+        let newer = Tuning::from_toml(&format!("format_version = 3\n{text}"));
+        assert!(matches!(newer, Err(TuningError::Format(format::Error::Version(_)))));
     }
 
     #[test]

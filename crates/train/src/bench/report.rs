@@ -3,6 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
+use neuroshard_base::format::Format;
 use neuroshard_kernels::cases::{Bound, Case};
 use neuroshard_kernels::ops::{Kernels, OpError, Precision};
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,8 @@ use crate::train::Error;
 /// The result of a measurement, as `--json` writes it and `--against` reads it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Report {
+    #[serde(skip_deserializing, default = "newest_version")]
+    format_version: u64,
     #[serde(flatten)]
     pub origin: MeasuredOn,
     /// What was measured, in words.
@@ -95,6 +98,10 @@ pub enum Change {
     Unproven,
 }
 
+fn newest_version() -> u64 {
+    Report::FORMAT.version()
+}
+
 impl MeasuredOn {
     /// Describes this program and `device`. The commit is the value of NEUROSHARD_COMMIT when the
     /// program was built, else its current value.
@@ -106,6 +113,9 @@ impl MeasuredOn {
 }
 
 impl Report {
+    /// The format of its file.
+    pub const FORMAT: Format = Format::json(1, &[]).beside_program_version();
+
     /// Times the steps of `workload`: in turn as a whole, and call by call.
     pub fn from_steps(
         kernels: &Arc<dyn Kernels>,
@@ -172,7 +182,8 @@ impl Report {
         let is_quick = effort.min_rounds == 1;
         let is_busy = before.has_been_busy(effort);
         let origin = MeasuredOn::new(kernels.describe());
-        Self { origin, workload, is_quick, is_busy, step: None, rows: Vec::new() }
+        let format_version = newest_version();
+        Self { format_version, origin, workload, is_quick, is_busy, step: None, rows: Vec::new() }
     }
 
     /// Compares `row` of a later report with the same calls in this one, if it has them.

@@ -29,12 +29,7 @@ pub enum Error {
     /// The manifest is malformed.
     Malformed { path: PathBuf, why: String },
     /// The checkpoint was written by a program with a different format version.
-    Version {
-        path: PathBuf,
-        /// What has the version: the files or the arithmetic.
-        format: &'static str,
-        versions: OtherVersion,
-    },
+    Version { path: PathBuf, versions: OtherVersion },
     /// A file's length differs from the manifest.
     WrongSize { path: PathBuf, want: u64, got: u64 },
     /// Bytes differ from what was written.
@@ -79,9 +74,7 @@ impl Diagnose for Error {
             .with_remedy("name a directory such as runs/NAME/checkpoints/00000100")
             .blaming(Blame::Machine),
             Self::Malformed { path, why } => damaged(path, why),
-            Self::Version { path, format, versions } => {
-                versions.diagnose().at(format!("{}: {format}", path.display()))
-            }
+            Self::Version { path, versions } => versions.diagnose().at(path.display()),
             Self::WrongSize { path, want, got } => {
                 damaged(path, &format!("{got} bytes, should be {want}: truncated or overwritten"))
             }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_base::files::{Storage, StoredFile};
+use neuroshard_base::format::{self, Evidence};
 use serde::{Deserialize, Serialize};
 
 use super::digest::ARITHMETIC;
@@ -28,7 +28,7 @@ pub struct Manifest {
     pub format: String,
     /// [`VERSION`].
     pub version: u64,
-    /// Version of docs/internals/arithmetic.md.
+    /// Version of docs/internals/arithmetic.md. It does not matter for reading the weights.
     pub arithmetic: u32,
     /// Hash of the whole training state; see `digest.rs`.
     pub state_hash: Hash,
@@ -142,16 +142,14 @@ impl Manifest {
         if head.format != FORMAT {
             return Err(malformed(format!("format is {:?}, not {FORMAT:?}", head.format)));
         }
-        let other = |format, versions| Error::Version { path: path.clone(), format, versions };
-        OtherVersion::check(head.version, VERSION).map_err(|it| other("its format", it))?;
-        if !is_seal_valid(&text, &head.seal) {
-            return Err(Error::Corrupt { path, what: "the manifest".into() });
+        match VERSIONS.parse(&text) {
+            Err(format::Error::Version(versions)) => Err(Error::Version { path, versions }),
+            _ if !is_seal_valid(&text, &head.seal) => {
+                Err(Error::Corrupt { path, what: "the manifest".into() })
+            }
+            Err(format::Error::Damaged(why)) => Err(malformed(format!("not a manifest: {why}"))),
+            Ok(manifest) => Ok((manifest, file)),
         }
-        let manifest: Self =
-            serde_json::from_slice(&text).map_err(|e| malformed(format!("not a manifest: {e}")))?;
-        OtherVersion::check(manifest.arithmetic, ARITHMETIC)
-            .map_err(|it| other("its arithmetic", it))?;
-        Ok((manifest, file))
     }
 
     /// The entry of file `name`.
@@ -167,9 +165,9 @@ struct Head {
     seal: String,
     #[serde(default)]
     format: String,
-    #[serde(default)]
-    version: u64,
 }
+
+const VERSIONS: Evidence<Manifest> = Evidence(&[(VERSION, |bytes| serde_json::from_slice(bytes))]);
 
 pub(super) const FILE: &str = "manifest.json";
 

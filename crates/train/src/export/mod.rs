@@ -27,6 +27,7 @@ mod rope;
 mod settings;
 mod shards;
 pub(crate) mod side_files;
+mod stored_tensor;
 mod tensors;
 mod tokenizer;
 mod unsupported;
@@ -44,6 +45,7 @@ pub use listing::{HfListing, HfPart};
 pub use peft::{AdapterWeights, BaseModelName, PeftAdapter, write_adapter};
 pub use peft_modules::SavedModules;
 pub use reader::HfWeightReader;
+pub use stored_tensor::StoredTensor;
 pub use tensors::{Weight, weights};
 pub use tokenizer::{
     BosToken, GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, generation_config,

@@ -234,7 +234,6 @@ fn forged_manifests_are_rejected() {
         ("\"name\": \"weights.safetensors\"", "\"name\": \"\""),
         ("\"head_bytes\": ", "\"head_bytes\": 99"),
         ("\"size_bytes\": ", "\"size_bytes\": 1"),
-        ("\"arithmetic\": 4", "\"arithmetic\": 2"),
         ("\"version\": 3", "\"unknown\": 0, \"version\": 3"),
         ("\"version\": 3", "\"version\": -1"),
         ("neuroshard checkpoint", "another checkpoint"),

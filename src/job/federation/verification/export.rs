@@ -88,7 +88,10 @@ impl ArchivedExport<'_> {
 
     fn check_claims(&self, work: &ModelWork, report: &mut AuditReport) {
         let Self { origin, genesis, .. } = *self;
-        let derived = origin_of(genesis, origin.rounds, self.mixture(work).as_ref());
+        // Version 1 claims nothing about the start, the datasets and the convictions.
+        let claims_all = self.export.manifest.writer().is_some();
+        let mut derived = origin_of(genesis, origin.rounds, self.mixture(work).as_ref());
+        derived.initial_weights = derived.initial_weights.filter(|_| claims_all);
         if derived != (FederationOrigin { is_from_site: false, chain: None, ..origin.clone() }) {
             report.different(MANIFEST, "its start or its mixture is not the federation's");
         }
@@ -101,8 +104,8 @@ impl ArchivedExport<'_> {
         let found = work.summarize(claimed.first_round, claimed.height);
         for (what, is_equal) in [
             ("counts of tokens", found.tokens == claimed.tokens),
-            ("datasets", found.datasets == claimed.datasets),
-            ("convictions", found.convictions == claimed.convictions),
+            ("datasets", !claims_all || found.datasets == claimed.datasets),
+            ("convictions", !claims_all || found.convictions == claimed.convictions),
             ("snapshot", found.snapshot == claimed.snapshot),
         ] {
             if !is_equal {

@@ -113,6 +113,7 @@ impl ArchivedExport<'_> {
     ) -> Result<(), Error> {
         let claimed = Vec::from_iter(datasets.iter().map(|it| ClaimedDataset {
             recipe: &it.manifest.recipe,
+            lacks_options: !it.manifest.has_recipe(),
             root: Some(it.manifest.root),
             copy: Some(&it.dir),
         }));
@@ -189,6 +190,11 @@ impl ArchivedExport<'_> {
         parent.add_to(&mut derived, &own)?;
         if derived.federation.initial_weights != genesis.federation.initial_weights {
             report.different(INITIAL_MODEL, "its weights are not the parent's");
+            return Ok(());
+        }
+        // The release that wrote such a manifest kept other files of a parent.
+        if self.export.manifest.writer().is_none() {
+            report.equal(format!("the weights of {INITIAL_MODEL}"));
             return Ok(());
         }
         self.compare_model_files(&derived, &own, report)

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::format::json_in_order;
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::Manifest;
@@ -71,7 +72,7 @@ impl Parent {
     /// The settings of [`Self::from_settings`].
     pub(crate) fn to_settings(self) -> impl Iterator<Item = (String, String)> {
         let entry = |key: &str, value: String| (format!("parent.{key}"), value);
-        let model = self.model.and_then(|model| serde_json::to_string(&model).ok());
+        let model = self.model.as_ref().map(hashed_text);
         let always = [
             entry("plan", self.plan.to_string()),
             entry("state", self.state.to_string()),
@@ -86,6 +87,19 @@ impl Parent {
     pub(crate) fn growth(&self, dims: &Dims, seed: u64) -> Option<Growth> {
         Growth::at_step(self.model?, *dims, seed, self.step)
     }
+}
+
+/// The model of a parent, as the hash of a job covers it.
+fn hashed_text(model: &Dims) -> String {
+    const ORDER: &str = "width layers heads kv_heads head_dim ffn vocab tied norm_eps rope_base \
+        rope_scaling rope_type factor low_freq_factor high_freq_factor \
+        original_max_position_embeddings beta_slow beta_fast attention_factor truncate qkv_bias \
+        qk_norm cut_every lora rank alpha base tokens";
+    let text = json_in_order(model, &Vec::from_iter(ORDER.split(' ')));
+    // It has the digits of an f32, which a JSON value widens.
+    let wide = serde_json::json!(model.norm_eps);
+    let narrow = serde_json::to_string(&model.norm_eps).unwrap_or_default();
+    text.replacen(&format!("\"norm_eps\":{wide},"), &format!("\"norm_eps\":{narrow},"), 1)
 }
 
 /// Settings that decide the order of the training sequences.

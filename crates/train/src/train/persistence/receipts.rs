@@ -10,17 +10,17 @@ use std::io;
 use std::path::Path;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
-use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_base::files::{self, AppendFile};
+use neuroshard_base::format::{self, Evidence};
 use neuroshard_base::json_lines::JsonLines;
 use neuroshard_base::metrics::StepLog;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::checkpoint::{ARITHMETIC, StateRoots};
+use crate::checkpoint::StateRoots;
 use crate::collective::agree;
 use crate::train::observer::{Observer, TrainEvent};
-use crate::train::settings::identity::hash_settings;
+use crate::train::settings::identity::{arithmetic_of, hash_settings};
 use crate::train::{Error, Plan, RunSetup, Trainer};
 
 /// The first line.
@@ -83,6 +83,8 @@ struct IntactLines {
 const FORMAT: &str = "neuroshard receipts";
 /// The version that is written.
 const VERSION: u32 = 1;
+const HEAD: Evidence<SegmentReceiptHead> =
+    Evidence(&[(VERSION as u64, |bytes| serde_json::from_slice(bytes))]);
 
 impl SegmentReceiptHead {
     /// The head of receipts for the settings `plan`, which begin after `step` steps with `state`.
@@ -91,7 +93,7 @@ impl SegmentReceiptHead {
         let mut head = Self {
             format: FORMAT.to_owned(),
             version: VERSION,
-            arithmetic: ARITHMETIC,
+            arithmetic: arithmetic_of(plan),
             step,
             state,
             plan_hash,
@@ -140,14 +142,15 @@ impl SegmentReceiptLog {
     fn read_intact(path: &Path, step: u64) -> Result<IntactLines, Error> {
         let mut reader = JsonLines::open(path, 0).map_err(Error::file("open", path))?;
         let wrong = |line, why: String| Error::Receipts { path: path.to_owned(), line, why };
-        let head: SegmentReceiptHead = read_line(&mut reader, path, 1)?
+        let head: serde_json::Value = read_line(&mut reader, path, 1)?
             .ok_or_else(|| wrong(1, "it is missing; the run has written no receipts".into()))?;
-        if head.format != FORMAT {
-            return Err(wrong(1, format!("format is {:?}, not {FORMAT:?}", head.format)));
+        if let Some(format) = head["format"].as_str().filter(|format| *format != FORMAT) {
+            return Err(wrong(1, format!("format is {format:?}, not {FORMAT:?}")));
         }
-        OtherVersion::check(head.version, VERSION)
-            .and(OtherVersion::check(head.arithmetic, ARITHMETIC))
-            .map_err(|versions| Error::Version { path: path.to_owned(), versions })?;
+        let head = HEAD.parse(head.to_string().as_bytes()).map_err(|error| match error {
+            format::Error::Version(versions) => Error::Version { path: path.to_owned(), versions },
+            format::Error::Damaged(why) => wrong(1, format!("not a segment receipt: {why}")),
+        })?;
         let mut log = Self { head, segments: Vec::new() };
         let mut ends = vec![reader.offset()];
         let mut damage = None;
@@ -183,6 +186,9 @@ impl SegmentReceiptLog {
         let head = &self.head;
         if head.plan_hash != hash_settings(&head.plan) {
             return Some((1, "the plan's hash differs from its text"));
+        }
+        if head.arithmetic != arithmetic_of(&head.plan) {
+            return Some((1, BROKEN));
         }
         if head.format != FORMAT || head.version != VERSION || head.chain != head.expected_chain() {
             return Some((1, BROKEN));

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_kernels::tensor::Shape;
 
 use crate::checkpoint;
@@ -256,6 +257,8 @@ pub(crate) fn held(division: &ZeroLayout, group: TensorGroup, len: usize) -> Ran
 /// Checks cheaply that `plan` can resume from a checkpoint.
 pub(crate) fn check(saved: &SavedCheckpoint, plan: &Plan) -> Result<(), Error> {
     let manifest = saved.manifest();
+    OtherVersion::check(manifest.arithmetic, checkpoint::ARITHMETIC)
+        .map_err(|versions| Error::Version { path: saved.path().to_owned(), versions })?;
     let differences = plan.differences(&manifest.plan, manifest.plan_hash);
     if !differences.is_empty() {
         return Err(Error::PlanMismatch { path: saved.path().to_owned(), differences });

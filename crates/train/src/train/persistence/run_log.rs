@@ -15,7 +15,7 @@ pub(crate) fn open_log(setup: &RunSetup<'_>, done: u64) -> Result<Option<StepLog
     files::optional(&dir.device(), || write_device(setup));
     // With it, the run can prepare its dataset again if that is deleted.
     let dataset = setup.loader.dataset();
-    if dataset.sources().is_empty() {
+    if dataset.sources().is_empty() && dataset.corpus().manifest().has_recipe() {
         let recipe = &dataset.corpus().manifest().recipe;
         files::optional(dir.path(), || Ok::<_, Error>(recipe.save(dir.path())?));
     }

@@ -1,5 +1,6 @@
 //! The privacy guarantee that a checkpoint states.
 
+use neuroshard_base::format::json_in_order;
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::{Attachment, Manifest, SavedCheckpoint};
@@ -25,15 +26,12 @@ impl PrivacyStatement {
 
     /// The statement of a checkpoint. `None` if its run was not private.
     pub fn from_checkpoint(saved: &SavedCheckpoint) -> Result<Option<Self>, Error> {
-        let bytes = saved.attachment(Self::FILE)?;
-        Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
+        Ok(saved.json_attachment(Self::FILE)?)
     }
 
     /// Attaches it to the next checkpoint, replacing an older one.
     pub(in crate::train) fn attach(&self, files: &mut Vec<Attachment>) {
-        let Ok(bytes) = serde_json::to_vec(self) else {
-            unreachable!("two numbers serialize to JSON")
-        };
+        let bytes = json_in_order(self, &["epsilon", "delta"]).into_bytes();
         files.retain(|file| file.name != Self::FILE);
         files.push(Attachment { name: Self::FILE.into(), bytes });
     }

@@ -2,10 +2,14 @@
 
 use std::path::Path;
 
+use neuroshard_base::files;
+use neuroshard_base::format::json_in_order;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use super::ExportLocation;
+use super::{ExportLocation, ExportManifest};
 use crate::checkpoint::{Attachment, SavedCheckpoint};
+use crate::export;
 use crate::train::{Error, PrivacyStatement};
 
 /// What the users of a model should know about it and its ancestors. A checkpoint has it in its
@@ -30,25 +34,30 @@ impl Lineage {
     /// If an attachment is damaged.
     pub fn from_checkpoint(saved: &SavedCheckpoint) -> Result<Self, Error> {
         let privacy = PrivacyStatement::from_checkpoint(saved)?.map(round_up);
-        Ok(Self { privacy, ..Self::parse(saved.attachment(Self::FILE)?.as_deref()) })
+        Ok(Self { privacy, ..saved.json_attachment(Self::FILE)?.unwrap_or_default() })
     }
 
     /// That in the files of a federation's model, which has no privacy guarantee.
     pub fn from_attachments(files: &[Attachment]) -> Self {
-        Self::parse(files.iter().find(|file| file.name == Self::FILE).map(|file| &file.bytes[..]))
+        let file = files.iter().find(|file| file.name == Self::FILE);
+        file.and_then(|file| file.parse_json().ok()).unwrap_or_default()
     }
 
     /// What a model inherits from the Hugging Face directory `dir`.
-    pub fn from_export(dir: &Path) -> Self {
+    ///
+    /// # Errors
+    /// If it has a manifest that cannot be read, since that may state what must not be lost.
+    pub fn from_export(dir: &Path) -> Result<Self, export::Error> {
         let location = ExportLocation::new(dir);
         match location.has_manifest().then(|| location.read_manifest()) {
             // The export is a base model in its own right.
-            Some(Ok(manifest)) => Self { has_merged_adapter: false, ..manifest.lineage },
-            Some(Err(error)) => {
+            Some(Ok(manifest)) => Ok(Self { has_merged_adapter: false, ..manifest.lineage }),
+            Some(Err(error)) if is_foreign(&location.manifest_path()) => {
                 tracing::warn!("left out: {error}");
-                Self::default()
+                Ok(Self::default())
             }
-            None => Self::default(),
+            Some(Err(error)) => Err(error),
+            None => Ok(Self::default()),
         }
     }
 
@@ -69,7 +78,8 @@ impl Lineage {
         }
         files.retain(|file| file.name != Self::FILE);
         if self != Self::default() {
-            let bytes = serde_json::to_vec(&self).unwrap_or_default();
+            let order = ["volunteer_updates", "anonymous_updates", "has_merged_adapter", "privacy"];
+            let bytes = json_in_order(&self, &order).into_bytes();
             files.push(Attachment { name: Self::FILE.into(), bytes });
         }
     }
@@ -87,10 +97,13 @@ impl Lineage {
             )
         })
     }
+}
 
-    fn parse(json: Option<&[u8]>) -> Self {
-        json.and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default()
-    }
+/// Whether another program has written the file `path`, which has the name of a manifest.
+fn is_foreign(path: &Path) -> bool {
+    let bytes = files::read_regular(path, ExportManifest::MAX_BYTES).unwrap_or_default();
+    serde_json::from_slice::<Value>(&bytes)
+        .is_ok_and(|json| json["format"] != super::manifest::FORMAT && json["lineage"].is_null())
 }
 
 /// A slightly weaker guarantee, because the exact numbers reveal the size of the dataset.

@@ -7,7 +7,7 @@ use neuroshard_base::files;
 use walkdir::WalkDir;
 
 use super::{ExportFormat, ExportManifest};
-use crate::export::{Error, HfPart, PROVENANCE_FILE, find_redirections};
+use crate::export::{Error, HfPart, PROVENANCE_FILE, StoredTensor, find_redirections};
 
 /// The name of the model card.
 pub const CARD_FILE: &str = "README.md";
@@ -123,11 +123,9 @@ impl ExportLocation {
             };
             differences.push(format!("{name:?} {problem}"));
         }
-        if differences.is_empty() && self.is_dir {
-            let is_adapter = manifest.export == ExportFormat::Adapter;
-            let part = if is_adapter { HfPart::Adapter } else { HfPart::Model };
-            let names = manifest.files.keys().map(String::as_str).collect();
-            differences = find_redirections(&self.path, &names, part);
+        // Version 1 passed on all files and settings of a parent model.
+        if differences.is_empty() && manifest.writer().is_some() {
+            differences = self.find_redirections(manifest);
         }
         // llama.cpp puts the name into a URL as it is, where `?` or `%` can make it another file's.
         let is_plain = |it: char| it.is_ascii_alphanumeric() || "._+-".contains(it);
@@ -147,6 +145,31 @@ impl ExportLocation {
             differences.push(format!("{more} more files differ"));
         }
         Ok(differences)
+    }
+
+    /// Describes each of the manifest's files that could send a loader to others.
+    pub fn find_redirections(&self, manifest: &ExportManifest) -> Vec<String> {
+        let part = match manifest.export {
+            ExportFormat::HuggingFace { .. } => HfPart::Model,
+            ExportFormat::Adapter => HfPart::Adapter,
+            ExportFormat::Gguf(_) => return Vec::new(),
+        };
+        find_redirections(&self.path, &manifest.files.keys().map(String::as_str).collect(), part)
+    }
+
+    /// The tensors in the manifest's files, which [`Self::compare_files`] must have accepted.
+    ///
+    /// # Errors
+    /// If a file cannot be read, or is malformed.
+    pub fn tensors(&self, manifest: &ExportManifest) -> Result<BTreeSet<StoredTensor>, Error> {
+        if self.is_gguf() {
+            return StoredTensor::list_gguf(&self.path);
+        }
+        let mut all = BTreeSet::new();
+        for name in manifest.files.keys().filter(|name| name.ends_with(".safetensors")) {
+            all.extend(StoredTensor::list_safetensors(&self.path.join(name))?);
+        }
+        Ok(all)
     }
 
     /// Whether no loader looks at the file `path`, or at the directories that hold it.

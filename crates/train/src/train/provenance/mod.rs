@@ -17,8 +17,8 @@ pub use convictions::{ConvictedWork, describe_rounds, rounds_in_model};
 pub use lineage::Lineage;
 pub use location::{CARD_FILE, ExportLocation, is_fixed_path};
 pub use manifest::{
-    AgreedSnapshot, ChainSummary, DatasetShare, ExportFormat, ExportManifest, ExportedFile,
-    ExportedWeights, FederationOrigin, ModelOrigin, TokenCounts,
+    AgreedSnapshot, ChainSummary, DatasetShare, ExportFormat, ExportManifest, ExportWriter,
+    ExportedFile, ExportedWeights, FederationOrigin, ModelOrigin, TokenCounts,
 };
 use neuroshard_base::files::{self, StagedFile};
 pub use run_origin::{DatasetIdentity, RunOrigin, SmallerModel, public_name};

@@ -1,9 +1,11 @@
 //! What a manifest says about a run, from one of its checkpoints.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use neuroshard_base::bounded_toml;
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{self as data, Recipe, mixture_hash};
 use serde::{Deserialize, Serialize};
@@ -23,7 +25,7 @@ pub struct RunOrigin {
     pub settings: BTreeMap<String, String>,
     /// The weight of each dataset.
     pub dataset_weights: Vec<u32>,
-    /// One for each weight, or none if a recipe was gone at the time of the export.
+    /// One for each weight, or none if a recipe was missing at the time of the export.
     pub datasets: Vec<DatasetIdentity>,
     /// The [`public_name`] of the parent model. The log has the hash of its state.
     pub parent: Option<String>,
@@ -95,7 +97,7 @@ impl ModelOrigin {
         let own_data = own_data.map_err(|it| malformed(it.to_string()))?;
         let data = moved_data.unwrap_or(&own_data);
         let weights = data.dir.iter().map(|_| 1).chain(data.mixture.iter().map(|it| it.weight));
-        let datasets = data.dirs().flat_map(data::Manifest::load);
+        let datasets = data.dirs().filter_map(load_dataset).filter(data::Manifest::has_recipe);
         let datasets = datasets.map(|it| DatasetIdentity {
             hash: it.dataset_hash(),
             root: Some(it.root),
@@ -108,7 +110,7 @@ impl ModelOrigin {
             parent,
             step: manifest.progress.step,
             state: saved.state_roots(),
-            log: read_log(saved),
+            log: read_log(saved)?,
             grown_from: SmallerModel::read_all(saved)?,
         };
         run.limit_logs();
@@ -296,6 +298,17 @@ fn read_sections(text: &str) -> Result<BTreeMap<String, toml::Table>, toml::de::
     Ok(sections)
 }
 
+/// The weights do not depend on it, so one that is gone or unreadable only leaves its recipe out.
+fn load_dataset(dir: &Path) -> Option<data::Manifest> {
+    let loaded = data::Manifest::load(dir);
+    if let Err(error) = &loaded
+        && dir.exists()
+    {
+        tracing::warn!("the manifest leaves out a dataset: {}", error.diagnose().summary());
+    }
+    loaded.ok()
+}
+
 fn run_of(saved: &SavedCheckpoint) -> Option<RunDir> {
     // A running run may have removed the checkpoint by now.
     let checkpoint = saved.path().canonicalize().unwrap_or_else(|_| saved.path().to_owned());
@@ -311,7 +324,7 @@ fn remembered_dataset(saved: &SavedCheckpoint) -> Option<DatasetIdentity> {
 
 /// The receipts that lead to `saved`. Without them, a log begins and ends with its state: an audit
 /// then proves as much, but notices a difference only at the end.
-fn read_log(saved: &SavedCheckpoint) -> SegmentReceiptLog {
+fn read_log(saved: &SavedCheckpoint) -> Result<SegmentReceiptLog, Error> {
     let manifest = saved.manifest();
     let step = manifest.progress.step;
     let state = saved.state_roots();
@@ -323,14 +336,15 @@ fn read_log(saved: &SavedCheckpoint) -> SegmentReceiptLog {
         };
         let why = match SegmentReceiptLog::read_until(&path, step) {
             Ok(log) if log.segments.len() > MAX_SEGMENTS => "there are too many".to_owned(),
-            Ok(log) if leads_here(&log) => return log,
+            Ok(log) if leads_here(&log) => return Ok(log),
             Ok(_) => format!("{} does not lead to this checkpoint", path.display()),
+            Err(error @ Error::Version { .. }) => return Err(error),
             Err(error) => error.to_string(),
         };
         tracing::warn!("the manifest leaves out the receipts: {why}");
     }
     let head = SegmentReceiptHead::new(&manifest.plan, step, state);
-    SegmentReceiptLog { head, segments: Vec::new() }
+    Ok(SegmentReceiptLog { head, segments: Vec::new() })
 }
 
 /// A receipt takes about 650 bytes of a manifest's 64 MiB.

@@ -3,16 +3,21 @@
 //! The hash covers every setting with its effective value, and the version of
 //! docs/internals/arithmetic.md. Only the keys listed here are excluded, so a new key is part of
 //! the job until someone writes down why it need not be.
+//!
+//! A stored job keeps its hash, because a new key enters it only with another value than the
+//! `Default` of its table. That is what a file without the key means, so it never changes. A better
+//! default is derived for a new run, and written into its config file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_base::diagnostic::OtherVersion;
 use serde_json::{Value, json};
 
 use super::config::Profile;
 use super::plan::PlanSections;
 use crate::checkpoint::ARITHMETIC;
-use crate::model::Dims;
+use crate::model::{self, Dims};
 
 /// Keys that cannot affect results, and why. They may change when a run resumes.
 pub const NOT_PART_OF_THE_JOB: &[(&str, &str)] = &[
@@ -57,6 +62,16 @@ const COVERED_BY_CONTENT: &[(&str, &str)] = &[
     ("data.mixture", "the hash of the data"),
 ];
 
+/// Keys that the hash covers even with their default, as it did in the first release. This list is
+/// final.
+const COVERED_WITH_DEFAULT: &str = "\
+    run.seed numerics.profile parallel.shards \
+    model.width model.layers model.heads model.kv_heads model.head_dim model.ffn model.vocab \
+    model.tied model.norm_eps model.rope_base \
+    train.steps train.seq_len train.batch_sequences train.guard_deviations train.guard_after \
+    optim.kind optim.lr optim.betas optim.eps optim.weight_decay optim.clip optim.schedule \
+    optim.warmup_steps optim.min_lr optim.decay_steps";
+
 /// Values that the hash leaves out, and that a missing key therefore has.
 const IMPLIED_VALUES: &[(&str, &str)] =
     &[("optim.kind", "\"adamw\""), ("parallel.shards", "1"), ("train.accumulation_steps", "1")];
@@ -82,15 +97,54 @@ pub(crate) fn job_settings(
     dims: &Dims,
     data: Hash,
 ) -> Result<BTreeMap<String, String>, serde_json::Error> {
-    let tables = serde_json::to_value(sections)?;
-    let dims = serde_json::to_value(dims)?;
-    let mut all = flatten(&tables);
-    all.extend(flatten(&json!({ "model": dims })));
+    let mut all = flatten_job(sections, dims)?;
+    omit_later_defaults(&mut all, &default_settings()?);
     all.insert("data".to_owned(), data.to_string());
-    all.insert("arithmetic".to_owned(), ARITHMETIC.to_string());
+    all.insert(ARITHMETIC_KEY.to_owned(), ARITHMETIC.to_string());
     all.retain(|key, value| is_covered(key, value, sections.numerics.profile));
     Ok(all)
 }
+
+fn flatten_job(
+    sections: &PlanSections<'_>,
+    dims: &Dims,
+) -> Result<BTreeMap<String, String>, serde_json::Error> {
+    let mut all = flatten(&serde_json::to_value(sections)?);
+    all.extend(flatten(&json!({ "model": serde_json::to_value(dims)? })));
+    Ok(all)
+}
+
+/// What an empty config file means.
+fn default_settings() -> Result<BTreeMap<String, String>, serde_json::Error> {
+    let model = &model::Config::default();
+    let Ok(dims) = model.dims() else { unreachable!("the default model is valid") };
+    let (run, data, numerics, parallel, train, optim, privacy) = &Default::default();
+    flatten_job(
+        &PlanSections { run, model, data, numerics, parallel, train, optim, privacy },
+        &dims,
+    )
+}
+
+/// Leaves out the keys that the first release did not have, where they have their `defaults`.
+fn omit_later_defaults(all: &mut BTreeMap<String, String>, defaults: &BTreeMap<String, String>) {
+    all.retain(|key, value| {
+        defaults.get(key) != Some(value) || COVERED_WITH_DEFAULT.split(' ').any(|it| it == key)
+    });
+}
+
+/// The version of the arithmetic of the job with these `settings`.
+pub(crate) fn arithmetic_of(settings: &BTreeMap<String, String>) -> u32 {
+    settings.get(ARITHMETIC_KEY).and_then(|it| it.parse().ok()).unwrap_or(ARITHMETIC)
+}
+
+/// Checks that this program can continue or replay the job with these `settings`. Its weights can
+/// be read in any case.
+pub fn check_arithmetic(settings: &BTreeMap<String, String>) -> Result<(), OtherVersion> {
+    OtherVersion::check(arithmetic_of(settings), ARITHMETIC)
+}
+
+/// The key under which a job's settings have the version of its arithmetic.
+pub const ARITHMETIC_KEY: &str = "arithmetic";
 
 /// Whether the hash of a job in `profile` covers `key`, which has `value`.
 fn is_covered(key: &str, value: &str, profile: Profile) -> bool {
@@ -185,6 +239,18 @@ mod tests {
         assert_eq!(before, hash(&other));
         other["new"] = json!({ "key": "" });
         assert_ne!(before, hash(&other));
+    }
+
+    #[test]
+    fn a_later_key_is_covered_only_if_it_differs_from_its_default() {
+        let settings = |new| flatten(&json!({ "optim": { "lr": 0.1, "new": new } }));
+        let covered = |new| {
+            let mut all = settings(new);
+            omit_later_defaults(&mut all, &settings(1));
+            Vec::from_iter(all.into_keys())
+        };
+        assert_eq!(covered(1), ["optim.lr"]);
+        assert_eq!(covered(2), ["optim.lr", "optim.new"]);
     }
 
     #[test]

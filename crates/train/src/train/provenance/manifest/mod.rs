@@ -1,14 +1,17 @@
 //! `provenance.json`: the files of an export, and where they came from.
 
+mod version_1;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
+use neuroshard_base::format::{self, Evidence};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::{ConvictedWork, Lineage, RunOrigin, public_name};
@@ -34,6 +37,16 @@ pub struct ExportManifest {
     pub files: BTreeMap<String, ExportedFile>,
     pub origin: ModelOrigin,
     pub lineage: Lineage,
+    /// The hash of the file that it was read from.
+    #[serde(skip)]
+    stored_hash: Option<Hash>,
+}
+
+/// What decides every byte of an export's files, given its model and its [`ExportFormat`]. Each is
+/// named after a version of the manifest, and never changes: other bytes need another version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExportWriter {
+    Version3 = 3,
 }
 
 /// The form of an export.
@@ -192,15 +205,32 @@ impl ExportManifest {
     ) -> Self {
         Self {
             format: FORMAT.to_owned(),
-            version: VERSION,
+            version: NEWEST_WRITER as u32,
             program: env!("CARGO_PKG_VERSION").to_owned(),
-            arithmetic: ARITHMETIC,
+            arithmetic: match &origin {
+                ModelOrigin::Run(run) => run.log.head.arithmetic,
+                _ => ARITHMETIC,
+            },
             export,
             profile,
             files: BTreeMap::new(),
             origin,
             lineage,
+            stored_hash: None,
         }
+    }
+
+    /// The writer of its files. `None` for version 1, of whose files only the tensors can be made
+    /// again.
+    pub fn writer(&self) -> Option<ExportWriter> {
+        [ExportWriter::Version3].into_iter().find(|writer| *writer as u32 == self.version)
+    }
+
+    /// The manifest with which an audit writes this export again, with its true `lineage`.
+    #[must_use]
+    pub fn for_replay(&self, lineage: Lineage) -> Self {
+        let version = self.writer().unwrap_or(ExportWriter::Version3) as u32;
+        Self { version, ..Self::new(self.export, self.profile, self.origin.clone(), lineage) }
     }
 
     /// Reads a stranger's manifest.
@@ -211,19 +241,19 @@ impl ExportManifest {
         let reject = |what: &str| Error::rejected(path, abbreviate(what, 300), "get it again");
         files::check_link(path).map_err(Error::io("read", path))?;
         let json = files::read_regular(path, Self::MAX_BYTES).map_err(Error::io("read", path))?;
-        // Check the version first: other versions have other fields.
-        if let Ok(Head { format, version }) = serde_json::from_slice(&json)
-            && format == FORMAT
-        {
-            let other = |versions| Error::Version { path: path.to_owned(), versions };
-            OtherVersion::check(version, VERSION).map_err(other)?;
+        let is_ours = || serde_json::from_slice(&json).is_ok_and(|it: Head| it.format == FORMAT);
+        let manifest = VERSIONS.parse(&json).map_err(|error| match error {
+            format::Error::Version(versions) if is_ours() => {
+                Error::Version { path: path.to_owned(), versions }
+            }
+            format::Error::Version(_) => reject(&format!("not the format {FORMAT:?}")),
+            format::Error::Damaged(why) => reject(&format!("not the manifest of an export: {why}")),
+        })?;
+        if let Some(problem) = manifest.find_problem() {
+            return Err(reject(&problem));
         }
-        let manifest: Self = serde_json::from_slice(&json)
-            .map_err(|error| reject(&format!("not the manifest of an export: {error}")))?;
-        match manifest.find_problem() {
-            Some(problem) => Err(reject(&problem)),
-            None => Ok(manifest),
-        }
+        let stored = serde_json::from_slice(&json).map_err(|it| reject(&it.to_string()))?;
+        Ok(Self { stored_hash: Some(hash_text(&canonical_text(stored))), ..manifest })
     }
 
     fn find_problem(&self) -> Option<String> {
@@ -246,21 +276,23 @@ impl ExportManifest {
         matches!(self.export, ExportFormat::Gguf(_))
     }
 
-    /// The SHA-256 of its canonical form, which commits to the whole export.
+    /// The SHA-256 of its canonical form, which commits to the whole export. For a manifest that
+    /// was read, that is the JSON in its file, whatever this program has made of it.
     pub fn hash(&self) -> Hash {
-        Hash(Sha256::digest(self.to_json()).into())
+        self.stored_hash.unwrap_or_else(|| hash_text(&self.to_json()))
     }
 
     /// Why no audit on other hardware can exit with 0, if that is so.
     pub fn audit_obstacle(&self) -> Option<&'static str> {
         match &self.origin {
+            _ if self.writer().is_none() => Some("this release does not write the same files"),
             ModelOrigin::Private { .. } => Some("its data and its noise are private"),
             ModelOrigin::Run(run) if run.planned("numerics.profile") == "bf16" => Some(
                 "only the same kind of GPU repeats the profile bf16. To avoid that, train with \
                  --set numerics.profile=grid",
             ),
             ModelOrigin::Run(run) if run.datasets.is_empty() => {
-                Some("the run's dataset is gone or has changed, so the manifest cannot describe it")
+                Some("the run's dataset is gone, has changed, or is too old to have a recipe")
             }
             ModelOrigin::Federation(it) if it.chain.as_ref()?.tokens.private > 0 => {
                 Some("nobody can replay the work of its private members")
@@ -271,10 +303,17 @@ impl ExportManifest {
 
     /// Its canonical form.
     pub(super) fn to_json(&self) -> String {
-        let mut value = serde_json::json!(self);
-        value.sort_all_objects();
-        format!("{value:#}\n")
+        canonical_text(serde_json::json!(self))
     }
+}
+
+fn canonical_text(mut json: Value) -> String {
+    json.sort_all_objects();
+    format!("{json:#}\n")
+}
+
+fn hash_text(text: &str) -> Hash {
+    Hash(Sha256::digest(text).into())
 }
 
 impl Default for ExportFormat {
@@ -356,9 +395,11 @@ pub(super) fn percent(part: u64, total: u64) -> f64 {
 #[derive(Deserialize)]
 struct Head {
     format: String,
-    version: u64,
 }
 
 pub(super) const GGUF_NAME: &str = "model.gguf";
-const FORMAT: &str = "neuroshard export";
-const VERSION: u32 = 3;
+pub(super) const FORMAT: &str = "neuroshard export";
+const NEWEST_WRITER: ExportWriter = ExportWriter::Version3;
+/// No release has written version 2.
+const VERSIONS: Evidence<ExportManifest> =
+    Evidence(&[(1, version_1::read), (3, |bytes| serde_json::from_slice(bytes))]);

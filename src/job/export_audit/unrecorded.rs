@@ -1,0 +1,90 @@
+//! Finds the datasets of a run whose manifest has no recipes, by the hash of their tokens.
+//!
+//! Its steps can then be replayed. Nothing says how the author made the tokens, so the audit stays
+//! open.
+
+use std::path::PathBuf;
+
+use neuroshard_base::files;
+use neuroshard_data::{self as data, Dataset, Options, WeightedDir};
+use neuroshard_train::train::provenance::RunOrigin;
+
+use crate::job::audit::check_is_unambiguous;
+use crate::job::data::{names, show_progress};
+use crate::job::{AuditReport, Error, TOKENIZER_FILE};
+
+pub(super) struct UnrecordedData<'a> {
+    pub run: &'a RunOrigin,
+    /// The auditor's files or prepared dataset. For a mixture, one for each source, in order.
+    pub named: &'a [PathBuf],
+    /// The ways in which raw files may have been prepared.
+    pub preparations: Vec<Options>,
+    pub scratch: PathBuf,
+}
+
+impl UnrecordedData<'_> {
+    /// The sources that have the tokens of the log. If there are none, the report says why.
+    pub fn find(&self, report: &mut AuditReport) -> Result<Option<Vec<WeightedDir>>, Error> {
+        let sources = self.run.dataset_weights.len();
+        if sources == 0 {
+            let why = "it is a synthetic language, which only an older release generates";
+            report.not_checked("the data", why, None);
+            return Ok(None);
+        }
+        report.not_checked("the datasets", "the manifest lacks their recipes", None);
+        if self.named.is_empty() || sources > 1 && self.named.len() != sources {
+            let each = format!("--data with each of its {sources} datasets, in order");
+            report.on_authors_word("the text", if sources > 1 { &each } else { "--data TEXT" });
+            return Ok(None);
+        }
+        let text = Vec::from_iter(self.named.iter().filter(|path| !data::is_prepared(path)));
+        for path in &text {
+            check_is_unambiguous("--data", path)?;
+        }
+        let attempts = if text.is_empty() { 1 } else { self.preparations.len() };
+        let mut errors = Vec::new();
+        for options in self.preparations.iter().take(attempts) {
+            match self.prepare(options) {
+                Ok(mixture) if self.has_tokens_of_log(&mixture)? => {
+                    report.named(format!("the tokens of {}", names(self.named)));
+                    return Ok(Some(mixture));
+                }
+                Ok(_) => {}
+                Err(error) => errors.push(error),
+            }
+        }
+        if errors.len() == attempts {
+            return Err(errors.swap_remove(0));
+        }
+        let why = format!("the tokens of the log were not found in {}", names(self.named));
+        report.not_checked("the training", why, Some("--data DATASET, as its author prepared it"));
+        Ok(None)
+    }
+
+    /// The named sources, of which the raw ones are prepared with `options`.
+    fn prepare(&self, options: &Options) -> Result<Vec<WeightedDir>, Error> {
+        files::remove_dir(&self.scratch)?;
+        let weights = &self.run.dataset_weights;
+        let mut options = options.clone();
+        let mut mixture = Vec::new();
+        for (inputs, &weight) in self.named.chunks(self.named.len() / weights.len()).zip(weights) {
+            let dir = match inputs {
+                [dir] if data::is_prepared(dir) => dir.clone(),
+                _ => {
+                    let dir = self.scratch.join(mixture.len().to_string());
+                    show_progress(inputs, |show| data::prepare(inputs, &dir, &options, show))?;
+                    dir
+                }
+            };
+            // All sources share one tokenizer.
+            options.tokenizer.get_or_insert_with(|| dir.join(TOKENIZER_FILE));
+            mixture.push(WeightedDir { dir, weight });
+        }
+        Ok(mixture)
+    }
+
+    fn has_tokens_of_log(&self, mixture: &[WeightedDir]) -> Result<bool, Error> {
+        let config = data::Config { mixture: mixture.to_vec(), ..data::Config::default() };
+        Ok(Dataset::open(&config)?.hash().to_string() == self.run.planned("data"))
+    }
+}

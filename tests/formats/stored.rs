@@ -1,0 +1,337 @@
+//! Stored files keep their identity and their meaning. `tests/stored/check.sh` opens all that each
+//! release has stored. These tests change or remove parts of that.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use neuroshard::config::RunConfig;
+use neuroshard_base::crypto::Hash;
+use neuroshard_data::{
+    Columns, HubSource, Manifest, MaxBadRecords, NamedSplit, Preparation, TextOptions,
+};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use tempfile::TempDir;
+
+const FIRST: &str = "fa846d0b";
+const SECOND: &str = "831b7421";
+const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
+
+/// A copy of what a release has stored.
+struct Store(TempDir);
+
+impl Store {
+    fn unpack(release: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut tar = Command::new("tar");
+        tar.arg("-xJf").arg(format!("{TESTS}/stored/{release}/files.tar.xz"));
+        assert!(tar.arg("--no-same-owner").current_dir(dir.path()).status().unwrap().success());
+        Self(dir)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    /// Runs the program, which must exit with `code`, and returns all that it has printed.
+    #[track_caller]
+    fn run(&self, line: &str, code: i32) -> String {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_neuroshard"));
+        command.args(line.split(' ')).current_dir(self.0.path()).env("HF_HUB_OFFLINE", "1");
+        let output = command.output().unwrap();
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{line}\n{printed}");
+        printed
+    }
+
+    /// The claims of an audit that exits with `code`, each as `WHAT: RESULT`.
+    #[track_caller]
+    fn audit(&self, arguments: &str, code: i32) -> String {
+        let printed = self.run(&format!("audit {arguments} --json"), code);
+        let mut values = serde_json::Deserializer::from_str(&printed).into_iter::<Value>();
+        let report = values.next().unwrap().unwrap();
+        let claims = report["claims"].as_array().unwrap().iter();
+        claims.map(|it| format!("{}: {}\n", it["what"].as_str().unwrap(), it["result"])).collect()
+    }
+
+    fn json(&self, name: &str) -> Value {
+        serde_json::from_slice(&fs::read(self.path(name)).unwrap()).unwrap()
+    }
+
+    fn edit_json(&self, name: &str, edit: impl FnOnce(&mut Value)) {
+        let mut json = self.json(name);
+        edit(&mut json);
+        fs::write(self.path(name), json.to_string()).unwrap();
+    }
+}
+
+/// If this fails because of a new default, derive it in `config/defaults/` instead. For a new key,
+/// add the value with which the program behaves as it did before.
+#[test]
+fn an_absent_setting_keeps_its_value() {
+    const ABSENT: &str = r#"
+        run = { dir = "runs/default", seed = 1 }
+        model = {}
+        data = {}
+        numerics.profile = "grid"
+        device = { kind = "auto", level = "auto", threads = 0 }
+        privacy = {}
+        metrics.tensorboard = false
+        [parallel]
+        shards = 0
+        stages = 1
+        zero = 1
+        memory_gib = []
+        compare_every = 100
+        oversubscribe = false
+        bind = true
+        device_link = "auto"
+        [train]
+        steps = 300
+        stop_after = 0
+        seq_len = 256
+        batch_sequences = 16
+        micro_batch_sequences = 0
+        eval_every = 50
+        eval_sequences = 32
+        sample_every = 0
+        checkpoint_every = 100
+        keep_checkpoints = 3
+        export_every = 0
+        keep_exports = 3
+        wall_clock_s = 0
+        guard_deviations = 0.0
+        guard_after = 50
+        [optim]
+        kind = "adamw"
+        lr = 0.0006
+        betas = [0.9, 0.95]
+        eps = 1e-8
+        weight_decay = 0.1
+        clip = 1.0
+        schedule = "cosine"
+        warmup_steps = 50
+        min_lr = 0.00006
+        decay_steps = 0
+    "#;
+    let empty = RunConfig::from_text("empty", "", &[]).unwrap();
+    assert_eq!(toml::Table::try_from(empty).unwrap(), ABSENT.parse().unwrap());
+}
+
+/// This also covers the keys whose absence is not a value, such as `optim.muon_momentum`. The
+/// hashes are those of the second release.
+#[test]
+fn a_run_that_stored_few_settings_keeps_its_hash_and_its_weights() {
+    let runs = [
+        (
+            "",
+            "e0a5e79f9d136fd4b6888e982b3ca8d257fbc7a2f0044de416a0d64e91733542",
+            "b3e715d36aeb6631e01924ef07603c036f84f10737e83154789caa1cdaf02540",
+        ),
+        (
+            "optim.kind = 'muon'",
+            "cbc466c1122494c75c8b3aaff265b26d2660bc0204da1c91caaf2c834da65633",
+            "d6688a95894ae1cb3a6ad286eaec2fa7d8275f56c12b3e8b0f6d5eb378bf7995",
+        ),
+    ];
+    for (setting, job, state) in runs {
+        let store = Store(tempfile::tempdir().unwrap());
+        let config = format!(
+            "data.dir = '{TESTS}/golden/dataset'\n{setting}\n\
+             model = {{ width = 16, layers = 1, heads = 2, kv_heads = 1, ffn = 16 }}\n\
+             train = {{ steps = 3, seq_len = 16, batch_sequences = 4 }}\n"
+        );
+        fs::create_dir(store.path("run")).unwrap();
+        fs::write(store.path("run/config.toml"), config).unwrap();
+        store.run("train --out run --resume-or-start", 0);
+        let manifest = store.json("run/checkpoints/00000003/manifest.json");
+        assert_eq!([&manifest["plan_hash"], &manifest["state_hash"]], [job, state]);
+        assert!(manifest["config"].as_str().unwrap().starts_with("version = 1\n"));
+    }
+}
+
+#[test]
+fn a_stored_recipe_gives_the_same_root() {
+    let store = Store::unpack(SECOND);
+    for (name, text) in [("book", "book.txt"), ("letters", "letters.txt"), ("chats", "chats.jsonl")]
+    {
+        let dir = store.path("data").join(name);
+        let Manifest { recipe, root, .. } = Manifest::load(&dir).unwrap();
+        let tokenizer = dir.join(Manifest::TOKENIZER_FILE);
+        let again =
+            Preparation::from_recipe(&recipe, &[store.path(text)], Some(&tokenizer), None, &|_| {});
+        assert_eq!(again.unwrap().write(&store.path(name), &|_| {}).unwrap().root, root, "{name}");
+    }
+}
+
+/// It has the options that no stored recipe has.
+#[test]
+fn a_recipe_keeps_its_hash() {
+    let store = Store::unpack(SECOND);
+    let mut recipe = Manifest::load(&store.path("data/chats")).unwrap().recipe;
+    let [repository, commit, subset, split] = ["a/b", "c", "d", "e"].map(String::from);
+    let columns = Some(Columns::QuestionAndAnswer("q".into(), "a".into()));
+    recipe.options.hub =
+        Some(HubSource { repository, commit, subset, split, files: vec!["f".into()] });
+    recipe.options.text = TextOptions { columns, keep_duplicates: true };
+    recipe.options.rows = Some(7);
+    recipe.options.max_bad_records = MaxBadRecords::PerMillion(8);
+    recipe.options.block_tokens = Some(9);
+    recipe.options.ignore_splits = true;
+    recipe.inputs[0].columns = Some(Columns::Text("body".into()));
+    recipe.inputs[0].split = NamedSplit::Test;
+    recipe.inputs[0].file.index = Some(Hash([1; 32]));
+    assert_eq!(
+        recipe.hash().to_string(),
+        "4ced6aca20e878bc062db394ebe2b17a5490c6abea928a70223a15fb5185bd66"
+    );
+}
+
+#[test]
+fn the_root_of_dataset_2_covers_its_inputs() {
+    let store = Store::unpack(FIRST);
+    store.run("verify data/book", 0);
+    store.edit_json("data/book/manifest.json", |it| {
+        it["inputs"][0]["origin"]["licence"] = json!("MIT")
+    });
+    assert!(store.run("verify data/book", 1).contains("the manifest was modified"));
+}
+
+#[test]
+fn an_export_with_manifest_1_has_its_tensors_compared() {
+    let store = Store::unpack(FIRST);
+    let exports = [
+        ("./exports/hf --data book.txt", "exports/hf/", "model.safetensors"),
+        ("./exports/model.gguf --data data/book", "exports/model.gguf.", "model.gguf"),
+        (
+            "./exports/merged --data chats.jsonl --from ./exports/hf",
+            "exports/merged/",
+            "model.safetensors",
+        ),
+    ];
+    // The parent is changed last.
+    for (arguments, prefix, name) in exports.into_iter().rev() {
+        let claims = store.audit(arguments, 2);
+        assert!(
+            claims.contains("the tensors, ") && claims.contains("in all: \"equal\""),
+            "{claims}"
+        );
+
+        let manifest = format!("{prefix}provenance.json");
+        let path = store.path(&manifest).with_file_name(name);
+        let mut bytes = fs::read(&path).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        fs::write(path, &bytes).unwrap();
+        let hash = Hash(Sha256::digest(bytes).into());
+        store.edit_json(&manifest, |it| it["files"][name]["sha256"] = json!(hash));
+        let claims = store.audit(arguments, 1);
+        assert!(claims.contains("the tensors: {\"different\""), "{claims}");
+    }
+}
+
+#[test]
+fn a_run_without_a_recipe_restores_its_dataset_and_is_replayed() {
+    let store = Store::unpack(FIRST);
+    let resume = |text| format!("train {text} --resume runs/raw --set train.stop_after=6");
+    for is_deleted in [false, true] {
+        if is_deleted {
+            fs::remove_dir_all(store.path("runs/.datasets")).unwrap();
+        }
+        store.run(&resume("letters.txt"), 1);
+        store.run(&resume("book.txt"), 0);
+        assert_eq!(store.path("runs/raw/recipe.json").exists(), is_deleted);
+    }
+    store.run("export runs/mixture mixed", 0);
+    let claims = store.audit("./mixed --data book.txt data/letters", 2);
+    assert!(claims.contains("the files, 5 in all: \"equal\""), "{claims}");
+    assert!(!store.audit("./mixed --data letters.txt book.txt", 2).contains("the files"));
+}
+
+#[test]
+fn a_synthetic_run_gives_its_weights_and_does_not_continue() {
+    let store = Store::unpack(FIRST);
+    store.run("verify stories/run", 0);
+    store.run("train --resume stories/run --set train.stop_after=0", 2);
+    store.run("train --from stories/run --out child", 2);
+    store.run("train data/book --resume stories/run --set train.stop_after=0", 1);
+    store.run("export stories/run weights", 0);
+    store.run("verify ./weights", 0);
+}
+
+#[test]
+fn a_lineage_that_cannot_be_read_is_not_dropped() {
+    let store = Store::unpack(FIRST);
+    let path = store.path("exports/private/provenance.json");
+    let text = fs::read_to_string(&path).unwrap();
+    fs::write(&path, &text[..text.len() / 2]).unwrap();
+    assert!(store.run("export ./exports/private copy", 1).contains("provenance.json"));
+    fs::write(&path, r#"{"version": 7, "tool": "another"}"#).unwrap();
+    store.run("export ./exports/private copy", 0);
+}
+
+#[test]
+fn an_unknown_version_is_exit_code_2() {
+    let store = Store::unpack(SECOND);
+    let resume = "train --resume runs/grown";
+    let of_run = [resume, "verify runs/grown", "audit runs/grown --all", "export runs/grown out"];
+    let of_dataset = ["verify data/book", "status data/book", "train data/book --out new", resume];
+    let of_export = [
+        "verify ./exports/hf",
+        "audit ./exports/hf --data book.txt",
+        "export ./exports/hf out",
+        "eval ./exports/hf book.txt",
+        "train book.txt --from ./exports/hf --out new",
+    ];
+    let cases: [(&str, &str, &str, &[&str]); 9] = [
+        ("runs/grown/config.toml", "[run]", "version = 9\n[run]", &of_run[..3]),
+        ("runs/grown/checkpoints/00000006/manifest.json", "\"version\": 3", NEWER, &of_run),
+        ("runs/grown/receipts.jsonl", "\"version\":1", NEWER, &of_run),
+        ("runs/grown/request.json", "\"version\": 1", NEWER, &[resume]),
+        ("data/book/manifest.json", "\"version\": 3", NEWER, &of_dataset),
+        ("exports/hf/provenance.json", "\"version\": 3", NEWER, &of_export),
+        ("answer.json", "\"version\":1", NEWER, &["audit answer.json --model runs/finished"]),
+        ("bench.json", "{", "{\"format_version\":9,", &["bench --against bench.json"]),
+        ("tuning.toml", "", "format_version = 9\n", &["bench --set device.tuning=tuning.toml"]),
+    ];
+    for (file, old, new, commands) in cases {
+        let path = store.path(file);
+        let text = fs::read_to_string(&path).unwrap();
+        fs::write(&path, text.replacen(old, new, 1)).unwrap();
+        for command in commands {
+            let printed = store.run(command, 2);
+            assert!(printed.contains("from a newer release"), "{file}: {command}\n{printed}");
+        }
+        fs::write(&path, text).unwrap();
+    }
+}
+
+/// A later version, which has another field.
+const NEWER: &str = r#""version": 9, "new": true"#;
+
+#[test]
+fn weights_need_neither_their_arithmetic_nor_their_dataset() {
+    let store = Store::unpack(SECOND);
+    let checkpoint = "runs/adamw/checkpoints/00000004";
+    set_arithmetic(&store.path(checkpoint), 3);
+    fs::remove_file(store.path("runs/adamw/receipts.jsonl")).unwrap();
+    store.run("train --resume runs/adamw --set train.stop_after=0", 2);
+    store.run("train data/book --from runs/adamw --out child --steps 1", 0);
+    fs::remove_dir_all(store.path("data")).unwrap();
+    store.run("eval runs/adamw book.txt --sequences 2 --seq-len 16", 0);
+    store.run("export runs/adamw weights", 0);
+    assert_eq!(store.json("weights/provenance.json")["arithmetic"], 3);
+    assert!(store.run("audit ./weights --data book.txt", 2).contains("arithmetic"));
+}
+
+/// Makes the `checkpoint` one that another `version` of the arithmetic has computed.
+fn set_arithmetic(checkpoint: &Path, version: u32) {
+    let mut manifest = neuroshard_train::checkpoint::Manifest::read(checkpoint).unwrap();
+    manifest.arithmetic = version;
+    manifest.plan.insert("arithmetic".into(), version.to_string());
+    manifest.plan_hash = neuroshard_train::train::hash_settings(&manifest.plan);
+    manifest.seal = "0".repeat(64);
+    let text = serde_json::to_string(&manifest).unwrap();
+    let sealed = text.replacen(&manifest.seal, &blake3::hash(text.as_bytes()).to_hex(), 1);
+    fs::write(checkpoint.join("manifest.json"), sealed).unwrap();
+}
