@@ -119,7 +119,10 @@ impl<'a> OverheadBench<'a> {
             Ok(format.snapshot_bytes(0))
         })?;
         costs.measure("hash the snapshot for serving", rounds, || {
-            own.remove(own.move_file(&draft)?.hash())?;
+            let (hash, size_bytes) =
+                own.move_file(&draft).map(|it| (it.hash(), it.size_bytes()))?;
+            own.retire(hash, size_bytes);
+            own.purge(hash)?;
             Ok(0)
         })?;
         costs.memory_bytes = peak_resident_bytes().unwrap_or(0);

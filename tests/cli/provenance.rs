@@ -404,8 +404,13 @@ fn the_model_of_a_federation_is_tied_to_its_archive() {
     });
     run(dir, &audit).refused(1);
     let snapshot = |round: u64| format!("{archive}/snapshots/{round:012}");
+    // The chain names no snapshot before round 7, so nothing reads one.
     fs::copy(snapshot(6), snapshot(7)).unwrap();
-    run(dir, &audit).refused(1);
+    fs::copy(snapshot(6), snapshot(25)).unwrap();
+    run(dir, &audit).refused(2);
+    let exported = run(dir, &format!("export {archive} again")).ok().stderr;
+    assert!(exported.contains("000000000025 is damaged"), "{exported}");
+    assert_eq!(read_manifest(&dir.join("again")), manifest);
     fs::remove_file(format!("{archive}/rounds/{:012}", 3)).unwrap();
     run(dir, &audit).refused(2);
 }

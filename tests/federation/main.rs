@@ -3,6 +3,8 @@
 #[allow(dead_code, reason = "the tests of the program use the rest")]
 #[path = "../support/chats.rs"]
 mod chat_data;
+#[path = "../support/damage.rs"]
+mod damage;
 mod demo;
 mod lab;
 mod library;

@@ -188,12 +188,12 @@ impl Audit<'_> {
             }
             None => report.limit("Only --trust shows that this is the federation you mean."),
         }
-        let Archive { rounds, spans, gaps, chain } = archive;
+        let Archive { rounds, spans, gaps, chain, .. } = archive;
         let dir = self.history.dir().display();
         report.fact("archive", format!("{dir}: {rounds} rounds, {} spans", spans.len()));
         for gap in gaps {
             let rounds = format!("rounds {} to {}", gap.start, gap.end - 1);
-            report.fact("missing", format!("{rounds}; see `federation start --archive`"));
+            report.fact("missing", format!("{rounds}; a founder keeps them by default"));
         }
         let Some(chain) = chain else {
             let remedy = "an archive with the file `chain`, which `ledger export` writes";

@@ -1,11 +1,12 @@
 //! `neuroshard federation create`.
 
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
 use neuroshard_base::shell::quote;
-use neuroshard_base::units::{format_duration, format_si};
+use neuroshard_base::units::{format_bytes, format_duration, format_si};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, RoundTimes};
 
 use super::datasets::DatasetPrinter;
@@ -16,17 +17,17 @@ use super::train::TrainerLaunch;
 use super::{MEMBER_DIR, genesis, node_report, speedup, succession};
 use crate::cli::hub_args::HubArgs;
 use crate::cli::next::{command_line, next_commands};
-use crate::cli::output::Stdout;
+use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::run_args::{count, size};
 use crate::cli::text_args::TextArgs;
 use crate::cli::values::positive;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::parse_size;
-use crate::job::StopSignal;
 use crate::job::federation::{
-    Founder, GENESIS_FILE, GenesisConfig, InvitationConfig, NodeConfig, NodeDir, Predecessor,
-    Publishing, SlowestMember, TrainerConfig, read_genesis,
+    ArchiveSpace, Archiving, Founder, GENESIS_FILE, GenesisConfig, InvitationConfig, NodeConfig,
+    NodeDir, Predecessor, Publishing, SlowestMember, TrainerConfig, read_genesis,
 };
+use crate::job::{self, StopSignal};
 
 /// Arguments of `federation create`.
 #[derive(Debug, clap::Args)]
@@ -87,6 +88,14 @@ pub struct Args {
     /// Only create the directory; `neuroshard federation start` starts the member later.
     #[arg(long)]
     no_start: bool,
+    /// Keep the whole history even if it may not fit on the disk. By default you keep it, because
+    /// an audit of the model needs it, and are asked only if it cannot fit.
+    #[arg(long, help_heading = "Advanced")]
+    archive: bool,
+    /// Keep only recent rounds. Unless another member has an archive, the model can then never pass
+    /// an audit.
+    #[arg(long, conflicts_with = "archive", help_heading = "Advanced")]
+    no_archive: bool,
     /// Another founder: its name, the public key that `neuroshard key DIR` prints on its machine,
     /// and its address. Can be repeated. Append `,tcp://HOST:PORT` if it runs a relay. Append
     /// `,speed=N` for every founder, in any unit, to make the shares proportional to it; for
@@ -145,7 +154,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         founder.dir.prepare_site(site)?;
     }
     let printer = DatasetPrinter::default();
-    config.create(&file, |event| printer.print(event))?;
+    config.create_or_ask(&file, &|event| printer.print(event), &ask_about_archive)?;
     // After a failure, another attempt must not publish unless it is asked to.
     if let (Some(founder), Some(publishing)) = (&config.founder, &publishing) {
         founder.dir.set_publishing(publishing)?;
@@ -162,6 +171,23 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     next_commands(out, &next)?;
     Ok(CommandStatus::Done)
+}
+
+/// Lets the operator decide about an archive that cannot fit.
+fn ask_about_archive(space: &ArchiveSpace) -> Result<Archiving, job::Error> {
+    if io::stdin().is_terminal() && io::stderr().is_terminal() {
+        print_to_stderr(format_args!(
+            "Note that {space}. Without an archive, the model can never pass an audit.\n\
+             Keep it anyway, go on without one, or cancel? [keep/without/CANCEL] "
+        ));
+        let answer = io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
+        match answer.trim().to_lowercase().as_str() {
+            "k" | "keep" => return Ok(Archiving::On),
+            "w" | "without" => return Ok(Archiving::Off),
+            _ => {}
+        }
+    }
+    Err(space.refusal().into())
 }
 
 /// Prints what was founded. A member that `starts` prints enough of its own, so it gets the gist.
@@ -182,6 +208,13 @@ fn describe(
     } else {
         genesis::show(genesis, out)?;
         speedup::print_expected(genesis, config.slowest, &times, out)?;
+    }
+    if let Some(founder) = &config.founder {
+        let size = format_bytes(genesis.archive_bytes()?);
+        out.line(match founder.dir.is_archiving()? {
+            true => format!("archive     about {size} by the end; an audit of the model needs it"),
+            false => "archive     none here; an audit of the model needs another member's".into(),
+        })?;
     }
     if config.slowest.tokens_per_s.is_some() {
         show_forecast(genesis, &times, out)?;
@@ -275,9 +308,16 @@ impl Args {
         NodeDir::new(self.dir.clone().unwrap_or_else(|| MEMBER_DIR.into()))
     }
 
+    fn archiving(&self) -> Option<Archiving> {
+        self.archive.then_some(Archiving::On).or(self.no_archive.then_some(Archiving::Off))
+    }
+
     /// The member on this machine, unless the genesis file is only for others.
     fn founder(&self) -> Result<Option<Founder>, Failure> {
         if self.out.is_some() && self.dir.is_none() && !self.members.is_empty() {
+            if self.archiving().is_some() {
+                return Err("--archive and --no-archive need a member here; add --dir".into());
+            }
             if self.name.is_some() || !self.advertise.is_empty() || self.from.is_some() {
                 return Err("--name, --advertise and --from need a member here; add --dir".into());
             }
@@ -323,6 +363,7 @@ impl Args {
             epochs: self.epochs,
             speeds,
             slowest: SlowestMember { bits_per_s, tokens_per_s: self.tokens_per_s },
+            archiving: self.archiving(),
         })
     }
 

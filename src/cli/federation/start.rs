@@ -16,7 +16,7 @@ use crate::cli::settings::key_of;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
-    AutoBack, IdleLimit, NodeConfig, NodeDir, Publishing, TrainerConfig, TrainerRole,
+    Archiving, AutoBack, IdleLimit, NodeConfig, NodeDir, Publishing, TrainerConfig, TrainerRole,
 };
 
 /// Arguments of `federation start`.
@@ -49,10 +49,14 @@ pub struct Args {
     publish: Option<PathBuf>,
     #[command(flatten)]
     network: NetworkArgs,
-    /// Keep every update, snapshot and block, so that `neuroshard audit DIR` can check any span
-    /// offline. The directory then grows with every round. Later starts remember it.
+    /// Keep every update, snapshot and block, which an audit of the model needs. A founder does
+    /// that by default. The directory then grows with every round. Later starts remember it.
     #[arg(long, help_heading = "Advanced")]
     archive: bool,
+    /// Delete the archive's old rounds, and keep only recent ones from now on. Unless another
+    /// member has an archive, the model can then never pass an audit. Later starts remember it.
+    #[arg(long, conflicts_with = "archive", help_heading = "Advanced")]
+    no_archive: bool,
     /// Back these proposals without asking. Later starts do not remember it. A validator's node
     /// always backs requests to leave, and the reinstatement or removal of a slashed member, unless
     /// that has only timed out.
@@ -127,6 +131,9 @@ pub fn run(
     if args.only.is_none() {
         job.config.checked_settings()?;
     }
+    if args.no_archive {
+        dir.set_archiving(Archiving::Off)?;
+    }
     let listener = if args.only.is_none() { Listener::Member } else { Listener::Node };
     let Some(node) = node_report::start_node(&args.node_config(&dir), listener, &stop)? else {
         return Ok(CommandStatus::Stopped);
@@ -195,6 +202,7 @@ impl Args {
             (self.network.first_flag(), self.runs_node(), "node"),
             (self.publish.as_ref().map(|_| "--publish"), self.runs_node(), "node"),
             (self.archive.then_some("--archive"), self.runs_node(), "node"),
+            (self.no_archive.then_some("--no-archive"), self.runs_node(), "node"),
             (self.auto_back.first().map(|_| "--auto-back"), self.runs_node(), "node"),
             (self.vote_at_once.then_some("--vote-at-once"), self.runs_node(), "node"),
             (has_settings.then_some("--set"), computes, "trainer"),

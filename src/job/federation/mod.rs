@@ -22,6 +22,7 @@
 // `volunteer`. They import from each other by name, and not through the re-exports below, so that a
 // test can rule out cycles.
 mod agreed;
+mod archiving;
 mod error;
 mod founding;
 mod governance;
@@ -35,9 +36,13 @@ mod trainer;
 mod verification;
 mod volunteer;
 
+#[doc(hidden)]
+pub use agreed::verify_chain;
 pub(crate) use agreed::{
     AgreedModel, CHAIN_FILE, FederatedJob, federation_settings, node_history, set_dataset,
 };
+pub use archiving::Archiving;
+pub(crate) use archiving::{ArchiveSpace, warn_of_missing_history};
 pub use error::FederationError;
 pub use founding::{Founder, GenesisConfig, Predecessor, SlowestMember};
 pub(crate) use founding::{preview_genesis, with_members};
@@ -68,8 +73,6 @@ pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader, ServingPool};
 pub use site::Publishing;
 pub(crate) use site::SITE_SETTINGS_FILE;
 pub use trainer::{FederatedTrainer, IdleLimit, MemberEvent, TrainerConfig};
-#[doc(hidden)]
-pub use verification::verify_chain;
 pub(crate) use verification::{
     Archive, ArchiveAudit, ArchivedExport, ArchivedSpan, InvitationSummary, SpanVerdict,
     TrustedFederation, check_regular_files, verify_record,
@@ -114,12 +117,13 @@ pub mod status {
         IncidentKind, NextSize, PoolMachine, PoolStatus, TrainerIncident,
     };
     pub use neuroshard_node::node::{
-        AuditsStatus, AwaitedPart, ChecksStatus, CodeStatus, ConvictionStatus, EventRecord, Fact,
-        FederationEvent, FundsStatus, HeldoutLoss, HostStatus, KeptProof, LocalEvent,
-        LossDivergence, LossStatus, MarginStatus, MemberStatus, NodeHealth, NodePhase, NodeProcess,
-        NodeStatus, OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus,
-        RestorePointStatus, RoundStatus, RoundWait, Severity, Standing, StartCommands, StateChange,
-        StateSubject, ToleranceStatus, Topic, VolunteerEntry, WorkTotals, unix_time,
+        ArchiveStatus, AuditsStatus, AwaitedPart, ChecksStatus, CodeStatus, ConvictionStatus,
+        EventRecord, Fact, FederationEvent, FundsStatus, HeldoutLoss, HostStatus, KeptProof,
+        LocalEvent, LossDivergence, LossStatus, LostFile, MarginStatus, MemberStatus, NodeHealth,
+        NodePhase, NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution, OwnWork,
+        ProposalStatus, RestorePointStatus, RoundStatus, RoundWait, Severity, Standing,
+        StartCommands, StateChange, StateSubject, ToleranceStatus, Topic, VolunteerEntry,
+        WorkTotals, unix_time,
     };
     pub use neuroshard_protocol::VolunteerTotals;
     pub use neuroshard_protocol::participant::{CheckCounts, CheckOutcome};

@@ -58,7 +58,7 @@ impl NodeDir {
     /// # Errors
     /// [`FederationError::NoNode`], or another if it has not written one yet.
     pub fn status(&self) -> Result<NodeStatus, Error> {
-        if let Some(status) = NodeStatus::read(&self.path) {
+        if let Some(status) = NodeStatus::load(&self.path)? {
             return Ok(status);
         }
         self.genesis()?;

@@ -4,6 +4,7 @@
 //! Nothing depends on speed: each test waits for a condition, up to [`TIMEOUT`].
 
 mod checks;
+mod damage;
 mod dashboard;
 mod data;
 mod export_audit;
@@ -154,7 +155,13 @@ impl Federation {
         let command = if self.path(index).join("genesis.toml").exists() && join.is_empty() {
             program(&[&["federation", "start", &dir, "--only=node"], &flags[..]].concat())
         } else {
-            join_and_run_node(&dir, &[&[genesis.as_str()], join].concat(), &flags)
+            // Most members of a real federation are invited, and keep only recent rounds.
+            let prunes = Vec::from_iter((!flags.contains(&"--archive")).then_some("--no-archive"));
+            join_and_run_node(
+                &dir,
+                &[&[genesis.as_str()], join].concat(),
+                &[flags, prunes].concat(),
+            )
         };
         self.nodes[index] = Some(Process::start(&self.path(index).join("node.log"), command));
         self.wait("the node starts", |this| this.path(index).join("genesis.toml").exists());

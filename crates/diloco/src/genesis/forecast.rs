@@ -23,6 +23,11 @@ const VOLUNTEER_BUFFER_BYTES: u64 = 128 << 20;
 /// A connection's buffers, and a decoded block.
 const BYTES_PER_MEMBER: u64 = 2_000_000;
 
+/// A file takes a multiple of this on most file systems.
+const DISK_BLOCK_BYTES: u64 = 4096;
+/// What an update adds to a node's database and logs, apart from its losses.
+const ARCHIVED_RECEIPT_BYTES: f64 = 4000.0;
+
 /// The typical sizes of what a member transfers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct TrafficForecast {
@@ -62,6 +67,19 @@ impl TrafficForecast {
 }
 
 impl Genesis {
+    /// What an archive of the whole run takes on disk at the initial model size, in bytes. Further
+    /// members do not add to it, because they shorten the run. The datasets are not included.
+    pub fn archive_bytes(&self) -> Result<u64, ValidationErrors> {
+        let TrafficForecast { members, update_bytes, snapshot_bytes, .. } =
+            TrafficForecast::new(self)?;
+        let on_disk = |bytes: u64| (bytes.div_ceil(DISK_BLOCK_BYTES) * DISK_BLOCK_BYTES) as f64;
+        // A receipt has the loss of each step, and is in a block and in its round's record.
+        let receipt = ARCHIVED_RECEIPT_BYTES + 3.0 * 4.0 * self.outer.inner_steps as f64;
+        let snapshot = on_disk(snapshot_bytes) / self.federation.snapshot_rounds.max(1) as f64;
+        let round = members as f64 * (on_disk(update_bytes) + receipt) + on_disk(1) + snapshot;
+        Ok((self.rounds() as f64 * round) as u64)
+    }
+
     /// A member's job at the initial model size, for memory forecasts.
     pub fn member_job_shape(&self) -> Result<JobShape, ValidationErrors> {
         let bytes_per_parameter = self.outer_bytes_per_parameter()?;

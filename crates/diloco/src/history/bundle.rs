@@ -181,6 +181,14 @@ impl History {
         Ok(bundle)
     }
 
+    /// Like [`Self::open_bundle`], and also hashes the bulk files.
+    pub fn verify_bundle(&self, id: BlobRef) -> Result<(), Error> {
+        let dir = self.bundle_dir(id);
+        let bundle = self.open_bundle(id)?;
+        let mut bulk = bundle.files.iter().filter(|file| file.is_bulk());
+        bulk.try_for_each(|file| verify_blob(&dir.join(&file.name), file.blob))
+    }
+
     /// Adds or repairs a bundle, if `check` accepts a directory with its files. `locate` gives each
     /// file. Bulk files are hard-linked if possible; small ones may be edited, so they are copied.
     pub fn add_bundle<E: From<Error>>(

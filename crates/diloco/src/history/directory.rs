@@ -1,17 +1,19 @@
 //! The directory with a federation's closed rounds, their updates or coded steps, and snapshots.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files::{self, Storage};
 use neuroshard_protocol::{AcceptedUpdate, BlobRef, ClosedRound, VolunteerTotals};
 
 use super::replay::{Replay, ReplayInputs};
-use super::round::Locator;
+use super::round::{Locator, verify_blob};
 use super::{Error, OuterModel, OuterSetup, OuterSource};
 use crate::diloco::RankPlace;
 
@@ -25,6 +27,14 @@ pub struct History {
     storage: Storage,
     /// Whether the coded steps are ignored, whatever the directory says.
     is_only_updates: bool,
+    signed: Option<Arc<SignedRounds>>,
+}
+
+/// What a chain has in place of a directory's records, which nobody has signed.
+#[derive(Debug)]
+pub struct SignedRounds {
+    pub closed: BTreeMap<u64, ClosedRound>,
+    pub volunteer_totals: VolunteerTotals,
 }
 
 impl History {
@@ -36,13 +46,19 @@ impl History {
     /// The history in the directory `dir` of `storage`. If that is remote, only
     /// [`Self::closed`] and [`Self::catch_up`] reach it.
     pub fn in_storage(storage: Storage, dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), storage, is_only_updates: false }
+        Self { dir: dir.to_owned(), storage, is_only_updates: false, signed: None }
     }
 
     /// The same history for an auditor, who must never read coded steps: nobody signs those.
     #[must_use]
     pub fn only_updates(self) -> Self {
         Self { is_only_updates: true, ..self }
+    }
+
+    /// The same files with these records. Those in the directory are not read.
+    #[must_use]
+    pub fn with_rounds(self, signed: SignedRounds) -> Self {
+        Self { signed: Some(Arc::new(signed)), ..self }
     }
 
     /// Opens or creates the history in `dir`.
@@ -93,7 +109,10 @@ impl History {
 
     /// The rounds that are here, ascending.
     pub fn rounds(&self) -> Result<Vec<u64>, Error> {
-        self.numbers(ROUNDS)
+        match &self.signed {
+            Some(signed) => Ok(signed.closed.keys().copied().collect()),
+            None => self.numbers(ROUNDS),
+        }
     }
 
     /// The rounds before which there is a snapshot, ascending.
@@ -103,6 +122,9 @@ impl History {
 
     /// The record of a closed round, if it is here.
     pub fn closed(&self, round: u64) -> Result<Option<ClosedRound>, Error> {
+        if let Some(signed) = &self.signed {
+            return Ok(signed.closed.get(&round).cloned());
+        }
         let path = self.round_path(round);
         let Some(file) = read_in(&self.storage, &path, MAX_RECORD_BYTES)? else { return Ok(None) };
         let record = file.strip_prefix(&FORMAT).and_then(<[u8]>::split_last_chunk::<32>);
@@ -211,7 +233,8 @@ impl History {
         Ok(first..(first..).find(|n| present.binary_search(n).is_err()).unwrap_or(first))
     }
 
-    /// The newest whole state, from the newest snapshot and the rounds after it.
+    /// The newest whole state, from the newest intact snapshot and the rounds after it. This takes
+    /// the files on trust, as far as their checksums hold.
     ///
     /// A volunteer has its steps only on its host's word. So this stops at the last state that the
     /// receipts of a closed round name, or at the snapshot, which the node has compared with the
@@ -222,7 +245,7 @@ impl History {
     pub fn load_newest(&self, setup: &OuterSetup) -> Result<OuterModel, Error> {
         let Range { start: first, end } = self.newest_rounds()?;
         if self.source()? == OuterSource::Updates {
-            return self.load(setup, first..end);
+            return self.load_from_any(setup, &self.snapshots()?, end, |_| Ok(()));
         }
         for round in (first..end).rev() {
             if let Some(agreed) = self.require_closed(round)?.outer_state() {
@@ -231,6 +254,48 @@ impl History {
             }
         }
         self.load(setup, first..first)
+    }
+
+    /// The whole state before round `end`, from the newest of the `snapshots` that is intact and
+    /// passes `check`. After a damaged one it tries the one before, down to the initial state.
+    pub fn load_from_any(
+        &self,
+        setup: &OuterSetup,
+        snapshots: &[u64],
+        end: u64,
+        check: impl Fn(u64) -> Result<(), Error>,
+    ) -> Result<OuterModel, Error> {
+        let mut failures = Vec::new();
+        for &first in snapshots.iter().rev().filter(|n| (1..=end).contains(n)).chain(&[0]) {
+            match check(first).and_then(|()| self.load(setup, first..end)) {
+                Ok(model) => {
+                    for path in failures.iter().filter_map(Error::lost_file) {
+                        let path = path.display();
+                        tracing::warn!("{path} is damaged; using the older files, which suffice");
+                    }
+                    return Ok(model);
+                }
+                Err(error) => {
+                    let is_snapshot = error.lost_file() == Some(&self.snapshot_path(first));
+                    failures.push(error);
+                    if !is_snapshot {
+                        break;
+                    }
+                }
+            }
+        }
+        Err(failures.swap_remove(0))
+    }
+
+    /// Sets aside the file at `path`, if that is not `blob`. The caller then adds it again from
+    /// `source`.
+    pub fn set_aside_if_damaged(path: &Path, source: &Path, blob: BlobRef) -> Result<(), Error> {
+        let inode = |path| files::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+        let is_copy = inode(path).zip(inode(source)).is_some_and(|(own, other)| own != other);
+        if is_copy && matches!(verify_blob(path, blob), Err(Error::Damaged { .. })) {
+            files::set_aside(path)?;
+        }
+        Ok(())
     }
 
     /// Adds or repairs a round. `locate` gives the file of each update, which is
@@ -267,6 +332,9 @@ impl History {
     }
 
     fn write_record(&self, closed: &ClosedRound) -> Result<(), Error> {
+        if let Err(Error::Damaged { path, .. }) = self.closed(closed.plan.round) {
+            files::set_aside(&path)?;
+        }
         // Writing to memory cannot fail for these types.
         let record = borsh::to_vec(closed).unwrap_or_default();
         let file = [&FORMAT[..], &record, blake3::hash(&record).as_bytes()].concat();
@@ -295,8 +363,10 @@ impl History {
     /// Records how many updates of volunteers have counted. Must precede the rounds and snapshots
     /// that include them, so that no export of the model states too few.
     pub fn write_volunteer_totals(&self, totals: VolunteerTotals) -> Result<(), Error> {
-        if self.volunteer_totals().is_ok_and(|written| written == totals) {
-            return Ok(());
+        match self.volunteer_totals() {
+            Ok(written) if written == totals => return Ok(()),
+            Err(Error::Damaged { path, .. }) => _ = files::set_aside(&path)?,
+            _ => {}
         }
         // Serializing this type cannot fail.
         let text = serde_json::to_vec(&totals).unwrap_or_default();
@@ -305,6 +375,9 @@ impl History {
 
     /// How many updates of volunteers the newest weights here include, at most.
     pub fn volunteer_totals(&self) -> Result<VolunteerTotals, Error> {
+        if let Some(signed) = &self.signed {
+            return Ok(signed.volunteer_totals);
+        }
         let path = self.dir.join(VOLUNTEER_TOTALS);
         let Some(text) = read(&path, MAX_TOTALS_BYTES)? else { return Ok(Default::default()) };
         serde_json::from_slice(&text).map_err(|_| Error::Damaged { path, what: "it has no totals" })

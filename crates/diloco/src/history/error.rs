@@ -76,7 +76,10 @@ impl Diagnose for Error {
                 Diagnostic::new(format!("the genesis file is not valid\n  {errors:#}"))
             }
             Self::Missing { path } => Diagnostic::new(format!("{} is missing", path.display()))
-                .with_remedy("a node keeps old history only if it runs with `--archive`"),
+                .with_remedy(
+                    "restart the node, which fetches a recent file again, or copy it from another \
+                     member. Only an archive keeps old rounds",
+                ),
             Self::Damaged { path, what } => {
                 Diagnostic::new(format!("{} is damaged: {what}", path.display())).with_remedy(
                     "restart the node, which fetches it again, or in an archive replace it with \

@@ -29,7 +29,7 @@ mod step_file;
 mod tag;
 
 pub use bundle::{Bundle, BundleFile, BundleState};
-pub use directory::History;
+pub use directory::{History, SignedRounds};
 pub use error::Error;
 pub use initial_weights::{InitialOpening, InitialWeights, WEIGHTS_FILE, write_initial_weights};
 pub use opening::{OuterOpening, OuterReader};

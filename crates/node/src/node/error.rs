@@ -17,6 +17,11 @@ use crate::p2p::StartError;
 const NEW_DIR: &str = "wait until the others have completed a few more rounds, then start with a \
                        new directory and the same key";
 
+/// A backup would lack the latest votes, and so is not offered.
+const LOST_DATABASE: &str = "a founder gets the blocks from the other members when it starts, and \
+                             `neuroshard export` rescues the weights of any member; see \
+                             docs/federate/recover-from-failures.md#a-damaged-file";
+
 /// The remedy for files in another format.
 const LAST_RELEASE: &str = "use the release that last ran in this directory";
 
@@ -107,6 +112,7 @@ pub enum Error {
     Runtime(#[source] std::io::Error),
     /// The database failed.
     Store {
+        path: PathBuf,
         /// The failed operation.
         doing: &'static str,
         source: Box<dyn std::error::Error + Send + Sync>,
@@ -116,7 +122,14 @@ pub enum Error {
         path: PathBuf,
         versions: OtherVersion,
     },
-    /// A file of the node is corrupt.
+    /// The database has bytes that no node has written, or has lost its blocks.
+    DamagedDatabase {
+        path: PathBuf,
+        why: String,
+    },
+    /// A file of the node is damaged, or has another version.
+    Unreadable(Diagnostic),
+    /// The node's answer to a command is corrupt.
     Damaged {
         source: io::Error,
     },
@@ -251,13 +264,17 @@ impl Diagnose for Error {
             Self::Runtime(error) => {
                 error.diagnose().context("cannot start the threads of the node")
             }
-            Self::Store { doing, source } => Diagnostic::from_error(&**source)
-                .context(format!("cannot {doing} the node's database")),
+            Self::Store { path, doing, source } => Diagnostic::from_error(&**source)
+                .context(format!("cannot {doing} the node's database {}", path.display())),
+            Self::DamagedDatabase { path, why } => Diagnostic::new(why)
+                .context(format!("{} is damaged", path.display()))
+                .with_remedy(LOST_DATABASE),
+            Self::Unreadable(why) => why.clone(),
             Self::UnknownSchema { path, versions } => {
                 versions.diagnose().at(path.display()).with_remedy(LAST_RELEASE)
             }
             Self::Damaged { source } => {
-                source.diagnose().context("the node's database is corrupt").with_remedy(NEW_DIR)
+                source.diagnose().context("the node's answer is corrupt").with_remedy("try again")
             }
             // No other member can help: after an upgrade, none of them starts.
             Self::Ledger(SnapshotError::Version(versions)) => {
@@ -288,16 +305,6 @@ impl Diagnose for Error {
             Self::Spool(error) => error.diagnose(),
             Self::History(error) => error.diagnose(),
             Self::Network(error) => error.diagnose(),
-        }
-    }
-}
-
-impl Error {
-    pub(super) fn store(doing: &'static str, source: impl Into<redb::Error>) -> Self {
-        match source.into() {
-            // redb leaves it out of the chain of causes.
-            redb::Error::Io(source) => Self::Store { doing, source: source.into() },
-            source => Self::Store { doing, source: source.into() },
         }
     }
 }

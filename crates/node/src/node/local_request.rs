@@ -16,7 +16,7 @@ use neuroshard_protocol::{Ledger, Refusal, RefusalReason, Transaction};
 use super::chain_file::write_chain;
 use super::request::encode;
 use super::runtime::database;
-use super::store::{Store, decode};
+use super::store::Store;
 use super::{Error, NodePhase, NodeStatus, StartCommands};
 
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -67,18 +67,22 @@ pub fn require_running(dir: &Path) -> Result<(), Error> {
 
 /// Exports the blocks of the node in `dir` to `out`. `genesis` is the text of its genesis file.
 pub fn export_chain(dir: &Path, genesis: &str, out: &Path) -> Result<(), Error> {
-    match &open_store(dir)? {
-        Some((store, _lock)) => write_chain(&store.chain()?, genesis, out),
-        None => {
-            let response = ask(dir, &LocalRequest::Chain)?;
-            // `out` may be on another file system.
-            let mut draft = files::create_draft(out)?;
-            let copied = fs::File::open(&response.0)
-                .and_then(|mut chain| std::io::copy(&mut chain, &mut draft));
-            copied.map_err(files::Error::new("write", out))?;
-            Ok(files::publish_file(&draft, &files::draft_path(out), out)?)
-        }
+    if export_stored_chain(dir, genesis, out)? {
+        return Ok(());
     }
+    let response = ask(dir, &LocalRequest::Chain)?;
+    // `out` may be on another file system.
+    let mut draft = files::create_draft(out)?;
+    let copied =
+        fs::File::open(&response.0).and_then(|mut chain| std::io::copy(&mut chain, &mut draft));
+    copied.map_err(files::Error::new("write", out))?;
+    Ok(files::publish_file(&draft, &files::draft_path(out), out)?)
+}
+
+/// Like [`export_chain`], but returns `false` instead of asking a node that is running.
+pub fn export_stored_chain(dir: &Path, genesis: &str, out: &Path) -> Result<bool, Error> {
+    let Some((store, _lock)) = &open_store(dir)? else { return Ok(false) };
+    write_chain(&store.chain()?, genesis, out).map(|()| true)
 }
 
 /// Submits a transaction to the node in `dir` and waits for its block. Returns the height, or
@@ -99,6 +103,11 @@ pub fn submit_transaction(dir: &Path, transaction: &Transaction) -> Result<Optio
 /// The database with the lock of its directory, or `None` if the node is running.
 fn open_store(dir: &Path) -> Result<Option<(Store, DirLock)>, Error> {
     let path = database(dir);
+    if !files::metadata(&path).is_ok_and(|file| file.len() > 0)
+        && NodeStatus::read(dir).is_some_and(|status| status.height > 0)
+    {
+        return Err(Error::DamagedDatabase { path, why: "it is empty or missing".into() });
+    }
     if !files::exists(&path) {
         return Err(Error::NotStarted);
     }
@@ -124,7 +133,8 @@ struct ResponseFile(PathBuf);
 
 impl ResponseFile {
     fn decode<T: BorshDeserialize>(self) -> Result<T, Error> {
-        decode(&files::read(&self.0)?.unwrap_or_default())
+        let bytes = files::read(&self.0)?.unwrap_or_default();
+        borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })
     }
 }
 

@@ -14,6 +14,7 @@ pub mod access;
 mod address_book;
 mod chain_file;
 mod database_file;
+mod database_guard;
 mod directory;
 mod error;
 mod fingerprint;
@@ -44,7 +45,9 @@ pub use join::invitation::{Invitation, InvitationTerms};
 pub use join::preflight::Readiness;
 pub use join::spending::Payee;
 pub use join::{Invitee, JoinError, TrustCheck, check_trusted_validators};
-pub use local_request::{export_chain, read_ledger, require_running, submit_transaction};
+pub use local_request::{
+    export_chain, export_stored_chain, read_ledger, require_running, submit_transaction,
+};
 pub use member_list::{ListedMember, MemberList};
 pub use network_options::{BindAddress, BindAddressError, NetworkOptions};
 pub use request::NodeRequest;
@@ -67,6 +70,7 @@ pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};
 pub use status::page::{
     FederationRecord, PageServer, ProofFile, VolunteerPageServer, VolunteerView,
 };
+pub use status::storage::{ArchiveStatus, LostFile};
 pub use status::work::{WORK_FILE, WorkTotals};
 pub use status::{
     AwaitedPart, NodePhase, NodeStatus, OwnContribution, OwnWork, ProposalStatus, RoundStatus,

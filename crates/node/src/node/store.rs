@@ -2,19 +2,16 @@
 //!
 //! The chain is a *base* ledger and every block after it. Pruning moves the base forward.
 
-use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
-use borsh::BorshDeserialize;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_protocol::{Block, CertifiedLedger, Ledger};
-use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::Error;
-use super::database_file::open_database;
+use super::database_guard::GuardedDatabase;
 use super::request::encode;
 
 /// The version of the other tables. A new database has no entry yet.
@@ -31,7 +28,7 @@ const VOTES_FROM: TableDefinition<'_, (), u64> = TableDefinition::new("votes-fro
 /// A single-file database, which only one process can open at a time.
 #[derive(Debug)]
 pub struct Store {
-    database: Arc<Database>,
+    database: Arc<GuardedDatabase>,
     /// What was appended since the last sync.
     log: Vec<Vec<u8>>,
     /// Between this many blocks and twice as many are kept.
@@ -52,14 +49,7 @@ pub struct Restored {
 impl Store {
     /// Opens or creates the database.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        let created = open_database(Database::builder().set_cache_size(CACHE_BYTES), path);
-        let database = created.map_err(|source| match source {
-            redb::DatabaseError::DatabaseAlreadyOpen => Error::InUse { path: path.to_owned() },
-            redb::DatabaseError::Storage(redb::StorageError::Corrupted(what)) => {
-                Error::Damaged { source: io::Error::other(what) }
-            }
-            source => Error::store("open", source),
-        })?;
+        let database = GuardedDatabase::open(path)?;
         let store =
             Self { database: Arc::new(database), log: Vec::new(), kept_blocks: KEPT_BLOCKS };
         let found = store.schema_version()?.unwrap_or(SCHEMA_VERSION);
@@ -86,19 +76,13 @@ impl Store {
 
     /// Opens the database and recovers the node's state. `first` is the genesis ledger.
     pub fn load(path: &Path, first: &Ledger) -> Result<(Self, Restored), Error> {
-        let load = || {
-            let store = Self::open(path)?;
-            store.write(|transaction| {
-                let is_new = transaction.open_table(LEDGERS)?.first()?.is_none();
-                if is_new { save_ledger(transaction, first) } else { Ok(()) }
-            })?;
-            let restored = store.restore()?;
-            Ok((store, restored))
-        };
-        // Damaged pages make the database panic.
-        let panicked =
-            |_| Err(Error::Damaged { source: io::Error::other("it has a corrupt page") });
-        catch_unwind(AssertUnwindSafe(load)).unwrap_or_else(panicked)
+        let store = Self::open(path)?;
+        store.write(|transaction| {
+            let is_new = transaction.open_table(LEDGERS)?.first()?.is_none();
+            if is_new { save_ledger(transaction, first) } else { Ok(()) }
+        })?;
+        let restored = store.restore()?;
+        Ok((store, restored))
     }
 
     /// The node's state at its last sync.
@@ -148,8 +132,8 @@ impl Store {
 
     /// The chain as it is now. Later writes and pruning do not affect it.
     pub fn chain(&self) -> Result<StoredChain, Error> {
-        let transaction = self.database.begin_read().map_err(|e| Error::store("read", e))?;
-        Ok(StoredChain { transaction, _database: self.database.clone() })
+        let transaction = self.database.run("read", |database| Ok(database.begin_read()?))?;
+        Ok(StoredChain { transaction, database: self.database.clone() })
     }
 
     /// Appends to the log. Durable after [`Store::sync`].
@@ -217,12 +201,11 @@ impl Store {
         &self,
         body: impl FnOnce(&redb::WriteTransaction) -> Result<(), redb::Error>,
     ) -> Result<(), Error> {
-        let write = || -> Result<(), redb::Error> {
-            let transaction = self.database.begin_write()?;
+        self.database.run("write", |database| {
+            let transaction = database.begin_write()?;
             body(&transaction)?;
             Ok(transaction.commit()?)
-        };
-        write().map_err(|error| Error::store("write", error))
+        })
     }
 }
 
@@ -230,7 +213,7 @@ impl Store {
 #[derive(Debug)]
 pub struct StoredChain {
     transaction: ReadTransaction,
-    _database: Arc<Database>,
+    database: Arc<GuardedDatabase>,
 }
 
 impl StoredChain {
@@ -239,7 +222,8 @@ impl StoredChain {
         let bytes = self.read(|transaction| {
             Ok(transaction.open_table(BLOCKS)?.get(height)?.map(|bytes| bytes.value().to_vec()))
         })?;
-        bytes.map(|bytes| decode(&bytes)).transpose()
+        let decoded = bytes.map(|bytes| borsh::from_slice(&bytes)).transpose();
+        decoded.map_err(|error| self.database.damaged(error))
     }
 
     /// The ledger at which the stored blocks begin.
@@ -282,7 +266,7 @@ impl StoredChain {
         &self,
         body: impl FnOnce(&ReadTransaction) -> Result<T, redb::Error>,
     ) -> Result<T, Error> {
-        body(&self.transaction).map_err(|error| Error::store("read", error))
+        self.database.run("read", |_| body(&self.transaction))
     }
 }
 
@@ -305,15 +289,8 @@ fn save_block(
     Ok(transaction.open_table(LOG)?.retain(|_, _| false)?)
 }
 
-/// Decodes what this node has written.
-pub(super) fn decode<T: BorshDeserialize>(bytes: &[u8]) -> Result<T, Error> {
-    borsh::from_slice(bytes).map_err(|source| Error::Damaged { source })
-}
-
 /// A node that misread the consensus log of another version could vote twice, and be slashed.
 const SCHEMA_VERSION: u32 = 1;
-/// Old blocks are read only for block sync. Without a bound, the cache grows with the chain.
-const CACHE_BYTES: usize = 8 << 20;
 /// A restart replays about this many blocks.
 const BLOCKS_PER_LEDGER: u64 = 64;
 /// More than a thousand rounds.
@@ -378,6 +355,43 @@ mod tests {
             Store::open(&path),
             Err(Error::UnknownSchema { versions: OtherVersion { found: 2, .. }, .. })
         ));
+    }
+
+    #[test]
+    fn a_zeroed_page_is_reported_as_damage_whenever_it_appears() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("chain");
+        let mut ledger = first();
+        extend(&mut Store::load(&path, &ledger).unwrap().0, &mut ledger, 40);
+        let intact = std::fs::read(&path).unwrap();
+        let zero = |page: usize| {
+            let file = std::fs::File::options().write(true).open(&path).unwrap();
+            std::os::unix::fs::FileExt::write_all_at(&file, &[0; 4096], 4096 * page as u64)
+                .unwrap();
+        };
+        let is_named =
+            |error| matches!(error, Error::DamagedDatabase { path: it, .. } if it == path);
+        let used = intact.chunks(4096).enumerate().filter(|(_, bytes)| bytes != &[0; 4096]);
+        let mut noticed = [0, 0];
+        for (page, _) in used {
+            std::fs::write(&path, &intact).unwrap();
+            zero(page);
+            match Store::load(&path, &first()) {
+                Ok((_, restored)) => assert_eq!(restored.ledger, ledger, "page {page}"),
+                Err(error) => {
+                    assert!(is_named(error), "page {page}");
+                    noticed[0] += 1;
+                }
+            }
+            std::fs::write(&path, &intact).unwrap();
+            let store = Store::open(&path).unwrap();
+            zero(page);
+            if let Err(error) = store.restore().and_then(|_| store.set_votes_from(1)) {
+                assert!(is_named(error), "page {page}");
+                noticed[1] += 1;
+            }
+        }
+        assert!(noticed.iter().all(|count| *count > 0), "{noticed:?}");
     }
 
     #[test]

@@ -34,6 +34,8 @@ pub(super) fn example() -> NodeStatus {
         pool: Some(example_pool()),
         has_untrusted_ledger: false,
         stalled_seconds: None,
+        lost_file: None,
+        archive: None,
         failure: None,
         incident: None,
         losses: LossStatus::default(),

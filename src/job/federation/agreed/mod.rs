@@ -1,17 +1,21 @@
 //! What the members have agreed to train, and the model that has come of it so far.
 //!
 //! `job` opens the job of the genesis file, and `datasets` finds its data on this machine.
-//! `initial_model` is the trained model from which a federation may start, and `model` reads the
-//! current one from a node's history. `export` streams that one to a Hugging Face directory, and
-//! `work` counts the tokens in it.
+//! `initial_model` is the trained model from which a federation may start. `chain` verifies the
+//! members' blocks, and `signed` reads a history only through those. `model` computes the current
+//! model from that, `export` streams it to a Hugging Face directory, and `work` counts its tokens.
 
+mod chain;
 mod datasets;
 mod export;
 mod initial_model;
 mod job;
 mod model;
+mod signed;
 mod work;
 
+pub(crate) use chain::seat_name;
+pub use chain::verify_chain;
 pub(crate) use datasets::{
     add_dataset, check_dataset_is_named, check_local_copy, check_mixture, missing_dataset,
     set_dataset, with_local_data,
@@ -22,4 +26,5 @@ pub(crate) use job::{FederatedJob, federation_settings};
 pub(crate) use model::{
     AgreedModel, RoundMixture, lineage_of, newest_mixture, newest_sources, node_history, origin_of,
 };
-pub(crate) use work::{CHAIN_FILE, ModelWork};
+pub(crate) use signed::{CHAIN_FILE, SignedHistory, check_bundle, check_file};
+pub(crate) use work::ModelWork;

@@ -20,7 +20,7 @@ use neuroshard_train::{export, model, train};
 
 use super::initial_model::model_files;
 use super::job::{FederatedJob, federation_settings};
-use super::work::CHAIN_FILE;
+use super::signed::{is_archive, load_newest};
 use crate::job::federation::error::FederationError;
 use crate::job::model::initial_state::{write_base, write_step_zero};
 use crate::job::sample::sample_text;
@@ -28,11 +28,10 @@ use crate::job::{Error, attachments, plan_for};
 
 /// The history of the node in `dir`, or `dir` itself if it is an archive.
 pub fn node_history(dir: &Path) -> History {
-    let spool = dir.join(SPOOL);
-    if dir.join(CHAIN_FILE).is_file() && !spool.exists() && History::is_in(dir) {
+    if is_archive(dir) {
         return History::new(dir);
     }
-    History::new(&spool.join(Spool::HISTORY))
+    History::new(&dir.join(SPOOL).join(Spool::HISTORY))
 }
 
 /// The datasets of the newest round in `history`, if it has one. The list is empty for the dataset
@@ -96,10 +95,9 @@ impl AgreedModel {
         })
     }
 
-    /// Loads the newest weights that the node in `dir` has. It may be running.
+    /// Loads the newest weights of the archive or the member in `dir`. Its node may be running.
     pub fn read(&mut self, dir: &Path) -> Result<(), Error> {
-        let history = node_history(dir);
-        let outer = history.load_newest(&self.outer)?;
+        let (history, outer) = load_newest(dir, node_history(dir), &self.genesis, &self.outer)?;
         self.load(&history, &outer, newest_mixture(&history)?.as_ref())
     }
 

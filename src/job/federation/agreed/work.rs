@@ -19,11 +19,9 @@ use neuroshard_train::train::provenance::{
 };
 
 use super::model::RoundMixture;
+use super::signed::CHAIN_FILE;
 use crate::job::Error;
 use crate::job::federation::error::{ChainError, FederationError};
-
-/// The name of the chain in an archive.
-pub const CHAIN_FILE: &str = "chain";
 
 /// What a chain says about the rounds before `end`.
 #[derive(Default)]

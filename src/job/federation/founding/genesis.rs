@@ -20,6 +20,7 @@ use crate::config::{
 };
 use crate::job::data::{options_for_text, prepare_stories, prepare_stories_for_model};
 use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
+use crate::job::federation::archiving::{ARCHIVE_MARKER, Archiving, AskArchiving};
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::{DatasetEvent, DatasetObserver, PreparedText, check_name};
 use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir};
@@ -60,6 +61,9 @@ pub struct GenesisConfig {
     /// The lengths of rounds, spans and snapshots are fitted to it, unless they are inherited from
     /// a `predecessor`.
     pub slowest: SlowestMember,
+    /// Whether the `founder` keeps the whole history. Default: it does, and the founding fails if
+    /// that cannot fit on its disk.
+    pub archiving: Option<Archiving>,
 }
 
 /// The member that creates the genesis file.
@@ -105,25 +109,40 @@ impl GenesisConfig {
     /// # Errors
     /// [`Error::Config`] or [`Error::InvalidSettings`] for invalid settings or grants;
     /// [`FederationError::GenesisExists`]; [`FederationError::OtherFederation`] if the founder's
-    /// directory is in use; others if
-    /// the data or the model cannot be read.
+    /// directory is in use; others if the data or the model cannot be read, or the founder's
+    /// archive cannot fit.
     pub fn create(
         &self,
         path: &Path,
         observer: impl Fn(DatasetEvent<'_>) + Sync,
     ) -> Result<Hash, Error> {
+        self.create_or_ask(path, &observer, &|space| Err(space.refusal().into()))
+    }
+
+    /// Like [`Self::create`], but `ask` decides if the archive cannot fit.
+    pub(crate) fn create_or_ask(
+        &self,
+        path: &Path,
+        observer: DatasetObserver<'_>,
+        ask: AskArchiving<'_>,
+    ) -> Result<Hash, Error> {
         if path.exists() {
             return Err(FederationError::GenesisExists(path.to_owned()).into());
         }
         let new_files = self.founder.as_ref().map(|founder| NewFiles::before(&founder.dir));
-        let written = self.write(path, &observer);
+        let written = self.write(path, observer, ask);
         if let (Err(_), Some(new_files)) = (&written, new_files) {
             new_files.remove();
         }
         written
     }
 
-    fn write(&self, path: &Path, observer: DatasetObserver<'_>) -> Result<Hash, Error> {
+    fn write(
+        &self,
+        path: &Path,
+        observer: DatasetObserver<'_>,
+        ask: AskArchiving<'_>,
+    ) -> Result<Hash, Error> {
         let mut file = match &self.file {
             Some(path) => GenesisFile::read(path)?,
             // Any error that no override caused depends on the members.
@@ -135,6 +154,9 @@ impl GenesisConfig {
         }
         let file = with_members(file, self.all_members()?)?;
         let genesis = self.build(path, &file, model.as_ref(), observer)?;
+        if let Some(Founder { dir, .. }) = &self.founder {
+            dir.choose_archiving(self.archiving, &genesis, ask)?;
+        }
         // A founder's directory gets its own copy, which marks it as ready.
         if self.founder.as_ref().is_some_and(|it| it.dir.path().join(GENESIS_FILE) == path) {
             self.install(&genesis)?;
@@ -392,7 +414,8 @@ impl NewFiles {
         let inherited = DirectoryKind::Member.lasting().iter().filter(|it| it.is_inherited());
         let inherited = inherited.flat_map(|it| Path::new(it.path).ancestors());
         let inherited = inherited.filter(|path| *path != Path::new("")).map(|it| dir.join(it));
-        let entries = inherited.chain([dir.join(SPOOL), node::database(dir)]);
+        let entries =
+            inherited.chain([dir.join(SPOOL), dir.join(ARCHIVE_MARKER), node::database(dir)]);
         Self {
             entries: entries.filter(|path| !founder.has_genesis() && is_absent(path)).collect(),
             dirs: dir.ancestors().take_while(|path| is_absent(path)).map(Path::to_owned).collect(),

@@ -24,6 +24,7 @@ use super::network::{NodeNetwork, bind_dashboard, with_free_port};
 use crate::job::Error;
 use crate::job::data::restore_stories;
 use crate::job::federation::agreed::{check_dataset_is_named, check_local_copy};
+use crate::job::federation::archiving::Archiving;
 use crate::job::federation::error::FederationError;
 use crate::job::federation::founding::Predecessor;
 use crate::job::federation::governance::check_name;
@@ -51,7 +52,8 @@ pub struct NodeConfig {
     /// Votes immediately although this member's files were lost. Conflicting votes are slashed, so
     /// use it only if the others need this vote, and no other node has this key.
     pub vote_at_once: bool,
-    /// Keeps every update, snapshot and block for offline audits. Later starts remember it.
+    /// Keeps every update, snapshot and block for offline audits, as a founder does by default.
+    /// Later starts remember it, until [`NodeDir::set_archiving`] ends it.
     pub archive: bool,
     /// Whether the node keeps a public site. Default: as at its last start.
     pub publish: Option<Publishing>,
@@ -322,6 +324,15 @@ impl NodeConfig {
         }
         let is_given = matches!(self.entry, Some(NodeEntry::Genesis(_)));
         node::check_directory(dir, (!is_given).then(|| genesis.hash()))?;
+        if is_given && is_first_start && !self.archive {
+            // No flag of `join` is about this, and the federation may have another archive.
+            self.dir.choose_archiving(None, &genesis, &|space| {
+                tracing::warn!(
+                    "{space}, so this member keeps none; see `federation start --archive`"
+                );
+                Ok(Archiving::Off)
+            })?;
+        }
         if is_given || self.data.is_some() {
             self.dir.set_genesis(&genesis)?;
         }
@@ -416,11 +427,9 @@ impl NodeConfig {
         if let Some(publishing) = &self.publish {
             self.dir.set_publishing(publishing)?;
         }
-        // One start without the option must not delete an archive.
-        let archive_marker = dir.join(ARCHIVE_MARKER);
-        if self.archive {
-            let text = b"Remove this file to let the node delete old rounds.\n";
-            files::replace(&archive_marker, text)?;
+        let archive = self.archive || self.dir.is_archiving()?;
+        if archive {
+            self.dir.set_archiving(Archiving::On)?;
         }
         let founder = genesis.members.iter().find(|member| member.key == key.public_key());
         let listed = founder.map(GenesisMember::parsed_addresses).unwrap_or_default();
@@ -433,7 +442,7 @@ impl NodeConfig {
             pace: Pace::default(),
             page: bind_dashboard(&network, &self.dir),
             commands: self.dir.start_commands(),
-            archive: files::exists(&archive_marker),
+            archive,
             auto_back: self.auto_back,
             genesis,
             key,
@@ -460,6 +469,5 @@ impl NodeInfo {
     }
 }
 
-const ARCHIVE_MARKER: &str = "archive";
 /// That of a main thread, because the event loop's state lives on the stack.
 pub(crate) const STACK_BYTES: usize = 8 << 20;

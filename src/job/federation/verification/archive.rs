@@ -6,18 +6,18 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::{History, WEIGHTS_FILE};
-use neuroshard_node::node::{self, ChainFile, NodeStatus};
-use neuroshard_protocol::{BlobRef, Ledger, LedgerEvent, Seat, SnapshotRef, SpanId};
+use neuroshard_diloco::history::History;
+use neuroshard_node::node::{self, NodeStatus};
+use neuroshard_protocol::{BlobRef, Seat, SnapshotRef, SpanId};
 use serde::{Deserialize, Serialize};
 use walkdir::WalkDir;
 
-use super::chain::{seat_name, verify_chain};
 use crate::job::Error;
-use crate::job::federation::agreed::{CHAIN_FILE, node_history};
-use crate::job::federation::error::{ChainError, FederationError};
+use crate::job::federation::agreed::{
+    CHAIN_FILE, SignedHistory, check_bundle, check_file, node_history, seat_name,
+};
+use crate::job::federation::error::FederationError;
 
 /// What a history directory holds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -28,6 +28,11 @@ pub struct Archive {
     pub gaps: Vec<Range<u64>>,
     /// Their spans, oldest first. A span that is still running ends at the last record.
     pub spans: Vec<ArchivedSpan>,
+    /// The snapshots that may be read, by round, with their agreed files. Without a chain, these
+    /// are all that are here.
+    pub snapshots: BTreeMap<u64, Option<BlobRef>>,
+    /// The rounds of the agreed snapshots that are not here.
+    pub absent_snapshots: Vec<u64>,
     /// `None` without a chain: the records are then taken on trust.
     pub chain: Option<ChainCoverage>,
 }
@@ -73,18 +78,6 @@ pub struct ChainCoverage {
 }
 
 const ARCHIVING_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Snapshots by round, with their agreed file if that is known.
-type Snapshots = BTreeMap<u64, Option<BlobRef>>;
-
-/// What a verified chain says about the rounds of an archive.
-#[derive(Default)]
-struct ChainRounds {
-    /// Those whose records equal the chain's.
-    confirmed: BTreeSet<u64>,
-    /// Those that rollbacks have cancelled.
-    cancelled: BTreeSet<u64>,
-}
 
 impl Archive {
     /// Whether it has every closed round, and its chain covers them. Otherwise a replay of all its
@@ -132,24 +125,29 @@ impl Archive {
     /// Reads the records of the rounds, and compares them with `chain`. This reads no update.
     pub fn read(history: &History, genesis: &Genesis, chain: Option<&Path>) -> Result<Self, Error> {
         let rounds = &history.rounds()?;
-        let mut snapshots: Snapshots =
-            history.snapshots()?.into_iter().map(|n| (n, None)).collect();
-        let mut signed = ChainRounds::default();
-        let compare = |path| compare(history, rounds, &mut snapshots, &mut signed, genesis, path);
-        let chain = chain.map(compare).transpose()?;
-        if chain.is_some_and(|chain| chain.base == 0) {
+        let signed = chain.map(|path| SignedHistory::read(path, genesis)).transpose()?;
+        let (snapshots, absent_snapshots) = match &signed {
             // A forged snapshot could cover for a member that names the same forged state.
-            snapshots.retain(|_, agreed| agreed.is_some());
-        }
-        snapshots.insert(0, None);
+            Some(signed) => {
+                let (here, absent) = signed.find_snapshots(history)?;
+                (here.into_iter().map(|(n, blob)| (n, Some(blob))).collect(), absent)
+            }
+            None => {
+                let listed = history.snapshots()?.into_iter().map(|n| (n, None));
+                (BTreeMap::from_iter(listed), Vec::new())
+            }
+        };
         let mut spans = BTreeMap::new();
         let mut present = BTreeSet::new();
         // Nobody has signed a record outside of the chain, or one of a cancelled round. A forged
         // one could frame a member, or extend a false span so that it cannot be replayed.
-        let is_signed = |round: &&u64| chain.is_none() || signed.confirmed.contains(round);
+        let is_signed = |round: &&u64| signed.as_ref().is_none_or(|it| it.has_closed(**round));
         for &round in rounds.iter().filter(is_signed) {
             // A running node may have pruned it since.
             let Some(closed) = history.closed(round)? else { continue };
+            if signed.as_ref().is_some_and(|it| it.closed.get(&round) != Some(&closed)) {
+                return Err(FederationError::ForgedArchive(history.round_path(round)).into());
+            }
             present.insert(round);
             for update in &closed.updates {
                 let id = SpanId { first: update.receipt.span_start, author: update.member };
@@ -168,9 +166,10 @@ impl Archive {
                 span.batches = span.batches.saturating_add(batches);
             }
         }
+        let chain = signed.as_ref().map(|signed| ChainCoverage::new(signed, rounds, &present));
         let gaps = gaps(&present, chain.map_or(0, |chain| chain.closed));
         for span in spans.values_mut() {
-            let newest = snapshots.range(..=span.id.first).next_back();
+            let newest = snapshots.range(..=span.id.first).next_back().or(Some((&0, &None)));
             let is_reachable =
                 |n: u64| gaps.iter().all(|gap| gap.end <= n || gap.start >= span.end);
             if let Some((&snapshot, &blob)) = newest.filter(|(n, _)| is_reachable(**n)) {
@@ -179,16 +178,31 @@ impl Archive {
             }
         }
         // No replay crosses a cancelled round, but nothing is missing there.
-        let gaps =
-            self::gaps(&(&present | &signed.cancelled), chain.map_or(0, |chain| chain.closed));
-        let rounds = present.len() as u64;
+        let cancelled = signed.map(|signed| signed.cancelled).unwrap_or_default();
+        let gaps = self::gaps(&(&present | &cancelled), chain.map_or(0, |chain| chain.closed));
         let spans = spans.into_values().collect();
-        Ok(Self { rounds, gaps, spans, chain })
+        Ok(Self { rounds: present.len() as u64, gaps, spans, snapshots, absent_snapshots, chain })
     }
 
     /// Whether the chain shows that the span's author has signed all its receipts.
     pub fn confirms(&self, span: &ArchivedSpan) -> bool {
         self.chain.is_some_and(|chain| chain.first <= span.id.first && span.end <= chain.closed)
+    }
+}
+
+impl ChainCoverage {
+    /// For an archive that has records of the `listed` rounds, of which those `confirmed` match.
+    fn new(signed: &SignedHistory, listed: &[u64], confirmed: &BTreeSet<u64>) -> Self {
+        let closed = signed.ledger.open_round();
+        Self {
+            base: signed.base_height,
+            height: signed.ledger.height(),
+            root: signed.ledger.root(),
+            confirmed: confirmed.len() as u64,
+            first: signed.first_round,
+            closed,
+            later_records: listed.iter().filter(|round| **round >= closed).count() as u64,
+        }
     }
 }
 
@@ -204,25 +218,13 @@ impl ArchivedSpan {
             self.snapshot == Some(0) || self.snapshot_blob == Some(SnapshotRef::initial_blob());
         let initial = genesis.federation.initial_weights.filter(|_| is_initial);
         if let Some(id) = initial.or(genesis.frozen_weights()) {
-            check_initial_weights(id, history)?;
+            check_bundle(history, id)?;
         }
         match self.snapshot.zip(self.snapshot_blob) {
             Some((snapshot, blob)) => check_file(&history.snapshot_path(snapshot), blob),
             None => Ok(()),
         }
     }
-}
-
-/// Checks the weights in the bundle `id` against their hash.
-fn check_initial_weights(id: BlobRef, history: &History) -> Result<(), Error> {
-    let bundle = history.open_bundle(id)?;
-    let file = bundle.files().iter().find(|file| file.name == WEIGHTS_FILE);
-    let path = history.bundle_dir(id).join(WEIGHTS_FILE);
-    let Some(file) = file else {
-        let reason = format!("its bundle does not list {}", path.display());
-        return Err(Error::invalid("federation.initial_weights", reason));
-    };
-    check_file(&path, file.blob)
 }
 
 /// A third party's tar file can contain a FIFO, which would block its reader for good.
@@ -235,66 +237,6 @@ pub fn check_regular_files(history: &Path) -> Result<(), Error> {
         }
     }
     Ok(())
-}
-
-pub(super) fn check_file(path: &Path, blob: BlobRef) -> Result<(), Error> {
-    let mut hasher = blake3::Hasher::new();
-    hasher.update_mmap_rayon(path).map_err(files::Error::new("read", path))?;
-    if hasher.finalize() != blob.hash.0 {
-        return Err(FederationError::ForgedArchive(path.to_owned()).into());
-    }
-    Ok(())
-}
-
-/// Verifies the chain in `path`, compares the records with it, and notes its agreed snapshots and
-/// what it has `signed`.
-fn compare(
-    history: &History,
-    rounds: &[u64],
-    snapshots: &mut Snapshots,
-    signed: &mut ChainRounds,
-    genesis: &Genesis,
-    path: &Path,
-) -> Result<ChainCoverage, FederationError> {
-    let mut chain = ChainFile::open(path).map_err(ChainError::from)?;
-    let base = chain.base.height();
-    let first = chain.base.open_round();
-    let visit = |_: &_, events: &[LedgerEvent], ledger: &Ledger| {
-        for event in events {
-            let LedgerEvent::RoundClosed { round } = *event else { continue };
-            let record = rounds.binary_search(&round).ok().map(|_| history.closed(round));
-            match record.transpose()?.flatten().zip(ledger.rounds().closed(round)) {
-                Some((record, committed)) if record == *committed => {
-                    _ = signed.confirmed.insert(round)
-                }
-                Some(_) => {
-                    return Err(FederationError::ForgedArchive(history.round_path(round)));
-                }
-                None => {}
-            }
-        }
-        for (round, record) in ledger.rounds().iter() {
-            if record.is_cancelled {
-                signed.cancelled.insert(round);
-            }
-            if let Some((agreed, slot)) = record.snapshot.zip(snapshots.get_mut(&round)) {
-                *slot = Some(agreed.blob);
-            }
-        }
-        Ok(())
-    };
-    let ledger = verify_chain(&mut chain, genesis, visit).map_err(|error| match error {
-        FederationError::Chain(source) if !matches!(source, ChainError::File(_)) => {
-            FederationError::InvalidChain(path.to_owned(), Box::new(source))
-        }
-        other => other,
-    })?;
-    let height = ledger.height();
-    let root = ledger.root();
-    let closed = ledger.open_round();
-    let confirmed = signed.confirmed.len() as u64;
-    let later_records = rounds.iter().filter(|round| **round >= closed).count() as u64;
-    Ok(ChainCoverage { base, height, root, confirmed, first, closed, later_records })
 }
 
 /// The rounds that are absent, below `end` or below one that is present.

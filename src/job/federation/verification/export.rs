@@ -15,8 +15,8 @@ use walkdir::WalkDir;
 use super::archive::{Archive, ArchivedSpan};
 use crate::job::export_audit::create_scratch;
 use crate::job::federation::agreed::{
-    AgreedModel, ModelWork, RoundMixture, StreamedModel, lineage_of, model_files, origin_of,
-    with_local_data,
+    AgreedModel, ModelWork, RoundMixture, StreamedModel, check_file, lineage_of, model_files,
+    origin_of, with_local_data,
 };
 use crate::job::{AuditReport, Error, ExportAudit, ExportFormat, NamedInputs};
 
@@ -78,7 +78,7 @@ impl ArchivedExport<'_> {
         if !is_complete {
             let reason = format!(
                 "{} lacks some of the first {end} rounds, or their chain; name the archive of a \
-                 member that has run with --archive from the start",
+                 founder, or of another member that has kept one from the start",
                 self.dir.display()
             );
             return Err(Error::invalid("--data", reason));
@@ -123,16 +123,22 @@ impl ArchivedExport<'_> {
     ) -> Result<Option<Range<u64>>, Error> {
         let Self { genesis, history, .. } = self;
         let setup = OuterSetup::new(genesis, &genesis.member_plan(0)?)?;
-        let snapshots = history.snapshots()?;
+        let snapshots = &self.archive.snapshots;
         let mut stretches = Vec::new();
         for Range { mut start, end } in work.rounds() {
-            for &snapshot in &snapshots {
+            for &snapshot in snapshots.keys() {
                 if start < snapshot && snapshot <= end {
                     stretches.push(start..snapshot);
                     start = snapshot;
                 }
             }
             stretches.push(start..end);
+        }
+        // The archive's host, and not the export's author, is to blame for a wrong file.
+        for round in stretches.iter().map(|stretch| stretch.start) {
+            if let Some(Some(blob)) = snapshots.get(&round) {
+                check_file(&history.snapshot_path(round), *blob)?;
+            }
         }
         for (before, after) in stretches.iter().zip(&stretches[1..]) {
             let round = after.start;

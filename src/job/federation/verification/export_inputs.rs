@@ -11,12 +11,12 @@ use neuroshard_protocol::BlobRef;
 use neuroshard_train::export::{BaseModelName, KeptFile};
 use neuroshard_train::train::provenance::CARD_FILE;
 
-use super::archive::check_file;
 use super::export::ArchivedExport;
 use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
 use crate::job::export_audit::create_scratch;
-use crate::job::federation::agreed::{InitialModel, ModelWork, model_files, with_local_data};
-use crate::job::federation::error::FederationError;
+use crate::job::federation::agreed::{
+    InitialModel, ModelWork, check_bundle, model_files, with_local_data,
+};
 use crate::job::federation::founding::Predecessor;
 use crate::job::federation::node_dir::NodeDir;
 use crate::job::{AuditReport, Error, ExportFormat, PathKind};
@@ -238,21 +238,6 @@ fn is_note(name: &str) -> bool {
     name != CARD_FILE
         && !name.starts_with("neuroshard")
         && file.is_some_and(|file| !KeptFile::is_essential(&file.name))
-}
-
-/// Checks every byte of a bundle, and that its directory has nothing else. Returns that directory.
-fn check_bundle(history: &History, id: BlobRef) -> Result<PathBuf, Error> {
-    let bundle = history.open_bundle(id)?;
-    let dir = history.bundle_dir(id);
-    for file in bundle.files().iter().filter(|file| file.is_bulk()) {
-        check_file(&dir.join(&file.name), file.blob)?;
-    }
-    let is_known =
-        |name: &str| name.starts_with('.') || bundle.files().iter().any(|it| it.name == name);
-    match files::list_names(&dir)?.iter().find(|name| !is_known(name)) {
-        Some(name) => Err(FederationError::ForgedArchive(dir.join(name)).into()),
-        None => Ok(dir),
-    }
 }
 
 const INITIAL_MODEL: &str = "the initial model";

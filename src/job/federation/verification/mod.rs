@@ -1,13 +1,12 @@
 //! Checks a federation's public record offline, without a key or a network.
 //!
-//! `chain` verifies the blocks, `slashings` the penalties in them, and `fraud_proof` a single
-//! proof. `archive` lists the spans of an archive, and `archive_audit` replays them.
+//! `slashings` verifies the penalties in a chain, and `fraud_proof` a single proof.
+//! `archive` lists the spans of an archive, and `archive_audit` replays them.
 //! `record` combines the checks that need no replay, and `export` ties a model to an archive.
 //! For that, `export_inputs` checks its parent and its text, and `export_choices` lists the rest.
 
 mod archive;
 mod archive_audit;
-mod chain;
 mod export;
 mod export_choices;
 mod export_inputs;
@@ -18,7 +17,6 @@ mod slashings;
 
 pub(crate) use archive::{Archive, ArchivedSpan, check_regular_files};
 pub(crate) use archive_audit::{ArchiveAudit, SpanVerdict};
-pub use chain::verify_chain;
 pub(crate) use export::ArchivedExport;
 pub(crate) use fraud_proof::verifier_kernels;
 pub(crate) use invitation::InvitationSummary;

@@ -10,15 +10,16 @@ use neuroshard_diloco::history::History;
 use neuroshard_node::node::{self, ChainFile};
 use neuroshard_protocol::Amount;
 
-use super::archive::{Archive, check_file, check_regular_files};
-use super::chain::verify_chain;
+use super::archive::{Archive, check_regular_files};
 use super::fraud_proof::verify_proof_file;
 use super::invitation::InvitationSummary;
 use super::slashings::{SlashingError, Slashings};
 use crate::config::{GenesisFile, load_genesis};
 use crate::job::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
-use crate::job::federation::agreed::{CHAIN_FILE, node_history};
-use crate::job::federation::error::{ChainError, FederationError};
+use crate::job::federation::agreed::{
+    CHAIN_FILE, check_bundle, check_file, node_history, verify_chain,
+};
+use crate::job::federation::error::ChainError;
 use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir, read_genesis};
 use crate::job::{Error, Hash, PathKind, TrustAnchor, Verification, command_line};
 
@@ -243,7 +244,7 @@ fn verify_history(
         found.add(Inconclusive, format!("{} does not exist, {reason}", chain.display()));
     } else if verify_blocks(&chain, &genesis, found) {
         let archive = Archive::read(&history, &genesis, Some(&chain));
-        if let Err(error) = archive.and_then(|it| verify_files(&it, &history, &genesis, found)) {
+        if let Err(error) = archive.and_then(|it| verify_files(&it, &history, found)) {
             found.add_damage(history.dir(), error);
         }
     }
@@ -263,12 +264,15 @@ fn verify_bundles(
     if genesis.federation.data_bundle.is_some_and(|id| !bundles.contains(&id)) {
         found.add(NotCovered, "the dataset: not kept here");
     }
+    if genesis.federation.initial_weights.is_some_and(|id| !bundles.contains(&id)) {
+        let outcome = if found.kind == PathKind::Member { NotCovered } else { Inconclusive };
+        found.add(outcome, "the initial weights: not kept here");
+    }
     for id in bundles {
         let dir = history.bundle_dir(id);
         let check = || -> Result<_, Error> {
+            check_bundle(history, id)?;
             let bundle = history.open_bundle(id)?;
-            let mut bulk = bundle.files().iter().filter(|file| file.is_bulk());
-            bulk.try_for_each(|file| check_file(&dir.join(&file.name), file.blob))?;
             Ok(bundle.files().iter().any(|file| file.name.ends_with(".tokens")))
         };
         match check() {
@@ -283,15 +287,15 @@ fn verify_bundles(
     Ok(())
 }
 
-/// Hashes the updates of the confirmed rounds, and the snapshots from which spans are replayed.
+/// Hashes the updates of the confirmed rounds, and every snapshot that the chain names.
 fn verify_files(
     archive: &Archive,
     history: &History,
-    genesis: &Genesis,
     found: &mut Verification,
 ) -> Result<(), Error> {
+    history.volunteer_totals()?;
     let mut hashed = 0;
-    let mut missing = 0;
+    let mut missing = Vec::new();
     let rounds = BTreeSet::from_iter(archive.spans.iter().flat_map(|it| it.id.first..it.end));
     for round in rounds {
         for update in history.closed(round)?.into_iter().flat_map(|closed| closed.updates) {
@@ -300,29 +304,32 @@ fn verify_files(
             match check_file(&path, blob) {
                 Ok(()) => hashed += 1,
                 // A running node may have pruned it since.
-                Err(_) if !files::exists(&path) => missing += 1,
+                Err(_) if !files::exists(&path) => missing.push(path),
                 Err(error) => return Err(error),
             }
         }
     }
-    let mut snapshots = BTreeSet::new();
-    for span in archive.spans.iter().filter(|span| snapshots.insert(span.snapshot)) {
-        match span.check_snapshot(genesis, history) {
-            Err(error @ Error::Federation(FederationError::ForgedArchive(_))) => return Err(error),
-            Err(error) => found.add_failure(Inconclusive, "a snapshot", error),
-            Ok(()) => {}
-        }
+    for (round, blob) in archive.snapshots.iter().filter_map(|(n, blob)| Some((*n, (*blob)?))) {
+        let path = history.snapshot_path(round);
+        check_file(&path, blob)
+            .or_else(|it| if files::exists(&path) { Err(it) } else { Ok(()) })?;
     }
     let files = format!("{} rounds, with {hashed} updates and their snapshots", archive.rounds);
     found.add(Verified, format!("{files}, match the chain"));
-    // A node keeps only recent rounds by default, and goes on closing new ones.
+    // A node may keep only recent rounds, and goes on closing new ones.
     let is_member = found.kind == PathKind::Member;
     let incomplete = if is_member { NotCovered } else { Inconclusive };
     for gap in &archive.gaps {
         found.add(incomplete, format!("rounds {} to {}: not kept here", gap.start, gap.end - 1));
     }
-    if missing > 0 {
-        found.add(incomplete, format!("{missing} updates: not kept here"));
+    if let Some(first) = missing.first() {
+        let updates = format!("{} updates, such as {}", missing.len(), first.display());
+        found.add(incomplete, format!("{updates}: not kept here"));
+    }
+    if let Some(first) = archive.absent_snapshots.first().filter(|_| !is_member) {
+        let first = history.snapshot_path(*first);
+        let count = archive.absent_snapshots.len();
+        found.add(NotCovered, format!("{count} snapshots, such as {}: not here", first.display()));
     }
     if let Some(later) = archive.chain.map(|it| it.later_records).filter(|later| *later > 0) {
         found.add(incomplete, format!("{later} rounds that are later than the chain"));

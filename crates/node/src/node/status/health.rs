@@ -87,6 +87,9 @@ impl NodeStatus {
         let is_member = self.own().is_some();
         let open = self.round;
         let is_stuck = !self.is_alive(now) || self.stalled_seconds.is_some();
+        if let Some(lost) = self.lost_file_state(commands).filter(|_| self.is_alive(now)) {
+            return lost;
+        }
         match self.phase {
             NodePhase::Stopped if !is_member => {
                 critical("stopped").detail(self.failure.as_deref().unwrap_or("no longer a member"))

@@ -21,6 +21,7 @@ mod rollback;
 mod round_log;
 mod stalls;
 mod stop_time;
+pub(super) mod storage;
 #[cfg(test)]
 mod tests;
 mod usefulness;
@@ -43,12 +44,16 @@ use hosting::HostStatus;
 use losses::LossStatus;
 use members::{FundsStatus, MemberStatus, Standing, ToleranceStatus};
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
+use neuroshard_base::format::{self, Format};
 use neuroshard_base::metrics::StepRecord;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::{Seat, VolunteerTotals};
 use neuroshard_train::train::provenance::ConvictedWork;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use storage::{ArchiveStatus, LostFile};
 use work::WorkTotals;
 
 use super::Error;
@@ -89,6 +94,12 @@ pub struct NodeStatus {
     pub volunteer_totals: VolunteerTotals,
     /// Whether it is behind, and was offered only ledgers of validators that it does not know.
     pub has_untrusted_ledger: bool,
+    /// What it needs to go on, and gets from nobody.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_file: Option<LostFile>,
+    /// Its disk, if it keeps an archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<ArchiveStatus>,
     /// Why it has ended, if it failed.
     pub failure: Option<String>,
     /// Height of the last block.
@@ -306,17 +317,35 @@ pub struct OwnWork {
 
 /// Name of the file in the node's directory.
 const STATUS_FILE: &str = "status.json";
+const FORMAT: Format = Format::json(1, &[]);
 
 impl NodeStatus {
     /// Writes the file in the node's directory.
     pub fn write(&self, dir: &Path) -> Result<(), Error> {
-        let text = serde_json::to_vec_pretty(self).unwrap_or_default();
-        Ok(files::replace(&dir.join(STATUS_FILE), &text)?)
+        let text = FORMAT.to_text(self).map_err(Error::Unreadable)?;
+        Ok(files::replace(&dir.join(STATUS_FILE), text.as_bytes())?)
+    }
+
+    /// Like [`Self::load`], for a caller that can do without the status.
+    pub fn read(dir: &Path) -> Option<Self> {
+        Self::load(dir).ok()?
     }
 
     /// Reads the file in the node's directory. `None` if the node has not written one yet.
-    pub fn read(dir: &Path) -> Option<Self> {
-        serde_json::from_slice(&files::read(&dir.join(STATUS_FILE)).ok()??).ok()
+    ///
+    /// # Errors
+    /// If the file is damaged, or has another version.
+    pub fn load(dir: &Path) -> Result<Option<Self>, Error> {
+        let with_remedy = |why: Diagnostic| match why.remedy() {
+            Some(_) => why,
+            None => why.with_remedy("start the node, which writes it again"),
+        };
+        FORMAT.read(&dir.join(STATUS_FILE)).map_err(|why| Error::Unreadable(with_remedy(why)))
+    }
+
+    /// The status from which a starting node resumes.
+    pub(super) fn recover(dir: &Path) -> Result<Option<Self>, Error> {
+        read_or_set_aside(FORMAT, &dir.join(STATUS_FILE))
     }
 
     /// This member, unless its record is deleted or its key replaced.
@@ -342,6 +371,17 @@ impl NodeStatus {
         let conviction =
             || self.convictions.iter().find(|conviction| conviction.id == *id).map(|c| &c.name);
         member.or_else(conviction).cloned().unwrap_or_else(|| short_id(id))
+    }
+}
+
+/// Reads a file that the node can write again without it. `None` if it is missing or damaged.
+pub(super) fn read_or_set_aside<T: DeserializeOwned>(
+    format: Format,
+    path: &Path,
+) -> Result<Option<T>, Error> {
+    match files::read(path)?.map(|bytes| format.parse(&bytes)).transpose() {
+        Err(format::Error::Damaged(_)) => Ok(files::set_aside(path).map(|_| None)?),
+        parsed => parsed.map_err(|error| Error::Unreadable(error.in_file(path))),
     }
 }
 

@@ -85,6 +85,7 @@ impl NodeStatus {
         facts.extend(self.proposals.iter().map(|it| self.proposal(it, commands)));
         facts.extend(self.challenge_notice(commands).filter(|_| !self.has_trainer));
         facts.extend(self.fault_notice());
+        facts.extend(self.archive_notice());
         facts
     }
 

@@ -145,7 +145,13 @@ async fn upload_range(
 ) -> Result<(), RangeStatus> {
     let store = provider.store.clone();
     let encoded = spawn_blocking(move || match store.verified(hash)? {
-        Some(blob) => blob.encode(&range),
+        Some(blob) => blob.encode(&range).inspect(|encoded| {
+            if encoded.is_none() {
+                // The node then hashes the blob, and computes its tree again or replaces it.
+                let [_, tree] = store.complete_paths(hash);
+                _ = neuroshard_base::files::set_aside(&tree);
+            }
+        }),
         None => Ok(None),
     });
     let encoded = match encoded.await {

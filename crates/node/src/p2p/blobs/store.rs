@@ -18,6 +18,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use bao_tree::io::outboard::PreOrderOutboard;
 use neuroshard_base::crypto::{Hash, PeerId};
@@ -44,6 +45,8 @@ pub struct BlobStore {
     partial: Mutex<BTreeSet<FetchKey>>,
     /// Notified when a fetch ends.
     fetched: Notify,
+    /// The blobs that nobody has served for long, and when that was last tried.
+    unserved: Mutex<BTreeMap<Hash, Instant>>,
 }
 
 /// Protects a stored blob from garbage collection. The task that adds a blob keeps this until the
@@ -75,6 +78,7 @@ impl BlobStore {
         neuroshard_base::files::create_dir(dir, 0o700)?;
         let mut complete = BTreeMap::new();
         let mut partial = BTreeSet::new();
+        let mut without_tree = Vec::new();
         for name in files::list_names(dir)? {
             let path = dir.join(&name);
             if name.starts_with(DRAFT_PREFIX) {
@@ -87,14 +91,11 @@ impl BlobStore {
                 if tree.is_ok_and(|bytes| bytes == tree_of(size).outboard_size()) {
                     complete.insert(hash, BlobPin::new(hash, size));
                 } else {
-                    tracing::warn!(
-                        "{} is ignored: its .tree is missing or corrupt",
-                        path.display()
-                    );
+                    without_tree.push(hash);
                 }
             }
         }
-        Ok(Self {
+        let store = Self {
             dir: dir.to_owned(),
             complete: Mutex::new(complete),
             names: Mutex::default(),
@@ -102,7 +103,41 @@ impl BlobStore {
             fetching: Mutex::default(),
             partial: Mutex::new(partial),
             fetched: Notify::new(),
-        })
+            unserved: Mutex::default(),
+        };
+        for hash in without_tree {
+            store.rebuild_tree(hash)?;
+        }
+        Ok(store)
+    }
+
+    /// Computes the hash tree of a blob again. Returns `false` if the blob itself is damaged,
+    /// which is then set aside.
+    pub fn rebuild_tree(&self, hash: Hash) -> Result<bool, Error> {
+        let [data, tree] = self.complete_paths(hash);
+        let hashed = files::retry(&data, || {
+            Ok::<_, io::Error>(blake3::Hasher::new().update_reader(File::open(&data)?)?.finalize())
+        });
+        if hashed.map_err(Error::new("read", &data))? != hash.0 {
+            return self.remove(hash).map(|()| false);
+        }
+        if files::exists(&tree) {
+            files::set_aside(&tree)?;
+        }
+        self.add_link(&data).map(|_| true)
+    }
+
+    /// Notes when a fetch that has long been without success was last tried. `None` ends that.
+    pub fn set_unserved(&self, hash: Hash, tried: Option<Instant>) {
+        let mut unserved = lock(&self.unserved);
+        unserved.retain(|other, tried| *other != hash && tried.elapsed() < UNSERVED_MEMORY);
+        unserved.extend(tried.map(|tried| (hash, tried)));
+    }
+
+    /// Whether a blob is absent, and the last attempts to fetch it have found no holder.
+    pub fn is_unserved(&self, hash: Hash) -> bool {
+        let tried = lock(&self.unserved).get(&hash).copied();
+        tried.is_some_and(|it| it.elapsed() < UNSERVED_MEMORY) && self.size_bytes(hash).is_none()
     }
 
     /// Counts a fetch toward the size of the store, unless that would then exceed `limit` bytes.
@@ -173,10 +208,15 @@ impl BlobStore {
         lock(&self.complete).get(&hash).cloned()
     }
 
-    /// Removes a damaged blob, even if it is pinned.
+    /// Removes a damaged blob, even if it is pinned, and keeps its bytes under another name.
     pub fn remove(&self, hash: Hash) -> Result<(), Error> {
+        let _names = lock(&self.names);
         lock(&self.complete).remove(&hash);
-        self.purge(hash)
+        let [data, tree] = self.complete_paths(hash);
+        if files::exists(&data) {
+            files::set_aside(&data)?;
+        }
+        files::remove_file(&tree)
     }
 
     /// Makes a blob absent without touching the disk, unless it is pinned. Returns whether it did.
@@ -388,6 +428,8 @@ fn remove_files(paths: &[PathBuf]) -> Result<(), Error> {
 
 /// Files with these names are removed when the store is opened.
 const DRAFT_PREFIX: &str = "adding-";
+/// Longer than the pause between two attempts. An attempt that takes this long gets bytes.
+const UNSERVED_MEMORY: Duration = Duration::from_secs(45);
 
 #[cfg(test)]
 mod tests {

@@ -1,5 +1,6 @@
 //! The event loop. It decides in which order the node's parts run, and passes data between them.
 
+mod recover;
 mod start;
 
 use std::sync::Arc;
@@ -344,6 +345,10 @@ impl Node {
             has_untrusted_ledger: self.sync.untrusted_at == Some(self.chain.ledger().height()),
             pool: self.trainer.pool.as_ref(),
             hosting: &|| self.hosting.status(self.chain.ledger(), &self.planner),
+            lost_file: &|| {
+                let Planner { orders, inventory, .. } = &self.planner;
+                self.storage.lost_file(self.chain.ledger(), orders, inventory)
+            },
             checks: &|| self.checking.status(self.chain.ledger(), &self.planner),
         };
         self.reporter.write(&view, end);

@@ -14,6 +14,7 @@ use neuroshard_protocol::replica::{Pace, Replica};
 use neuroshard_protocol::{Ledger, Member, Rules};
 use tokio::sync::mpsc;
 
+use super::recover::load_store;
 use super::{
     Admissions, Chain, Checking, Ending, Hosting, LocalRequests, Membership, Node, Planner,
     StateSync, Storage, Tasks, TrainerLink,
@@ -22,11 +23,11 @@ use crate::node::address_book::AddressBook;
 use crate::node::runtime::ending::starting_record;
 use crate::node::runtime::members::key_check::claim_key;
 use crate::node::runtime::spool::repair::keep_files;
-use crate::node::runtime::{BLOBS, CONTACTS, Clock, NodeSetup, Report, SPOOL, database};
+use crate::node::runtime::{BLOBS, CONTACTS, Clock, NodeSetup, Report, SPOOL};
 use crate::node::status::events::log::EventLog;
 use crate::node::status::reporter::Reporter;
-use crate::node::store::{Restored, Store};
-use crate::node::{Error, LocalEvent};
+use crate::node::store::Restored;
+use crate::node::{Error, LocalEvent, NodeStatus};
 use crate::p2p::{BlobStore, Config, Network};
 
 impl Node {
@@ -41,7 +42,9 @@ impl Node {
         let NodeSetup { dir, genesis, key, report, .. } = &setup;
         let format = setup.outer.format().clone();
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
-        let (mut store, restored) = Store::load(&database(dir), &Ledger::new(&rules))?;
+        let last = NodeStatus::recover(dir)?;
+        let first = Ledger::new(&rules);
+        let (mut store, restored) = load_store(dir, &first, key.public_key(), last.as_ref())?;
         let (own, handover) = starting_record(&restored.ledger, key.public_key(), dir)?;
         store.kept_blocks = kept_blocks(&setup, &own).unwrap_or(store.kept_blocks);
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
@@ -56,7 +59,7 @@ impl Node {
         let clock = Clock::start();
         let node = Self {
             admissions: Admissions::open(dir, genesis_file.clone(), &own, clock)?,
-            reporter: Reporter::new(dir.clone(), genesis, own, setup.commands.clone(), events),
+            reporter: Reporter::new(&setup, own, last, events)?,
             chain: Chain::new(&setup, replica, store, handover, network.clone(), clock),
             sync: StateSync::new(network.clone(), setup.archive, report.clone()),
             commands: LocalRequests::new(dir, genesis_file),

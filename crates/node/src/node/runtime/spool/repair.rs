@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_diloco::history::verify_blob;
 use neuroshard_protocol::BlobRef;
 
 use super::writer::SpoolWriter;
@@ -59,7 +58,7 @@ pub(super) fn search(
     Ok(Done::Purged(Box::new(writer), PurgedFiles { blobs, bundles, lacks_database }))
 }
 
-/// Computes missing hash trees again. Returns the blobs whose data is missing.
+/// Computes missing hash trees again. Returns the blobs whose data is missing or damaged.
 fn repair_blobs(blobs: &BlobStore, listings: &mut Listings) -> Vec<BlobRef> {
     // Pinned before the directory is listed, so that garbage collection is not taken for a purge.
     let pins = Vec::from_iter(blobs.list().into_iter().filter_map(|(hash, _)| blobs.pin(hash)));
@@ -67,10 +66,9 @@ fn repair_blobs(blobs: &BlobStore, listings: &mut Listings) -> Vec<BlobRef> {
     for pin in &pins {
         let blob = BlobRef { hash: pin.hash(), size_bytes: pin.size_bytes() };
         let [data, tree] = blobs.complete_paths(blob.hash);
-        if listings.lacks(&data) {
+        let is_damaged = || blobs.rebuild_tree(blob.hash).is_ok_and(|is_intact| !is_intact);
+        if listings.lacks(&data) || listings.lacks(&tree) && is_damaged() {
             lost.push(blob);
-        } else if listings.lacks(&tree) && verify_blob(&data, blob).is_ok() {
-            files::optional(blobs.dir(), || blobs.add_link(&data));
         }
     }
     lost

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::files;
+use neuroshard_diloco::history::History;
 use neuroshard_diloco::spool::{CheckOrders, Spool};
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
 use neuroshard_protocol::{
@@ -50,6 +51,7 @@ pub(super) struct SpoolContents {
     steps: Option<BTreeMap<u64, BlobRef>>,
     /// [`Ledger::history_start`](neuroshard_protocol::Ledger::history_start).
     start: u64,
+    open_round: u64,
     /// How many blobs the node has found damaged or missing.
     lost_blobs: u64,
     volunteer_totals: VolunteerTotals,
@@ -124,6 +126,9 @@ impl SpoolWriter {
     ) -> Result<Option<BlobRef>, Error> {
         let history = self.spool.history();
         history.write_volunteer_totals(wanted.volunteer_totals)?;
+        if self.written.is_none() {
+            self.set_aside_damaged(&wanted, added)?;
+        }
         let blobs = &self.blobs;
         let is_lost =
             |blob: &BlobRef| !blobs.path(blob.hash).is_some_and(|path| files::exists(&path));
@@ -157,6 +162,22 @@ impl SpoolWriter {
         Ok(None)
     }
 
+    /// Keeps the damaged files of the history that a write would replace.
+    fn set_aside_damaged(
+        &self,
+        wanted: &SpoolContents,
+        added: &[ClosedRound],
+    ) -> Result<(), Error> {
+        let history = self.spool.history();
+        let snapshots = wanted.snapshots.iter().map(|(n, blob)| (history.snapshot_path(*n), *blob));
+        let updates = added.iter().flat_map(|it| &it.updates).map(|it| it.receipt.result.update);
+        let updates = updates.map(|blob| (history.update_path(blob.hash), blob));
+        for (path, blob) in snapshots.chain(updates) {
+            History::set_aside_if_damaged(&path, &self.blobs.path_of(blob.hash), blob)?;
+        }
+        Ok(())
+    }
+
     fn write_orders(&self, orders: &SpoolContents) -> Result<(), Error> {
         self.spool.write_dispute_count(orders.disputes.len())?;
         // Before a trainer learns that the run has finished.
@@ -168,8 +189,10 @@ impl SpoolWriter {
     fn prune(&self, wanted: &SpoolContents, added: &[ClosedRound]) -> Result<(), Error> {
         let history = self.spool.history();
         for round in history.snapshots()? {
-            // A recent snapshot is dropped only if it is wrong, so an archive drops it too.
-            let is_archived = self.is_archive && round < wanted.start;
+            // A recent snapshot is dropped only if it is wrong, so an archive drops it too. One
+            // that the ledger has not reached is from before the loss of a database.
+            let is_archived =
+                self.is_archive && !(wanted.start..=wanted.open_round).contains(&round);
             let is_kept = wanted.kept_rounds.iter().any(|kept| kept.start == round);
             if !is_archived && !is_kept && !wanted.snapshots.contains_key(&round) {
                 history.remove_snapshot(round)?;
@@ -213,6 +236,7 @@ impl SpoolContents {
             cancelled: cancelled.map(|(round, _)| round).collect(),
             snapshots: planner.inventory.snapshots.clone(),
             start: ledger.history_start(),
+            open_round: ledger.open_round(),
             lost_blobs,
             volunteer_totals: ledger.volunteer_totals(),
         }

@@ -8,16 +8,18 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
+use neuroshard_base::format::Format;
 use neuroshard_diloco::aggregate::{DriftSampler, UpdateSample};
 use neuroshard_diloco::codec;
 use neuroshard_diloco::genesis::UpdateFormat;
-use neuroshard_diloco::history::verify_blob;
+use neuroshard_diloco::history::{History, verify_blob};
 use neuroshard_protocol::participant::{Inventory, StoredUpdate, UpdateKey};
-use neuroshard_protocol::{BlobRef, Ledger};
+use neuroshard_protocol::{BlobRef, Ledger, SnapshotRef};
 use serde::{Deserialize, Serialize};
 
 use crate::node::Error;
 use crate::node::runtime::tasks::{Done, Tasks};
+use crate::node::status::read_or_set_aside;
 use crate::p2p::BlobStore;
 
 /// The state of the garbage collector.
@@ -79,19 +81,43 @@ impl IndexFile {
         &mut self,
         ledger: &Ledger,
         blobs: &BlobStore,
+        history: &History,
         inventory: &mut Inventory,
     ) -> Result<(), Error> {
         if replace(&mut self.is_recovered, true) {
             return Ok(());
         }
         let is_here = |blob: &BlobRef| blobs.size_bytes(blob.hash) == Some(blob.size_bytes);
+        let find = |blob: BlobRef, copy: PathBuf| -> Result<bool, Error> {
+            // A file that was cut would otherwise be collected as garbage.
+            if blobs.size_bytes(blob.hash).is_some_and(|bytes| bytes != blob.size_bytes) {
+                blobs.rebuild_tree(blob.hash)?;
+            }
+            // Whoever shares the spool could link to the node's key there, so the hash comes first.
+            Ok(is_here(&blob) || verify_blob(&copy, blob).is_ok() && blobs.add_link(&copy).is_ok())
+        };
         let closed = ledger.rounds().iter().filter_map(|(_, record)| record.closed.as_ref());
-        let counted = closed.flat_map(|closed| closed.updates.iter().map(UpdateKey::from_accepted));
-        let stored = counted.filter(|key| is_here(&key.blob));
-        inventory.updates.extend(stored.map(|key| (key, StoredUpdate::Valid)));
-        let index = files::read(&self.path)?.unwrap_or_default();
-        let index: BlobIndex = serde_json::from_slice(&index).unwrap_or_default();
+        for key in closed.flat_map(|closed| closed.updates.iter().map(UpdateKey::from_accepted)) {
+            if find(key.blob, history.update_path(key.blob.hash))? {
+                inventory.updates.insert(key, StoredUpdate::Valid);
+            }
+        }
+        let index: Option<BlobIndex> = read_or_set_aside(INDEX_FORMAT, &self.path)?;
+        let index = index.unwrap_or_default();
+        for (round, blob) in &index.snapshots {
+            find(*blob, history.snapshot_path(*round))?;
+        }
         index.restore(inventory, is_here);
+        // The ledger names the agreed snapshots too, in case the index has lost them.
+        let recent = ledger.rounds().iter().filter_map(|(n, record)| Some((n, record.snapshot?)));
+        let points = ledger.restore_points().iter().map(|(n, point)| (*n, point.snapshot));
+        for (round, SnapshotRef { blob, .. }) in recent.chain(points) {
+            if !inventory.snapshots.contains_key(&round)
+                && find(blob, history.snapshot_path(round))?
+            {
+                inventory.snapshots.insert(round, blob);
+            }
+        }
         self.save(inventory)
     }
 
@@ -102,8 +128,8 @@ impl IndexFile {
             return Ok(());
         }
         let index = BlobIndex::new(inventory, self.member);
-        let index = serde_json::to_vec(&index).unwrap_or_default();
-        Ok(files::replace(&self.path, &index)?)
+        let index = INDEX_FORMAT.to_text(&index).map_err(Error::Unreadable)?;
+        Ok(files::replace(&self.path, index.as_bytes())?)
     }
 }
 
@@ -173,6 +199,7 @@ pub(crate) fn check_update(
 }
 
 const BLOB_INDEX: &str = "blobs.json";
+const INDEX_FORMAT: Format = Format::json(1, &[]);
 const COLLECT_INTERVAL: Duration = Duration::from_secs(3);
 
 #[cfg(test)]
@@ -189,7 +216,7 @@ mod tests {
         let file = serde_json::json!({
             "snapshots": { "5": blob }, "steps": { "6": blob }, "own_updates": [update]
         });
-        let index: BlobIndex = serde_json::from_str(&file.to_string()).unwrap();
+        let index: BlobIndex = INDEX_FORMAT.parse(file.to_string().as_bytes()).unwrap();
         assert_eq!(serde_json::to_value(index).unwrap(), file);
     }
 

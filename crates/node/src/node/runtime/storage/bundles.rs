@@ -27,7 +27,7 @@ use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
 use super::StorageDone;
-use super::disk_budget::within_disk;
+use super::disk_budget::{copied_bytes, within_disk};
 use super::downloads::{MAX_SNAPSHOT_PAUSE, fetch};
 use crate::node::join::preflight::needed_disk_bytes;
 use crate::node::runtime::tasks::{Done, Tasks};
@@ -149,6 +149,20 @@ impl Bundles {
         indices
             .flat_map(Bundle::files)
             .fold(0, |sum, file| sum.saturating_add(file.blob.size_bytes))
+    }
+
+    /// A file of the datasets in use, or of the initial model, that nobody serves.
+    pub fn lost_file(&self, ledger: &Ledger) -> Option<PathBuf> {
+        let federation = &self.genesis.federation;
+        let model = [federation.initial_weights, federation.model_files].into_iter().flatten();
+        let is_lost = |blob: BlobRef| self.network.blobs().is_unserved(blob.hash);
+        ledger.datasets_in_use().into_iter().chain(model).find_map(|id| {
+            let dir = self.history.bundle_dir(id);
+            let Some(index) = self.known.get(&id)?.0.index.get() else {
+                return is_lost(id).then_some(dir);
+            };
+            Some(dir.join(&index.files().iter().find(|file| is_lost(file.blob))?.name))
+        })
     }
 
     /// Whether the state before the first round can be computed.
@@ -296,13 +310,17 @@ impl Transfer {
         let bundle = bundle.clone();
         self.blocking(move |this| {
             let _turn = turn;
+            if let Err(history::Error::Damaged { .. }) = this.history.verify_bundle(id) {
+                files::set_aside(&this.history.bundle_dir(id))?;
+            }
             this.history.add_bundle(&bundle, locate, |dir| this.check(dir)).map(drop)
         })
         .await
     }
 
     /// Puts the index into the blob store if this machine has it or can compute it. Returns whether
-    /// the history has all files. Trainers verify the tokens that they read, so a restart need not.
+    /// the history has all files. Trainers verify the tokens that they read, so a restart does not
+    /// hash a large dataset.
     fn store_index(&self) -> Result<bool, TransferError> {
         let id = self.id;
         let blobs = self.network.blobs();
@@ -311,8 +329,9 @@ impl Transfer {
         let is_stored = self.is_stored(id, false)?;
         if let Ok(bundle) = self.history.open_bundle(id) {
             blobs.add_bytes(&bundle.to_bytes())?;
+            let bytes: u64 = bundle.files().iter().map(|file| file.blob.size_bytes).sum();
             return Ok(bundle.files().iter().all(|file| match dir.join(&file.name) {
-                path if self.is_dataset() => has_size(&path, file.blob),
+                path if self.is_dataset() && bytes > MAX_HASHED_BYTES => has_size(&path, file.blob),
                 path => verify_blob(&path, file.blob).is_ok(),
             }));
         }
@@ -453,40 +472,13 @@ impl Transfer {
     }
 }
 
-/// What [`History::add_bundle`] copies to `dir`: small files, and those on another file system.
-fn copied_bytes(files: &[BundleFile], locate: impl Fn(&BundleFile) -> PathBuf, dir: &Path) -> u64 {
-    let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
-    let is_linked = |file: &BundleFile| file.is_bulk() && device(&locate(file)) == device(dir);
-    files.iter().filter(|file| !is_linked(file)).map(|file| file.blob.size_bytes).sum()
-}
-
 fn has_size(path: &Path, blob: BlobRef) -> bool {
     files::metadata(path).is_ok_and(|file| file.len() == blob.size_bytes)
 }
 
+/// A start hashes a dataset up to this size, which takes about a second.
+const MAX_HASHED_BYTES: u64 = 1 << 30;
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_INDEX_PAUSE: Duration = Duration::from_secs(2);
 /// After a failure, such as a full disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
-
-#[cfg(test)]
-mod tests {
-    use neuroshard_base::crypto::Hash;
-
-    use super::*;
-
-    #[test]
-    fn only_bulk_files_on_the_same_file_system_need_no_space() {
-        let dir = tempfile::tempdir().unwrap();
-        let hash = Hash([0; 32]);
-        let files = [("a.json", 1), ("b.tokens", 20), (history::WEIGHTS_FILE, 300)].map(
-            |(name, size_bytes)| BundleFile {
-                name: name.into(),
-                blob: BlobRef { hash, size_bytes },
-            },
-        );
-        let copied_from = |path: &Path| copied_bytes(&files, |_| path.to_owned(), dir.path());
-        assert_eq!(copied_from(tempfile::NamedTempFile::new_in(&dir).unwrap().path()), 1);
-        assert_eq!(copied_from(Path::new("/dev/null")), 321);
-    }
-}

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::error_chain::one_line;
@@ -36,6 +36,7 @@ pub(super) struct Downloads {
     checks: Arc<Semaphore>,
     /// The blob that the host has last named as a step.
     step: watch::Sender<Option<BlobRef>>,
+    is_archive: bool,
     setup: OuterSetup,
     sampler: DriftSampler,
     network: Arc<Network>,
@@ -58,7 +59,17 @@ impl Downloads {
         let report = node.report.clone();
         let [backlog, checks] = [MAX_BACKLOG, MAX_CHECKS].map(|n| Arc::new(Semaphore::new(n)));
         let step = watch::Sender::new(None);
-        Self { running: BTreeMap::new(), backlog, checks, step, setup, sampler, network, report }
+        Self {
+            running: BTreeMap::new(),
+            backlog,
+            checks,
+            step,
+            is_archive: node.archive,
+            setup,
+            sampler,
+            network,
+            report,
+        }
     }
 
     /// The blobs that are being downloaded.
@@ -92,7 +103,15 @@ impl Downloads {
         let snapshots = snapshots.map(|(round, blob)| Download::Snapshot(*round, *blob));
         let wanted_proofs = proofs.wanted(ledger, orders, inventory);
         let step = orders.fetch_step.map(Download::Step);
-        let ordered: Vec<_> = updates.chain(step).chain(snapshots).chain(wanted_proofs).collect();
+        let mut ordered: Vec<_> =
+            updates.chain(step).chain(snapshots).chain(wanted_proofs).collect();
+        if self.is_archive {
+            // It also needs the updates before its snapshot, which the others keep only so long.
+            let closed = ledger.rounds().iter().filter_map(|(_, record)| record.closed.as_ref());
+            let counted = closed.flat_map(|it| it.updates.iter().map(UpdateKey::from_accepted));
+            let missing = counted.filter(|key| !inventory.updates.contains_key(key));
+            ordered.extend(missing.map(Download::Update));
+        }
         let is_ordered = BTreeSet::from_iter(&ordered);
         let cancelled = self.running.extract_if(.., |it, _| !is_ordered.contains(it));
         for (_, task) in cancelled {
@@ -209,6 +228,7 @@ pub(super) async fn fetch(
     max_pause: Duration,
 ) {
     let mut pause = FIRST_PAUSE;
+    let mut failing_since = None;
     loop {
         let turn = match turns {
             Some(turns) => turns.acquire().await.ok(),
@@ -222,7 +242,12 @@ pub(super) async fn fetch(
             Ok(report) | Err(FetchError::Unavailable { report, .. }) => {
                 if !report.received_bytes.is_empty() {
                     pause = FIRST_PAUSE;
+                    failing_since = None;
                 }
+                let patience = if holders.is_empty() { PATIENCE_ALONE } else { PATIENCE };
+                let waited = failing_since.get_or_insert_with(Instant::now).elapsed();
+                let is_unserved = fetched.is_err() && waited > patience;
+                network.blobs().set_unserved(blob.hash, is_unserved.then(Instant::now));
             }
             Err(error) => {
                 tracing::warn!("cannot download {}: {}", blob.hash, one_line(error));
@@ -237,6 +262,10 @@ pub(super) async fn fetch(
     }
 }
 
+/// A blob of which no byte has arrived for this long counts as lost. Its holders may be busy.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// The same without any connection, which a node that has just started needs a moment for.
+const PATIENCE_ALONE: Duration = Duration::from_secs(10);
 /// Concurrent downloads for closed rounds.
 const MAX_BACKLOG: usize = 4;
 const MAX_CHECKS: usize = 2;

@@ -5,6 +5,7 @@ pub(super) mod blobs;
 mod bundles;
 mod disk_budget;
 mod downloads;
+mod lost;
 mod outer_state;
 mod outer_task;
 pub(super) mod proofs;
@@ -12,6 +13,8 @@ mod steps;
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +27,7 @@ use neuroshard_diloco::aggregate::{DriftMonitor, DriftSampler, UpdateSample};
 use neuroshard_diloco::codec;
 use neuroshard_diloco::dispute::Fraud;
 use neuroshard_diloco::genesis::UpdateFormat;
-use neuroshard_diloco::history::History;
+use neuroshard_diloco::history::{History, verify_blob};
 use neuroshard_protocol::participant::{Inventory, Orders, StepOrder, StoredUpdate, UpdateKey};
 use neuroshard_protocol::{BlobRef, DisputeId, Ledger, Member, UpdateScale};
 use outer_state::{BlobChange, OuterWorker};
@@ -128,7 +131,7 @@ impl Storage {
 
     /// Rebuilds the inventory from disk, unless that is done already.
     pub fn recover(&mut self, ledger: &Ledger, inventory: &mut Inventory) -> Result<(), Error> {
-        self.index.recover(ledger, &self.blobs, inventory)
+        self.index.recover(ledger, &self.blobs, &self.history, inventory)
     }
 
     /// Starts the work that new orders require, and cancels the downloads that they do not.
@@ -277,31 +280,42 @@ impl Storage {
         inventory.updates.insert(key, stored);
     }
 
-    /// Forgets a blob that is missing or damaged on disk, so that it is downloaded again.
+    /// Sets aside a blob that is damaged on disk. Unless the history has an intact copy, it forgets
+    /// the blob, so that it is downloaded again.
     fn take_lost(&mut self, blob: BlobRef, inventory: &mut Inventory) -> Result<(), Error> {
         // Another task may have reported it before.
         if self.downloads.blobs().any(|other| other == blob) {
             return Ok(());
         }
+        let copy = self.history_path(blob, inventory);
+        // Usually the two are one file, which need not be read again.
+        let is_copy = fs::metadata(&copy).is_ok_and(|file| file.nlink() == 1);
         self.blobs.remove(blob.hash)?;
         self.lost_blobs += 1;
+        if is_copy && verify_blob(&copy, blob).is_ok() {
+            return Ok(self.blobs.add_link(&copy).map(drop)?);
+        }
         inventory.updates.retain(|key, _| key.blob != blob);
         inventory.snapshots.retain(|_, other| *other != blob);
         inventory.steps.retain(|_, other| *other != blob);
         Ok(())
     }
 
+    /// Where the history has a blob.
+    fn history_path(&self, blob: BlobRef, inventory: &Inventory) -> PathBuf {
+        let snapshot = inventory.snapshots.iter().find(|(_, other)| **other == blob);
+        let step = inventory.steps.iter().find(|(_, other)| **other == blob);
+        match (snapshot, step) {
+            (Some((round, _)), _) => self.history.snapshot_path(*round),
+            (None, Some((round, _))) => self.history.step_path(*round),
+            (None, None) => self.history.update_path(blob.hash),
+        }
+    }
+
     /// Links a missing blob back from the history. Returns whether it did.
     fn relink(&self, blob: BlobRef, inventory: &Inventory) -> bool {
         let Some(path) = self.blobs.path(blob.hash) else { return false };
-        let history = &self.history;
-        let snapshot = inventory.snapshots.iter().find(|(_, other)| **other == blob);
-        let step = inventory.steps.iter().find(|(_, other)| **other == blob);
-        let source = match (snapshot, step) {
-            (Some((round, _)), _) => history.snapshot_path(*round),
-            (None, Some((round, _))) => history.step_path(*round),
-            (None, None) => history.update_path(blob.hash),
-        };
+        let source = self.history_path(blob, inventory);
         // Whoever shares the spool could have put a link to the node's key there.
         let is_file = fs::symlink_metadata(&source)
             .is_ok_and(|it| it.is_file() && it.len() == blob.size_bytes);

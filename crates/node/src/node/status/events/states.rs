@@ -19,6 +19,8 @@ pub enum StateSubject {
     Trainer,
     /// Its last hardware fault.
     SelfCheck,
+    /// The disk of its archive.
+    Archive,
     /// The open proposal with this ID.
     Proposal(String),
     /// The node's phase and health.
@@ -79,6 +81,7 @@ impl StateWatch {
             (StateSubject::Trainer, status.trainer(commands)),
         ]);
         facts.extend(status.fault_notice().map(|fact| (StateSubject::SelfCheck, fact)));
+        facts.extend(status.archive_notice().map(|fact| (StateSubject::Archive, fact)));
         for member in status.others().filter(|member| !member.is_volunteer) {
             let fact =
                 Fact { name: format!("member {}", member.name), ..status.connection(member) };

@@ -35,9 +35,9 @@ use super::work::WorkLog;
 use super::{short_id, stop_time, unix_time};
 use crate::node::address_book::{name_with_key, volunteer_name};
 use crate::node::{
-    AuditsStatus, ChecksStatus, Error, FundsStatus, HostStatus, KeptProof, LocalEvent,
-    MemberStatus, NodePhase, NodeStatus, PageServer, ProposalStatus, RoundWait, StartCommands,
-    ToleranceStatus,
+    ArchiveStatus, AuditsStatus, ChecksStatus, Error, FundsStatus, HostStatus, KeptProof,
+    LocalEvent, LostFile, MemberStatus, NodePhase, NodeSetup, NodeStatus, PageServer,
+    ProposalStatus, RoundWait, StartCommands, ToleranceStatus,
 };
 use crate::p2p::{Network, RELEASE};
 
@@ -54,6 +54,8 @@ pub(crate) struct Reporter {
     sizes: Vec<Dims>,
     /// For its learning rates.
     plan: Option<Plan>,
+    /// What a counted batch adds to the archive, if this member keeps one.
+    archive_bytes_per_batch: Option<f64>,
     process: NodeProcess,
     commands: StartCommands,
     events: EventLog,
@@ -96,9 +98,17 @@ pub(crate) struct NodeView<'a> {
     pub hosting: &'a dyn Fn() -> Option<HostStatus>,
     /// Called only when the status is written, because the record can be long.
     pub checks: &'a dyn Fn() -> Option<ChecksStatus>,
+    pub lost_file: &'a dyn Fn() -> Option<LostFile>,
 }
 
 impl NodeView<'_> {
+    /// See [`NodeStatus::next_round`].
+    fn next_round(&self) -> u64 {
+        let state = self.inventory.states.keys().next_back().copied();
+        let snapshot = self.orders.training.as_ref().map(|order| order.snapshot);
+        self.orders.first_incomplete(state.max(snapshot).unwrap_or(0))
+    }
+
     fn missing_snapshot_bytes(&self) -> u64 {
         let blobs = self.network.blobs();
         let missing = |blob: &BlobRef| blobs.missing_bytes(blob.hash).unwrap_or(blob.size_bytes);
@@ -107,16 +117,17 @@ impl NodeView<'_> {
 }
 
 impl Reporter {
-    /// Resumes from the saved status.
+    /// Resumes from the `last` status that the node has saved.
     pub fn new(
-        dir: PathBuf,
-        genesis: &Genesis,
+        setup: &NodeSetup,
         own: Member,
-        commands: StartCommands,
+        last: Option<NodeStatus>,
         mut events: EventLog,
-    ) -> Self {
+    ) -> Result<Self, Error> {
+        let NodeSetup { dir, genesis, commands, .. } = setup;
         let federation = genesis.hash();
-        let earlier = NodeStatus::read(&dir).filter(|status| status.federation == federation);
+        let earlier = last.filter(|status| status.federation == federation);
+        let archive_bytes = genesis.archive_bytes().ok().filter(|_| setup.archive);
         let saved_round = earlier.as_ref().map(|status| status.round);
         let convictions = earlier.iter().flat_map(|status| &status.convictions);
         // The member list no longer has those who were removed.
@@ -126,11 +137,11 @@ impl Reporter {
             .map(|it| (it.rounds, it.contribution, it.audits, it.members, it.losses))
             .unwrap_or_default();
         let names = genesis.members.iter().map(|member| (member.key, member.name.clone()));
-        Self {
-            curves: CurveLog::open(&dir),
-            work: WorkLog::open(&dir, federation, own.key),
-            process: NodeProcess::current(&dir),
-            dir,
+        Ok(Self {
+            curves: CurveLog::open(dir),
+            work: WorkLog::open(dir, federation, own.key)?,
+            process: NodeProcess::current(dir),
+            dir: dir.clone(),
             federation,
             member: own.key,
             seat: own.seat,
@@ -139,7 +150,9 @@ impl Reporter {
             genesis: genesis.clone(),
             sizes: genesis.model_sizes().unwrap_or_default(),
             plan: genesis.plan(Hash([0; 32])).ok(),
-            commands,
+            archive_bytes_per_batch: archive_bytes
+                .map(|bytes| bytes as f64 / genesis.total_batches().max(1) as f64),
+            commands: commands.clone(),
             events,
             states: StateWatch::default(),
             joining: Vec::new(),
@@ -156,7 +169,7 @@ impl Reporter {
             members,
             written_at: Instant::now(),
             latest: watch::Sender::default(),
-        }
+        })
     }
 
     /// Serves the page and the latest status. A dashboard failure does not stop the node.
@@ -268,10 +281,7 @@ impl Reporter {
         let phase = self.observe(view, checks.as_ref());
         let phase = if end.is_some() { NodePhase::Stopped } else { phase };
         let rules = ledger.rules();
-        let state = view.inventory.states.keys().next_back().copied();
-        let snapshot = view.orders.training.as_ref().map(|order| order.snapshot);
-        let next_round = view.orders.first_incomplete(state.max(snapshot).unwrap_or(0));
-        let heldout = self.curves.curves.heldout.clone();
+        let next_round = view.next_round();
         NodeStatus {
             time: unix_time(),
             started: self.started,
@@ -290,6 +300,8 @@ impl Reporter {
             checks,
             volunteer_totals: ledger.volunteer_totals(),
             has_untrusted_ledger: view.has_untrusted_ledger,
+            lost_file: (view.lost_file)(),
+            archive: self.archive(ledger),
             failure: end.and_then(|end| end.as_ref().err()).map(|error| one_line(error)),
             height: ledger.height(),
             amendments: ledger.charter().number,
@@ -315,12 +327,19 @@ impl Reporter {
             work: self.work.totals(ledger),
             contribution: self.rounds.contribution(ledger),
             funds: FundsStatus::new(ledger, &self.member),
-            heldout,
+            heldout: self.curves.curves.heldout.clone(),
             losses: self.follow_losses(ledger),
             incident: self.incident.clone(),
             rounds: self.rounds.closed.iter().cloned().collect(),
             events: Vec::new(),
         }
+    }
+
+    fn archive(&self, ledger: &Ledger) -> Option<ArchiveStatus> {
+        let left = ledger.charter().total_batches.saturating_sub(ledger.rounds().counted_batches());
+        let needed_bytes = (left as f64 * self.archive_bytes_per_batch?) as u64;
+        let free_bytes = files::without_retries(|| files::free_bytes(&self.dir)).ok()?;
+        Some(ArchiveStatus { needed_bytes, free_bytes })
     }
 
     fn follow_losses(&mut self, ledger: &Ledger) -> LossStatus {

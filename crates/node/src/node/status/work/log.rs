@@ -15,11 +15,12 @@ use neuroshard_protocol::{
 };
 use neuroshard_train::train::provenance::{ConvictedWork, rounds_in_model};
 
+use super::repair::repair;
 use super::{
     Counted, Entry, MAX_PLACE_ROWS, Mark, RowOwner, VERSION, WORK_FILE, WorkHistory, WorkTotals,
 };
 use crate::node::status::from_ledger::counted_tokens;
-use crate::node::{ConvictionStatus, KeptProof, MemberStatus, short_id};
+use crate::node::{ConvictionStatus, Error, KeptProof, MemberStatus, short_id};
 
 /// A node's history with its file. A failure to write loses history, but never stops the node.
 pub(crate) struct WorkLog {
@@ -32,16 +33,14 @@ pub(crate) struct WorkLog {
 }
 
 impl WorkLog {
-    /// Continues the log in a node's directory. A log of another federation or version is replaced.
-    pub fn open(dir: &Path, federation: Hash, own: PeerId) -> Self {
+    /// Continues the log in a node's directory. It fails only for a log of another version.
+    pub fn open(dir: &Path, federation: Hash, own: PeerId) -> Result<Self, Error> {
         let path = dir.join(WORK_FILE);
+        repair(&path, federation)?;
         let opened = files::retry(&path, || {
             let mut history = WorkHistory::default();
             let mut cursor = LineCursor::default();
             history.read_new(&path, &mut cursor)?;
-            if history.federation != Some(federation) {
-                (history, cursor) = Default::default();
-            }
             // This cuts off a line that a crash has torn.
             AppendFile::open(&path, cursor.offset()).map(|file| (history, Some(file)))
         });
@@ -50,7 +49,7 @@ impl WorkLog {
         let (history, file) = opened.inspect_err(warn).unwrap_or_default();
         let mut log = Self { news: Vec::new(), history, file, own };
         log.add(&Entry::Header { version: VERSION, federation });
-        log
+        Ok(log)
     }
 
     pub(super) fn add(&mut self, entry: &Entry) {

@@ -5,6 +5,7 @@
 //! changes nothing, and a lost entry only makes the history claim less.
 
 mod log;
+mod repair;
 #[cfg(test)]
 mod tests;
 

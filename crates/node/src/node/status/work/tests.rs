@@ -33,7 +33,7 @@ struct Run {
 impl Run {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let log = WorkLog::open(dir.path(), FEDERATION, key(0));
+        let log = WorkLog::open(dir.path(), FEDERATION, key(0)).unwrap();
         let ledger = founded(&[(1, 1), (0, 1), (0, 1)]);
         Self { dir, ledger, log, is_online: true, events: Vec::new() }
     }
@@ -81,7 +81,7 @@ impl Run {
     }
 
     fn restart(&mut self) {
-        self.log = WorkLog::open(self.dir.path(), FEDERATION, key(0));
+        self.log = WorkLog::open(self.dir.path(), FEDERATION, key(0)).unwrap();
     }
 
     /// One letter for each cell of each row.
@@ -231,7 +231,28 @@ fn a_crash_and_repeated_blocks_change_nothing() {
     run.restart();
     run.log.recover(&run.ledger, 4);
     assert_eq!(run.picture(), ["uuuuu", "RRuu-", "u-Xu-"]);
-    assert!(WorkLog::open(run.dir.path(), Hash([8; 32]), key(0)).history.rows.is_empty());
+    let whole = fs::read(&path).unwrap();
+    assert!(WorkLog::open(run.dir.path(), Hash([8; 32]), key(0)).unwrap().history.rows.is_empty());
+    let mut files = fs::read_dir(run.dir.path()).unwrap().map(|it| fs::read(it.unwrap().path()));
+    assert!(files.any(|bytes| bytes.unwrap() == whole));
+}
+
+#[test]
+fn a_damaged_header_costs_no_other_line() {
+    let mut run = run_with_late_updates();
+    let path = run.dir.path().join(WORK_FILE);
+    let whole = fs::read_to_string(&path).unwrap();
+    let damaged = whole.replacen('{', "z", 1);
+    fs::write(&path, &damaged).unwrap();
+    run.restart();
+    assert_eq!(fs::read_to_string(&path).unwrap(), whole);
+    assert_eq!(fs::read_to_string(path.with_added_extension("damaged")).unwrap(), damaged);
+
+    let newer = whole.replacen(r#""version":1"#, r#""version":2"#, 1);
+    fs::write(&path, &newer).unwrap();
+    let error = WorkLog::open(run.dir.path(), FEDERATION, key(0)).err().unwrap();
+    assert!(neuroshard_base::diagnostic::Diagnose::diagnose(&error).is_from_other_release());
+    assert_eq!(fs::read_to_string(&path).unwrap(), newer);
 }
 
 #[test]

@@ -46,7 +46,7 @@ pub fn verify_chain<E: From<ChainError>>(
 }
 
 /// The name of the member that had `key` on `seat`. A founder keeps its name when its key changes.
-pub(super) fn seat_name(genesis: &Genesis, seat: Seat, key: &PeerId) -> String {
+pub(crate) fn seat_name(genesis: &Genesis, seat: Seat, key: &PeerId) -> String {
     match genesis.members.get(seat.0 as usize) {
         Some(founder) => founder.name.clone(),
         None => format!("{:.8}", key.to_string()),
