@@ -243,9 +243,9 @@ fn a_new_model_and_its_budget_suit_the_text() {
         fs::read_to_string(dir.join(name).join("genesis.toml")).unwrap()
     };
     let fitted = create("a", &[]);
-    assert!(fitted.contains("\nwidth = ") && fitted.contains("sequences = 2\n"), "{fitted}");
+    assert!(!fitted.contains("\nwidth = 192\n") && fitted.contains("sequences = 2\n"), "{fitted}");
     let given = create("b", &["--size=nano", "--set=train.batch_sequences=4"]);
-    assert!(!given.contains("\nwidth = ") && given.contains("sequences = 4\n"), "{given}");
+    assert!(given.contains("\nwidth = 192\n") && given.contains("sequences = 4\n"), "{given}");
 }
 
 #[test]

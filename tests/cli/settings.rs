@@ -108,7 +108,7 @@ fn the_defaults_of_the_demo_yield_to_settings() {
     };
     let (printed, genesis) = start("preset", "--set model.preset=nano");
     assert!(printed.contains("3.93 M parameters"), "{printed}");
-    assert!(!genesis.contains("\nwidth") && genesis.contains("\"constant\""), "{genesis}");
+    assert!(genesis.contains("\nwidth = 192\n") && genesis.contains("\"constant\""), "{genesis}");
     let (printed, genesis) = start("demo", "--set optim.decay_steps=9");
     assert!(printed.contains("302 k parameters"), "{printed}");
     assert!(genesis.contains("\"wsd\""), "{genesis}");

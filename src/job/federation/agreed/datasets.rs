@@ -112,6 +112,7 @@ pub fn set_dataset(
 /// Checks that a federation has committed to its dataset. Otherwise no fraud proof can
 /// open a token, so a cheater could steer any dispute there and have its challenger slashed (I1).
 pub(crate) fn check_dataset_is_named(genesis: &Genesis) -> Result<(), Error> {
+    genesis.require_stored_text()?;
     if genesis.federation.dataset.is_none() {
         let reason = "is not set, so no fraud proof about the text could be checked; \
             write the genesis file with `neuroshard federation create DATA`";

@@ -1,4 +1,5 @@
-//! The text of a genesis file, and the identity that follows from it.
+//! The text of a genesis file, and the identity that follows from it
+//! (docs/internals/genesis-files.md).
 //!
 //! *Labels* are the names, the addresses and the dataset's path. They are outside the identity, so
 //! a node can rewrite them. Everything else is in the *hashed text*.

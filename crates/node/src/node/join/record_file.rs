@@ -34,17 +34,15 @@ impl RecordFile {
         Ok(borsh::from_slice(fields).ok())
     }
 
-    /// `None` if the file is missing or damaged. Damaged bytes are kept as `NAME.damaged`.
+    /// `None` if the file is missing or damaged. A damaged one is set aside.
     pub fn read<T: BorshDeserialize>(&self, path: &Path) -> Result<Option<T>, Error> {
         let Some(bytes) = files::read_start(path, self.max_bytes)? else { return Ok(None) };
         let record = self.decode(&bytes);
         let record =
             record.map_err(|versions| Error::UnknownSchema { path: path.to_owned(), versions })?;
-        let copy = path.with_added_extension("damaged");
-        // A node reads some of these files every few seconds.
-        if record.is_none() && files::read_start(&copy, self.max_bytes)?.as_ref() != Some(&bytes) {
-            tracing::warn!("{} is damaged, so {}", path.display(), self.loss);
-            files::replace_private(&copy, &bytes)?;
+        if record.is_none() {
+            files::set_aside(path)?;
+            tracing::warn!("without {}, {}", path.display(), self.loss);
         }
         Ok(record)
     }
@@ -80,7 +78,9 @@ mod tests {
         for damaged in [&[][..], &[0; 12], &[2, 0, 0, 0, 7], b"some text"] {
             fs::write(&path, damaged).unwrap();
             assert_eq!(FILE.read::<u64>(&path).unwrap(), None);
-            assert_eq!(fs::read(dir.path().join("line.damaged")).unwrap(), damaged);
+            let aside = dir.path().join("line.damaged");
+            assert_eq!(fs::read(&aside).unwrap(), damaged);
+            fs::remove_file(aside).unwrap();
         }
     }
 }
