@@ -127,6 +127,7 @@ impl History {
         }
         let path = self.round_path(round);
         let Some(file) = read_in(&self.storage, &path, MAX_RECORD_BYTES)? else { return Ok(None) };
+        Error::check_version(&path, &file, &FORMAT)?;
         let record = file.strip_prefix(&FORMAT).and_then(<[u8]>::split_last_chunk::<32>);
         let record = record.filter(|(record, hash)| blake3::hash(record) == **hash);
         match record.and_then(|(record, _)| borsh::from_slice::<ClosedRound>(record).ok()) {

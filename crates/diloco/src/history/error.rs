@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion};
 use neuroshard_base::files;
 use neuroshard_base::validation::ValidationErrors;
 
@@ -21,6 +21,8 @@ pub enum Error {
     Missing { path: PathBuf },
     /// A file of the history has the wrong contents.
     Damaged { path: PathBuf, what: &'static str },
+    /// Another release has written a file of the history.
+    OtherVersion { path: PathBuf, versions: OtherVersion },
     /// A counted update cannot be decoded.
     InvalidUpdate { path: PathBuf, source: codec::Error },
     /// A snapshot belongs to another federation.
@@ -86,6 +88,7 @@ impl Diagnose for Error {
                      another member's copy",
                 )
             }
+            Self::OtherVersion { path, versions } => versions.diagnose().at(path.display()),
             Self::InvalidUpdate { path, source } => Diagnostic::from_error(source)
                 .context(format!("{} is not a valid update", path.display())),
             Self::OtherFederation { path } => Diagnostic::new(format!(
@@ -145,6 +148,12 @@ impl Error {
             | Self::OtherFederation { path } => Some(path),
             _ => None,
         }
+    }
+
+    /// Fails if the file at `path`, which begins with `start`, has another version than `tag`.
+    pub(super) fn check_version(path: &Path, start: &[u8], tag: &[u8]) -> Result<(), Self> {
+        let other = |versions| Self::OtherVersion { path: path.to_owned(), versions };
+        super::check_tag(start, tag).map_err(other)
     }
 
     /// A failure to read `path`, which may have been removed meanwhile.

@@ -60,6 +60,7 @@ impl InitialWeights {
         let file = storage.open(path).map_err(failed)?;
         let mut tag = [0; 4];
         file.read_exact_at(&mut tag, 0).map_err(failed)?;
+        Error::check_version(path, &tag, &FORMAT)?;
         let (tensors, end) = file_layout(dims);
         if tag != FORMAT || file.size_bytes().map_err(failed)? != end {
             let what = "it does not hold the weights of the genesis file's model";

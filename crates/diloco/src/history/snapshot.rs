@@ -96,6 +96,8 @@ impl SnapshotFile {
         }
         let mut header = [0; HEADER_BYTES as _];
         file.read_exact_at(&mut header, 0).map_err(failed)?;
+        Error::check_version(path, &header, &FORMAT)?;
+        Error::check_version(path, &header, &WEIGHTS_FORMAT)?;
         let header = Header::try_from_slice(&header).map_err(failed)?;
         let size = header.size as usize;
         let is_whole = header.format == FORMAT;
@@ -104,7 +106,7 @@ impl SnapshotFile {
         if header.format == WEIGHTS_FORMAT && source == OuterSource::Updates {
             damaged("it is a volunteer's snapshot, which has no momentum")
         } else if !is_whole && header.format != WEIGHTS_FORMAT {
-            damaged("it is not a snapshot of this version")
+            damaged("it is not a snapshot")
         } else if header.federation != setup.format.job {
             Err(Error::OtherFederation { path: path.to_owned() })
         } else if header.next > next {

@@ -63,10 +63,11 @@ impl StepFile {
         let file = setup.storage.open(path).map_err(failed)?;
         let mut header = [0; HEADER_BYTES as _];
         file.read_exact_at(&mut header, 0).map_err(failed)?;
+        Error::check_version(path, &header, &FORMAT)?;
         let header = Header::try_from_slice(&header).map_err(failed)?;
         let size = usize::from(plan.size);
         if header.format != FORMAT {
-            damaged("it is not an outer step of this version")
+            damaged("it is not an outer step")
         } else if header.federation != setup.format.job {
             Err(Error::OtherFederation { path: path.to_owned() })
         } else if (header.round, header.size) != (plan.round, plan.size.into()) {

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion};
 use neuroshard_base::files;
+use neuroshard_diloco::history::check_tag;
 use neuroshard_protocol::{Block, Ledger, MAX_BLOCK_BYTES, SnapshotError};
 
 use super::Error;
@@ -35,6 +36,9 @@ pub enum ChainFileError {
     /// It is malformed or truncated.
     #[error("{}: {what}; export it again", .path.display())]
     Damaged { path: PathBuf, what: &'static str },
+    /// Another release has written it.
+    #[error("{}: {versions}", .path.display())]
+    OtherVersion { path: PathBuf, versions: OtherVersion },
     /// Its first ledger is damaged.
     #[error(transparent)]
     Ledger(#[from] SnapshotError),
@@ -46,6 +50,7 @@ impl Diagnose for ChainFileError {
             Self::Ledger(SnapshotError::Version(versions)) => {
                 versions.diagnose().at("the chain's ledger")
             }
+            Self::OtherVersion { path, versions } => versions.diagnose().at(path.display()),
             _ => Diagnostic::from_error(self),
         }
     }
@@ -100,9 +105,11 @@ impl ChainFile {
         let file = File::open(path).map_err(files::Error::new("read", path))?;
         let mut reader = BufReader::new(file);
         let damaged = |what| ChainFileError::Damaged { path: path.to_owned(), what };
+        check_tag(reader.fill_buf().map_err(files::Error::new("read", path))?, MAGIC)
+            .map_err(|versions| ChainFileError::OtherVersion { path: path.to_owned(), versions })?;
         let mut magic = [0; MAGIC.len()];
         if reader.read_exact(&mut magic).is_err() || magic != *MAGIC {
-            return Err(damaged("not a chain file that this program can read"));
+            return Err(damaged("not a chain file"));
         }
         let genesis = read_part(&mut reader, MAX_GENESIS_BYTES).map_err(damaged)?;
         // A ledger has no fixed maximum size. The file's length bounds the allocation.

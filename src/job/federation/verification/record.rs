@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::{self, ScratchDir};
 use neuroshard_diloco::genesis::Genesis;
@@ -213,8 +214,9 @@ fn verify_blocks(path: &Path, genesis: &Genesis, found: &mut Verification) -> bo
             }
         }
         Err(error) => {
-            let is_missing = matches!(error, SlashingError::MissingProof(..));
-            found.add_failure(if is_missing { Inconclusive } else { Invalid }, "a slashing", error);
+            let is_unknown = matches!(error, SlashingError::MissingProof(..))
+                || error.diagnose().is_from_other_release();
+            found.add_failure(if is_unknown { Inconclusive } else { Invalid }, "a slashing", error);
         }
     }
     true

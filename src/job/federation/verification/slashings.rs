@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::diagnostic::Diagnose;
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{ChainFile, ChainFileError};
@@ -28,7 +28,14 @@ pub enum SlashingError {
     MissingProof(String, Hash),
 }
 
-impl Diagnose for SlashingError {}
+impl Diagnose for SlashingError {
+    fn diagnose(&self) -> Diagnostic {
+        match self {
+            Self::InvalidProof(_, error) => error.diagnose().context(self.to_string()),
+            _ => Diagnostic::from_error(self),
+        }
+    }
+}
 
 /// The slashings of a chain.
 #[derive(Default)]
