@@ -1,7 +1,6 @@
 //! Answers a command or a flag that does not exist with the one that does the job.
 
 use std::ffi::OsString;
-use std::path::Path;
 
 use clap::CommandFactory;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -10,18 +9,13 @@ use neuroshard_base::nearest::nearest;
 use super::Cli;
 use super::output::print_to_stderr;
 
-/// The error message for `arguments`, if they start with a former command or a likely guess.
+/// The error message for `arguments`, if they start with a likely guess.
 pub fn advice_on_command(arguments: &[OsString]) -> Option<String> {
     let words = Vec::from_iter(arguments.iter().map_while(|word| word.to_str()));
     let words = words.strip_prefix(&["help"]).unwrap_or(&words);
     let first = words.first()?;
     if !super::HAS_FEDERATION && NEED_FEDERATION.contains(first) {
         return Some(needs_federation(first));
-    }
-    // In `audit federation`, the second word could be the user's directory.
-    let takes_path = Cli::command().find_subcommand(first).is_some_and(|it| !it.has_subcommands());
-    if takes_path && words.get(1).is_some_and(|word| Path::new(word).exists()) {
-        return None;
     }
     (1..=words.len().min(2)).rev().find_map(|count| {
         let typed = words[..count].join(" ");
@@ -102,46 +96,41 @@ const NEED_FEDERATION: &[&str] = &[
     "--charge-all",
 ];
 
-/// Former commands and those of similar programs, with what to use instead. Two words take
+/// Likely guesses and the commands of similar programs, with what to use instead. Two words take
 /// precedence over one.
 const COMMANDS: &[(&[&str], &str)] = &[
-    (&["localnet", "quickstart"], "demo"),
+    (&["quickstart"], "demo"),
     (&["pretrain", "fit"], "train DATA"),
     (&["finetune", "fine-tune", "tune", "sft", "lora"], "train DATA --from MODEL --lora 16"),
-    (&["import"], "train DATA --from MODEL    (every command takes a Hugging Face model as it is)"),
     (&["resume", "continue"], "train --resume RUN    (for a volunteer: federation resume)"),
-    (&["grow"], "train DATA --from RUN --set model.layers=N"),
-    (&["model", "estimate"], "plan --size 7b"),
-    (&["config show"], "plan --config FILE --json"),
-    (&["privacy"], "plan DATA --set privacy.epsilon=8"),
-    (&["genesis plan", "federation plan"], "plan --members 4 --mbit 100"),
-    (&["data", "tokenize", "dataset", "preprocess"], "prepare INPUT --out DATASET"),
-    (&["launch slurm", "slurm", "submit", "sbatch", "srun"], "launch --nodes 2 train DATA"),
+    (&["estimate"], "plan --size 7b"),
+    (&["federation plan"], "plan --members 4 --mbit 100"),
+    (&["tokenize", "dataset", "preprocess"], "prepare INPUT --out DATASET"),
+    (&["slurm", "submit", "sbatch", "srun"], "launch --nodes 2 train DATA"),
     (
         &["cluster", "distributed", "mpi", "mpirun"],
         "train DATA    (under mpirun; for Slurm: launch)",
     ),
-    (&["generate", "sample", "complete", "infer", "ask", "prompt"], "chat MODEL PROMPT"),
+    (&["sample", "complete", "infer", "ask", "prompt"], "chat MODEL PROMPT"),
     (&["run", "talk"], "chat MODEL"),
     (&["pull", "download"], "chat OWNER/MODEL    (a model is downloaded when it is first used)"),
     (&["server", "api"], "serve MODEL"),
     (&["evaluate", "test", "perplexity"], "eval MODEL DATA"),
-    (&["logits", "checkpoint logits"], "eval MODEL --logits 1,2,3"),
-    (&["convert", "quantize", "merge", "gguf", "save", "node model"], "export MODEL OUT"),
-    (&["create", "init", "new", "genesis", "federate"], "federation create DATA"),
+    (&["convert", "quantize", "merge", "gguf", "save"], "export MODEL OUT"),
+    (&["create", "init", "new", "federate"], "federation create DATA"),
     (&["federation init", "federation new"], "federation create DATA"),
-    (&["node", "start", "federation run"], "federation start DIR"),
-    (&["invite", "node invite"], "federation invite DIR"),
-    (&["host", "node host"], "federation invite DIR --volunteer NAME"),
-    (&["propose", "node propose"], "federation propose DIR"),
-    (&["vote", "node vote"], "federation vote DIR"),
-    (&["leave", "node leave"], "federation leave DIR"),
-    (&["volunteer", "pool join", "federation join", "connect"], "join INVITATION"),
-    (&["balance", "wallet", "credits", "ledger balance"], "ledger show DIR"),
+    (&["start", "federation run"], "federation start DIR"),
+    (&["invite"], "federation invite DIR"),
+    (&["host"], "federation invite DIR --volunteer NAME"),
+    (&["propose"], "federation propose DIR"),
+    (&["vote"], "federation vote DIR"),
+    (&["leave"], "federation leave DIR"),
+    (&["federation join", "connect"], "join INVITATION"),
+    (&["balance", "wallet", "credits"], "ledger show DIR"),
     (&["transfer", "pay"], "ledger transfer DIR TO AMOUNT"),
     (&["list", "ls", "ps", "runs", "models"], "status"),
-    (&["show", "info", "inspect", "logs", "monitor", "dashboard", "checkpoint"], "status PATH"),
-    (&["node status", "pool status", "federation status", "federation members"], "status DIR"),
+    (&["show", "info", "inspect", "logs", "monitor", "dashboard"], "status PATH"),
+    (&["federation status", "federation members"], "status DIR"),
     (&["peers", "members", "nodes"], "status DIR"),
     (&["pause", "suspend", "snooze"], "federation pause    (for a volunteer; others: Ctrl-C)"),
     (&["unpause"], "federation resume"),
@@ -152,20 +141,13 @@ const COMMANDS: &[(&[&str], &str)] = &[
         &["stop", "kill", "quit", "federation stop"],
         "status    (it shows what is running; Ctrl-C or SIGTERM stops it)",
     ),
-    (&["genesis show", "data show"], "status PATH"),
-    (&["report", "plot"], "status RUN --out report.html"),
+    (&["plot"], "status RUN --out report.html"),
     (&["compare", "diff"], "status RUN RUN --out report.html"),
     (&["tensorboard"], "train DATA --set metrics.tensorboard=true"),
-    (&["check", "validate", "checkpoint hash", "checkpoint verify"], "verify PATH"),
-    (&["receipt", "audit verify", "audit receipts", "ledger verify"], "verify PATH"),
-    (&["data verify", "data check"], "verify PATH"),
-    (&["replay", "audit federation"], "audit PATH"),
-    (&["answer", "audit completion"], "audit FILE --model MODEL"),
-    (&["node key", "data key", "keygen"], "key PATH"),
-    (&["data prove"], "prove DATASET SEQUENCE FILE"),
-    (&["benchmark", "profile", "kernels", "bench kernels"], "bench"),
-    (&["bench equal"], "bench --check"),
-    (&["config"], "settings"),
+    (&["check", "validate"], "verify PATH"),
+    (&["replay"], "audit PATH"),
+    (&["keygen"], "key PATH"),
+    (&["benchmark", "profile", "kernels"], "bench"),
     (&["version"], "--version"),
 ];
 
@@ -176,20 +158,10 @@ const INFERENCE: &[&str] = &["chat", "serve", "eval"];
 const FLAGS: &[(&[&str], &str, &str)] = &[
     (&["train", "plan", "create"], "--data --dataset --input", "write the files without a flag"),
     (&["train", "plan", "create"], "--model --base", "use --from MODEL, or --size for a new model"),
-    (&["invite"], "--public", "use --volunteer public"),
-    (
-        &["invite"],
-        "--volunteers --code",
-        "use --volunteer NAME or --volunteer public, and --places N",
-    ),
-    (TRAINING, "--preset", "use --size"),
     (TRAINING, "--output --output-dir --name -o", "use --out DIR"),
     (TRAINING, "--batch-size", "use --batch"),
     (TRAINING, "--learning-rate", "use --lr"),
-    (TRAINING, "--receipts", "every run keeps receipts"),
     (&["train"], "--dry-run", "`neuroshard plan` takes the same arguments, and trains nothing"),
-    (&["train"], "--node", "use `neuroshard federation start DIR --only trainer`"),
-    (&["train", "serve"], "--pool", "put `pool start` before the command"),
     (
         &["train", "chat", "serve", "eval"],
         "--device --gpu --cpu",
@@ -199,13 +171,8 @@ const FLAGS: &[(&[&str], &str, &str)] = &[
     (&["eval"], "--data", "write the data after the model, without a flag"),
     (&["chat"], "--prompt -p", "write the prompt after the model, without a flag"),
     (&["chat"], "--max-tokens", "use --tokens"),
-    (&["chat"], "--greedy", "use --temperature 0"),
     (&["serve"], "--port --host", "use --address HOST:PORT, such as 127.0.0.1:8000"),
-    (
-        &["export"],
-        "--hf --gguf --out --output -o",
-        "write the output after the model; .gguf selects GGUF",
-    ),
+    (&["export"], "--out --output -o", "write the output after the model; .gguf selects GGUF"),
     (&["join"], "--hours --schedule --night", "use --when 22-7, in local time"),
     (&["join"], "--idle --only-idle --when-idle", "use --when idle"),
     (&["join"], "--plugged-in --battery --no-battery --mains --ac", "use --when plugged-in"),
@@ -213,7 +180,6 @@ const FLAGS: &[(&[&str], &str, &str)] = &[
     (&["join"], "--daemon --background --detach --install -d", "use --service"),
     (&["join"], "--uninstall --no-service --stop", "use `neuroshard federation leave`"),
     (&["join"], "--pause --resume", "use `neuroshard federation pause` or `resume`"),
-    (&["export"], "--adapter", "write the output after the model, and add --format adapter"),
 ];
 
 #[cfg(test)]
@@ -227,9 +193,9 @@ mod tests {
 
     #[test]
     fn the_longest_known_name_decides() {
-        assert!(advice("node status --dir x").unwrap().ends_with("neuroshard status DIR\n"));
-        assert!(advice("node --dir x").unwrap().ends_with("neuroshard federation start DIR\n"));
-        assert!(advice("help generate").unwrap().contains("neuroshard chat"));
+        assert!(advice("federation status x").unwrap().ends_with("neuroshard status DIR\n"));
+        assert!(advice("start x").unwrap().ends_with("neuroshard federation start DIR\n"));
+        assert!(advice("help ask").unwrap().contains("neuroshard chat"));
         assert_eq!(advice("audit runs/a"), None);
     }
 

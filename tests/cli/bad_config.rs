@@ -79,12 +79,10 @@ fn usage_errors_exit_with_2() {
 }
 
 #[test]
-fn a_former_command_names_its_replacement() {
+fn a_guessed_command_names_the_real_one() {
     let _transcript = Transcript::start();
-    neuroshard(&["answer", "a", "b"]).refused(2);
-    neuroshard(&["receipt", "show", "a"]).refused(2);
-    neuroshard(&["answer", "verify", "a"]).refused(2);
-    neuroshard(&["logits", "--help"]).refused(2);
+    neuroshard(&["finetune", "a", "b"]).refused(2);
+    neuroshard(&["convert", "--help"]).refused(2);
 }
 
 #[test]

@@ -319,7 +319,6 @@ fn a_lone_argument_is_a_directory_or_else_an_id_or_a_key() {
     run_in(temp.path(), &["key"]).ok();
     refused(&["vote", &id]);
     refused(&["invite", key.trim(), "--places=1"]);
-    run_in(temp.path(), &["federation", "invite", "--public"]).refused(2);
 }
 
 #[test]
