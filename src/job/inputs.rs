@@ -299,7 +299,10 @@ impl JobInputs {
                 "start again in grid, because a private run cannot change its profile".to_owned()
             }
             FirstState::Resumed(Some(manifest)) => {
-                let command = self.command_to_branch(manifest);
+                let mut command = self.command_to_branch(manifest);
+                if command.contains("numerics.profile") || self.request.file.is_some() {
+                    command += " --set numerics.profile=grid";
+                }
                 format!("continue in grid as a new run:\n  {command}")
             }
             _ => SET_GRID.to_owned(),

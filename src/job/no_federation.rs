@@ -30,6 +30,10 @@ impl UnsupportedMember {
     }
 }
 
+pub fn has_invitation(_text: &str) -> bool {
+    false
+}
+
 pub fn verify_record(
     path: &Path,
     _trust: Option<&TrustAnchor>,

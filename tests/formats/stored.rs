@@ -23,9 +23,13 @@ struct Store(TempDir);
 
 impl Store {
     fn unpack(release: &str) -> Self {
+        Self::unpack_file(&format!("stored/{release}/files.tar.xz"))
+    }
+
+    fn unpack_file(name: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut tar = Command::new("tar");
-        tar.arg("-xJf").arg(format!("{TESTS}/stored/{release}/files.tar.xz"));
+        tar.arg("-xJf").arg(format!("{TESTS}/{name}"));
         assert!(tar.arg("--no-same-owner").current_dir(dir.path()).status().unwrap().success());
         Self(dir)
     }
@@ -257,6 +261,16 @@ fn a_synthetic_run_gives_its_weights_and_does_not_continue() {
     store.run("train data/book --resume stories/run --set train.stop_after=0", 1);
     store.run("export stories/run weights", 0);
     store.run("verify ./weights", 0);
+}
+
+#[test]
+fn a_synthetic_federation_gives_its_weights_and_does_not_continue() {
+    let store = Store::unpack_file("golden/synthetic-member.tar.xz");
+    store.run("verify member", 0);
+    store.run("federation start member --dashboard off --listen 127.0.0.1:0", 2);
+    store.run("export member weights", 0);
+    let weights = fs::read(store.path("weights/model.safetensors")).unwrap();
+    assert!(weights == fs::read(store.path("exported.safetensors")).unwrap());
 }
 
 #[test]

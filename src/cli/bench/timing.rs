@@ -152,7 +152,8 @@ mod tests {
             "whole step                               100  100.0%",
         ];
         assert_eq!(table::lines(&report(0.0005), None, 80), lines);
-        let busy = Report { is_busy: true, ..report(0.0005) };
+        let mut busy = report(0.0005);
+        busy.is_busy = true;
         assert!(!table::lines(&busy, None, 80).concat().contains("roofline"));
     }
 
@@ -172,9 +173,11 @@ mod tests {
     #[test]
     fn a_busy_or_changed_machine_gets_no_verdict() {
         let before = report(0.008);
-        let busy = Report { is_busy: true, ..report(0.009) };
+        let mut busy = report(0.009);
+        busy.is_busy = true;
         assert!(matches!(verdict(&busy, &before), CommandStatus::Unusable));
-        let quick = Report { is_quick: true, ..report(0.008) };
+        let mut quick = report(0.008);
+        quick.is_quick = true;
         assert!(matches!(verdict(&before, &quick), CommandStatus::Unusable));
         let mut moved = report(0.009);
         for row in &mut moved.rows {

@@ -322,15 +322,9 @@ fn file_kind(path: &Path, size_bytes: u64) -> io::Result<PathKind> {
 
 /// Whether a line begins an invitation of any kind.
 fn is_invitation(line: &str) -> bool {
-    // Those of earlier releases begin in other ways.
-    #[cfg(feature = "federation")]
-    if line.split_whitespace().count() == 1
-        && neuroshard_node::invitation::InvitationKind::detect(line).is_ok()
-    {
-        return true;
-    }
     let is_code = |text: &str| text.len() > 32 && text.bytes().all(|it| it.is_ascii_alphanumeric());
     line.trim().strip_prefix("neuroshard").is_some_and(is_code)
+        || line.split_whitespace().count() == 1 && crate::job::federation::has_invitation(line)
 }
 
 /// Up to [`SAMPLE_BYTES`] of a regular file, from `offset` on.

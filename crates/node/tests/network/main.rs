@@ -2,6 +2,7 @@
 
 mod flood;
 mod flooder;
+mod invitations;
 mod relay;
 mod stalling;
 

@@ -79,7 +79,7 @@ impl<'a> StreamedModel<'a> {
         let origin =
             FederationOrigin { is_from_site: true, chain, ..origin_of(genesis, rounds, mixture) };
         let origin = ModelOrigin::Federation(Box::new(origin));
-        let lineage = lineage_of(&model_files(genesis, history)?, history.volunteer_totals()?);
+        let lineage = lineage_of(&model_files(genesis, history)?, history.volunteer_totals()?)?;
         Ok(ExportManifest::new(ExportFormat::default(), genesis.numerics.profile, origin, lineage))
     }
 

@@ -185,7 +185,7 @@ impl InitialModel {
             Source::Snapshot(_, _, frozen) => frozen.is_some(),
         };
         if had_adapter {
-            Lineage { has_merged_adapter: true, ..Lineage::from_attachments(&kept) }
+            Lineage { has_merged_adapter: true, ..Lineage::from_attachments(&kept)? }
                 .attach(&mut kept);
         }
         if let Some(model) = self.model() {

@@ -7,16 +7,14 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_data::{Dataset, Loader, Manifest, WeightedDir};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
-use neuroshard_kernels::backend;
 use neuroshard_protocol::DataSource;
-use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{Plan, PrivateTraining, Trainer};
+use neuroshard_train::train::{Plan, PrivateTraining};
 use neuroshard_train::{model, train};
 
 use super::datasets::check_tokens_are_provable;
 use crate::config::RunConfig;
 use crate::job::federation::error::FederationError;
-use crate::job::{Error, check_vocab, open_device, plan_for};
+use crate::job::{Error, check_vocab, plan_for};
 
 /// What the members of a federation train, on one dataset.
 pub struct FederatedJob {
@@ -140,14 +138,6 @@ impl FederatedJob {
             config.model = model::Config { recompute, ..genesis.model_at(size)? };
         }
         Ok(config)
-    }
-
-    /// A new single-rank trainer.
-    pub fn trainer(&self, device: &backend::Config) -> Result<Trainer, Error> {
-        let kernels = open_device(device)?;
-        let plan = &self.plan;
-        let mesh = Mesh::single(plan.parallel.shards);
-        Ok(Trainer::new(kernels, plan, &mesh, 0..plan.dims.layers)?)
     }
 }
 

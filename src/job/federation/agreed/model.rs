@@ -15,7 +15,7 @@ use neuroshard_protocol::{DataSource, VolunteerTotals};
 use neuroshard_train::checkpoint::{Attachment, TensorGroup};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::provenance::{FederationOrigin, Lineage};
-use neuroshard_train::train::{EvalOutcome, Evaluation, StopSignal, Trainer};
+use neuroshard_train::train::{EvalOutcome, Evaluation, Plan, StopSignal, Trainer};
 use neuroshard_train::{export, model, train};
 
 use super::initial_model::model_files;
@@ -24,7 +24,7 @@ use super::signed::{is_archive, load_newest};
 use crate::job::federation::error::FederationError;
 use crate::job::model::initial_state::{write_base, write_step_zero};
 use crate::job::sample::sample_text;
-use crate::job::{Error, attachments, plan_for};
+use crate::job::{Error, attachments, open_device, plan_for};
 
 /// The history of the node in `dir`, or `dir` itself if it is an archive.
 pub fn node_history(dir: &Path) -> History {
@@ -59,8 +59,9 @@ pub(crate) struct RoundMixture {
 
 /// The agreed weights, ready to compute.
 pub struct AgreedModel {
-    /// The job of the federation.
-    pub job: FederatedJob,
+    /// `None` if the federation's text cannot be had. Its weights do not need that.
+    job: Option<FederatedJob>,
+    plan: Plan,
     genesis: Genesis,
     /// `genesis` with the current model, which a rollback can also make smaller.
     grown: Genesis,
@@ -77,13 +78,14 @@ pub struct AgreedModel {
 impl AgreedModel {
     /// The weights before the first round.
     pub fn new(genesis: &Genesis) -> Result<Self, Error> {
-        let job = FederatedJob::open(genesis)?;
-        let trainer = job.trainer(&backend::Config::cpu())?;
-        let outer = OuterSetup::new(genesis, job.plan())?;
+        let (job, plan) = open_job(genesis)?;
+        let trainer = cpu_trainer(&plan)?;
+        let outer = OuterSetup::new(genesis, &plan)?;
         let grown = genesis.clone();
         let genesis = genesis.clone();
         Ok(Self {
             job,
+            plan,
             genesis,
             grown,
             outer,
@@ -118,19 +120,20 @@ impl AgreedModel {
         mixture: Option<&RoundMixture>,
     ) -> Result<(), Error> {
         self.kept = model_files(&self.genesis, history)?;
-        lineage_of(&self.kept, history.volunteer_totals()?).attach(&mut self.kept);
+        lineage_of(&self.kept, history.volunteer_totals()?)?.attach(&mut self.kept);
         let origin = origin_of(&self.genesis, outer.next(), mixture);
         let bytes = serde_json::to_vec(&origin).unwrap_or_default();
         self.kept.retain(|file| file.name != FederationOrigin::FILE);
         self.kept.push(Attachment { name: FederationOrigin::FILE.into(), bytes });
         let dims = *outer.dims();
-        if dims != self.job.plan().dims || mixture.is_some() {
+        if dims != self.plan.dims || mixture.is_some() {
             self.grown.model = model::Config::of_dims(&dims);
-            self.job = FederatedJob::open(&self.grown)?;
-            if let Some(mixture) = mixture {
-                self.job = self.job.on_mixture(history, &mixture.sources)?;
+            (self.job, self.plan) = open_job(&self.grown)?;
+            if let (Some(job), Some(mixture)) = (&mut self.job, mixture) {
+                *job = job.on_mixture(history, &mixture.sources)?;
+                self.plan = job.plan().clone();
             }
-            self.trainer = self.job.trainer(&backend::Config::cpu())?;
+            self.trainer = cpu_trainer(&self.plan)?;
         }
         if dims.lora.is_some() {
             let frozen = self.frozen.insert(history.frozen_weights(&self.outer)?);
@@ -164,14 +167,15 @@ impl AgreedModel {
 
     /// What the model writes. Empty if it has an adapter, or there is no memory for a copy of it.
     pub fn sample(&self) -> Result<String, Error> {
-        Ok(sample_text(&self.trainer, &self.job.dataset, &|| true)?.unwrap_or_default())
+        let Some(job) = &self.job else { return Ok(String::new()) };
+        Ok(sample_text(&self.trainer, &job.dataset, &|| true)?.unwrap_or_default())
     }
 
-    /// The loss on held-out data. `None` after a stop request.
+    /// The loss on held-out data. `None` after a stop request, or without the text.
     pub fn evaluate(&mut self, stop: &StopSignal) -> Result<Option<Evaluation>, Error> {
-        let mesh = Mesh::single(self.job.plan().parallel.shards);
-        let sequences = self.job.plan().train.eval_sequences;
-        let Self { job, trainer, .. } = self;
+        let mesh = Mesh::single(self.plan.parallel.shards);
+        let sequences = self.plan.train.eval_sequences;
+        let Self { job: Some(job), trainer, .. } = self else { return Ok(None) };
         let mut losses = |batch: &Batch| trainer.losses(batch);
         Ok(match train::evaluate(&job.loader, sequences, &mesh, stop, &mut losses)? {
             EvalOutcome::Done(found) => Some(found),
@@ -194,22 +198,27 @@ impl AgreedModel {
     /// `out` must be empty or not exist.
     pub fn write_run(&self, out: &Path) -> Result<(), Error> {
         let mut config = federation_settings(&self.grown, out);
-        config.data = self.job.data().clone();
+        let mut files = Vec::new();
+        if let Some(job) = &self.job {
+            config.data = job.data().clone();
+            files = attachments(&job.dataset);
+        }
         config.run.parent = Some(format!("round {} of a federation", self.rounds));
         let staging = export::stage(out).map_err(FederationError::Export)?;
         let checkpoints = RunDir::new(staging.dir()).checkpoints();
-        let mut files = attachments(&self.job.dataset);
         neuroshard_train::train::merge_attachments(&mut files, self.kept.clone());
         let mut base_files =
             Vec::from_iter(files.extract_if(.., |it| it.name == export::BaseModelName::FILE));
         // Only the founder had the original settings, and was warned of any differences.
         base_files
             .extend(files.iter().filter(|it| export::KeptFile::is_base_setting(&it.name)).cloned());
-        let mut plan = self.job.plan().clone();
+        let mut plan = self.plan.clone();
         if let Some(frozen) = &self.frozen {
             let read = |name: &str, values: &mut [f32]| Ok(frozen.read(name, 0, values)?);
             config.model.lora_base = Some(write_base(&read, staging.dir(), &plan, base_files)?);
-            plan = plan_for(&config, &self.job.dataset)?;
+            if let Some(job) = &self.job {
+                plan = plan_for(&config, &job.dataset)?;
+            }
         }
         let config = config.with_absolute_paths().to_toml()?;
         if self.frozen.is_some() {
@@ -229,14 +238,30 @@ impl AgreedModel {
     }
 }
 
+/// The federation's job, unless its text cannot be had, and its plan.
+fn open_job(genesis: &Genesis) -> Result<(Option<FederatedJob>, Plan), Error> {
+    if genesis.require_stored_text().is_err() {
+        return Ok((None, genesis.member_plan(0)?));
+    }
+    let job = FederatedJob::open(genesis)?;
+    let plan = job.plan().clone();
+    Ok((Some(job), plan))
+}
+
+fn cpu_trainer(plan: &Plan) -> Result<Trainer, Error> {
+    let kernels = open_device(&backend::Config::cpu())?;
+    let mesh = Mesh::single(plan.parallel.shards);
+    Ok(Trainer::new(kernels, plan, &mesh, 0..plan.dims.layers)?)
+}
+
 /// The lineage of a model whose initial one came with `files`, after these volunteers' updates.
-pub(crate) fn lineage_of(files: &[Attachment], totals: VolunteerTotals) -> Lineage {
-    let earlier = Lineage::from_attachments(files);
-    Lineage {
+pub(crate) fn lineage_of(files: &[Attachment], totals: VolunteerTotals) -> Result<Lineage, Error> {
+    let earlier = Lineage::from_attachments(files)?;
+    Ok(Lineage {
         volunteer_updates: earlier.volunteer_updates.saturating_add(totals.updates),
         anonymous_updates: earlier.anonymous_updates.saturating_add(totals.public_updates),
         ..earlier
-    }
+    })
 }
 
 /// What a manifest says about the model after `rounds`, as far as that needs no chain.

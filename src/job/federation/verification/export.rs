@@ -185,7 +185,7 @@ impl ArchivedExport<'_> {
         let mut totals = work.volunteer_totals();
         totals.updates = totals.updates.saturating_add(earlier.updates);
         totals.public_updates = totals.public_updates.saturating_add(earlier.public_updates);
-        let least = lineage_of(&model_files(self.genesis, self.history)?, totals);
+        let least = lineage_of(&model_files(self.genesis, self.history)?, totals)?;
         Ok(Lineage {
             volunteer_updates: least.volunteer_updates.max(claimed.volunteer_updates),
             anonymous_updates: least.anonymous_updates.max(claimed.anonymous_updates),

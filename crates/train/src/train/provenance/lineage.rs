@@ -38,9 +38,12 @@ impl Lineage {
     }
 
     /// That in the files of a federation's model, which has no privacy guarantee.
-    pub fn from_attachments(files: &[Attachment]) -> Self {
+    ///
+    /// # Errors
+    /// If it is damaged, or from a newer release.
+    pub fn from_attachments(files: &[Attachment]) -> Result<Self, Error> {
         let file = files.iter().find(|file| file.name == Self::FILE);
-        file.and_then(|file| file.parse_json().ok()).unwrap_or_default()
+        Ok(file.map(Attachment::parse_json).transpose()?.unwrap_or_default())
     }
 
     /// What a model inherits from the Hugging Face directory `dir`.
