@@ -24,6 +24,7 @@ impl ParentPin {
         if manifest.is_final() || !RunDir::new(run_of(checkpoint)?).config().exists() {
             return None;
         }
+        let _creating = Temporary::creating();
         let file = checkpoint::pin(checkpoint, child.path()).ok()??;
         Some(Self { _temporary: Temporary::new(&file), file, child: child.clone() })
     }

@@ -25,6 +25,7 @@ impl ConvertedRun {
         Self::remove_abandoned(parent);
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let dir = parent.join(format!("{PREFIX}{}-{:x}", std::process::id(), now.as_nanos()));
+        let _creating = Temporary::creating();
         let _temporary = Some(Temporary::new(&dir));
         let mut this = Self { dir, lock: None, has_new_parent: !parent.exists(), _temporary };
         files::create_dir(&this.dir, 0o777)?;

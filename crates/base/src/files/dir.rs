@@ -24,6 +24,7 @@ impl ScratchDir {
     pub fn create_in(temporary: &Path) -> Result<Self, Error> {
         let process = std::process::id();
         let mut number = 0u64;
+        let _creating = Temporary::creating();
         loop {
             let path = temporary.join(format!("neuroshard-{process}-{number}"));
             match retry(&path, || DirBuilder::new().mode(0o700).create(&path)) {

@@ -55,6 +55,7 @@ impl StagedDir {
         name.push(".partial");
         let dir = followed.with_file_name(name);
         reject_link(&dir).map_err(Error::new("write", &dir))?;
+        let _creating = Temporary::creating();
         let lock = DraftLock::take(dir.with_added_extension("lock"));
         let lock = lock.map_err(Error::new("write", out))?;
         let temporary = Mutex::new(Some(Temporary::new(&dir)));
@@ -64,6 +65,7 @@ impl StagedDir {
     }
 
     fn cleared(self, mode: u32) -> Result<Self, Error> {
+        let _creating = Temporary::creating();
         remove_dir(&self.dir)?;
         create_dir(&self.dir, mode)?;
         Ok(self)
