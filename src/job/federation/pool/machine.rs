@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_base::diagnostic::Diagnose;
+use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::TrainerRole;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, Precision, matmul};
@@ -148,7 +150,7 @@ fn work(
         }
         TaskKind::Member { dir, genesis, is_auditor, idle } => {
             let role = if is_auditor { TrainerRole::Auditor } else { TrainerRole::Trainer };
-            let genesis = *genesis;
+            let genesis = Genesis::parse(&genesis).map_err(|error| error.diagnose())?;
             let attack = None;
             let member = MemberRun {
                 dir,

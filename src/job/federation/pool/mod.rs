@@ -23,7 +23,6 @@ use std::time::Duration;
 
 pub use leader::PoolLeader;
 pub use machine::{LocalMachine, MachineOptions};
-use neuroshard_diloco::genesis::Genesis;
 use serde::{Deserialize, Serialize};
 pub use serving::ServingPool;
 
@@ -44,7 +43,13 @@ pub struct Task {
 enum TaskKind {
     Run(Box<ResolvedJob>),
     Serve(serving::ServingTask),
-    Member { dir: PathBuf, genesis: Box<Genesis>, is_auditor: bool, idle: Option<Duration> },
+    /// `genesis` is the text of the file, from which the federation's identity follows.
+    Member {
+        dir: PathBuf,
+        genesis: String,
+        is_auditor: bool,
+        idle: Option<Duration>,
+    },
 }
 
 impl Task {

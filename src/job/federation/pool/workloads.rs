@@ -232,7 +232,7 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     readable.push(spool.audits_dir());
     let access = FileAccess { readable, checkpoints: Some(spool.audits_dir()) };
     access.check_links()?;
-    let genesis = Box::new(genesis.clone());
+    let genesis = genesis.to_toml();
     let idle = *idle;
     // An auditor has no patience for idling, but must wait for its machines if it has work.
     let has_orders = *role == TrainerRole::Auditor
