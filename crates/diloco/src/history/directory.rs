@@ -13,7 +13,7 @@ use neuroshard_base::files::{self, Storage};
 use neuroshard_protocol::{AcceptedUpdate, BlobRef, ClosedRound, VolunteerTotals};
 
 use super::replay::{Replay, ReplayInputs};
-use super::round::{Locator, verify_blob};
+use super::round::Locator;
 use super::{Error, OuterModel, OuterSetup, OuterSource};
 use crate::diloco::RankPlace;
 
@@ -286,17 +286,6 @@ impl History {
             }
         }
         Err(failures.swap_remove(0))
-    }
-
-    /// Sets aside the file at `path`, if that is not `blob`. The caller then adds it again from
-    /// `source`.
-    pub fn set_aside_if_damaged(path: &Path, source: &Path, blob: BlobRef) -> Result<(), Error> {
-        let inode = |path| files::metadata(path).ok().map(|it| (it.dev(), it.ino()));
-        let is_copy = inode(path).zip(inode(source)).is_some_and(|(own, other)| own != other);
-        if is_copy && matches!(verify_blob(path, blob), Err(Error::Damaged { .. })) {
-            files::set_aside(path)?;
-        }
-        Ok(())
     }
 
     /// Adds or repairs a round. `locate` gives the file of each update, which is

@@ -547,7 +547,8 @@ async fn a_restarted_node_continues_a_fetch() {
     assert_eq!(store.list(), [(hash, size)]);
     assert!(store.list_partial().is_empty());
     store.remove(hash).unwrap();
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+    let left = neuroshard_base::files::list_names(dir.path()).unwrap();
+    assert!(matches!(&left[..], [kept] if kept.ends_with(".damaged")), "{left:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,12 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::files;
-use neuroshard_diloco::history::History;
+use neuroshard_diloco::history::Error::Damaged;
+use neuroshard_diloco::history::verify_blob;
 use neuroshard_diloco::spool::{CheckOrders, Spool};
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
 use neuroshard_protocol::{
@@ -162,7 +164,8 @@ impl SpoolWriter {
         Ok(None)
     }
 
-    /// Keeps the damaged files of the history that a write would replace.
+    /// A write replaces the history's files by links to the blobs. Where the two are separate
+    /// files, this first sets aside the damaged one, so that it never replaces the intact one.
     fn set_aside_damaged(
         &self,
         wanted: &SpoolContents,
@@ -173,7 +176,18 @@ impl SpoolWriter {
         let updates = added.iter().flat_map(|it| &it.updates).map(|it| it.receipt.result.update);
         let updates = updates.map(|blob| (history.update_path(blob.hash), blob));
         for (path, blob) in snapshots.chain(updates) {
-            History::set_aside_if_damaged(&path, &self.blobs.path_of(blob.hash), blob)?;
+            let source = self.blobs.path_of(blob.hash);
+            let inode = |path| files::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+            if inode(&path).zip(inode(&source)).is_none_or(|(copy, own)| copy == own) {
+                continue;
+            }
+            let is_damaged = |path| matches!(verify_blob(path, blob), Err(Damaged { .. }));
+            if is_damaged(&path) {
+                files::set_aside(&path)?;
+            } else if is_damaged(&source) && verify_blob(&path, blob).is_ok() {
+                self.blobs.remove(blob.hash)?;
+                self.blobs.add_link(&path)?;
+            }
         }
         Ok(())
     }

@@ -13,7 +13,6 @@ mod steps;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -288,11 +287,9 @@ impl Storage {
             return Ok(());
         }
         let copy = self.history_path(blob, inventory);
-        // Usually the two are one file, which need not be read again.
-        let is_copy = fs::metadata(&copy).is_ok_and(|file| file.nlink() == 1);
         self.blobs.remove(blob.hash)?;
         self.lost_blobs += 1;
-        if is_copy && verify_blob(&copy, blob).is_ok() {
+        if verify_blob(&copy, blob).is_ok() {
             return Ok(self.blobs.add_link(&copy).map(drop)?);
         }
         inventory.updates.retain(|key, _| key.blob != blob);
