@@ -127,8 +127,8 @@ fn a_second_node_is_refused_where_locks_are_local_or_fail() {
         let site = Site { lock_errno: Some(errno), ..Site::new() };
         let mut node = site.start_node(None);
         let owner = format!("running in this directory, as process {} on", node.0.id());
-        site.run(None, &format!("{NODE} --archive"), 1, &owner);
-        assert_eq!(site.read("member/archive"), "");
+        site.run(None, &format!("{NODE} --no-archive"), 1, &owner);
+        assert_ne!(site.read("member/archive"), "");
         // This would open the database if it took the node for stopped.
         let show = "timeout 60 $N ledger show member && ls -d member/requests";
         site.run(None, show, 0, "");

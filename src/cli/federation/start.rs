@@ -16,7 +16,7 @@ use crate::cli::settings::key_of;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Archiving, AutoBack, IdleLimit, NodeConfig, NodeDir, Publishing, TrainerConfig, TrainerRole,
+    AutoBack, IdleLimit, NodeConfig, NodeDir, Publishing, TrainerConfig, TrainerRole,
 };
 
 /// Arguments of `federation start`.
@@ -131,9 +131,6 @@ pub fn run(
     if args.only.is_none() {
         job.config.checked_settings()?;
     }
-    if args.no_archive {
-        dir.set_archiving(Archiving::Off)?;
-    }
     let listener = if args.only.is_none() { Listener::Member } else { Listener::Node };
     let Some(node) = node_report::start_node(&args.node_config(&dir), listener, &stop)? else {
         return Ok(CommandStatus::Stopped);
@@ -230,6 +227,7 @@ impl Args {
             data: local_dataset(&self.overrides),
             vote_at_once: self.vote_at_once,
             archive: self.archive,
+            no_archive: self.no_archive,
             publish: self.publish.as_deref().map(publishing),
             auto_back: AutoBack {
                 invitations: self.auto_back.contains(&ProposalKind::Invitations),

@@ -53,8 +53,10 @@ pub struct NodeConfig {
     /// use it only if the others need this vote, and no other node has this key.
     pub vote_at_once: bool,
     /// Keeps every update, snapshot and block for offline audits, as a founder does by default.
-    /// Later starts remember it, until [`NodeDir::set_archiving`] ends it.
+    /// Later starts remember it.
     pub archive: bool,
+    /// Ends the archive, and deletes its old rounds. A start that is refused leaves it.
+    pub no_archive: bool,
     /// Whether the node keeps a public site. Default: as at its last start.
     pub publish: Option<Publishing>,
     /// What the node backs without its operator, besides requests to leave and the reinstatement or
@@ -269,6 +271,7 @@ impl NodeConfig {
             data: None,
             vote_at_once: false,
             archive: false,
+            no_archive: false,
             publish: None,
             auto_back: AutoBack::default(),
             network: NodeNetwork::default(),
@@ -427,10 +430,8 @@ impl NodeConfig {
         if let Some(publishing) = &self.publish {
             self.dir.set_publishing(publishing)?;
         }
-        let archive = self.archive || self.dir.is_archiving()?;
-        if archive {
-            self.dir.set_archiving(Archiving::On)?;
-        }
+        let archive = self.archive || !self.no_archive && self.dir.is_archiving()?;
+        self.dir.set_archiving(if archive { Archiving::On } else { Archiving::Off })?;
         let founder = genesis.members.iter().find(|member| member.key == key.public_key());
         let listed = founder.map(GenesisMember::parsed_addresses).unwrap_or_default();
         let network = with_free_port(network, &listed, &self.dir);
