@@ -76,9 +76,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     {
         tracing::warn!("{warning}");
     }
-    #[cfg(feature = "federation")]
     if let (ModelOrigin::Federation(origin), Some(_)) = (&manifest.origin, model.rounds()) {
-        crate::job::federation::warn_of_missing_history(&args.model, origin);
+        crate::job::warn_of_missing_history(&args.model, origin);
     }
     // `ExportAudit::open` would refuse a name that only an auditor has to distrust.
     if let Some(found) = FoundExport::find(&args.out)?

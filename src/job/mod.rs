@@ -65,6 +65,7 @@ pub use error::Error;
 pub use export_audit::{ExportAudit, ExportAuditOptions};
 #[cfg(feature = "federation")]
 pub use federation::FederationError;
+pub(crate) use federation::warn_of_missing_history;
 #[cfg(feature = "federation")]
 #[doc(hidden)]
 pub use federation::{Task as PoolTask, errors::ChainError, verify_chain};

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_train::train::provenance::ChainSummary;
+use neuroshard_train::train::provenance::{ChainSummary, FederationOrigin};
 
 use super::{Error, PathKind, TrustAnchor, Verification};
 
@@ -29,6 +29,8 @@ impl UnsupportedMember {
         Err(PathKind::Member.needs_federation(&self.0).into())
     }
 }
+
+pub fn warn_of_missing_history(_dir: &Path, _origin: &FederationOrigin) {}
 
 pub fn has_invitation(_text: &str) -> bool {
     false

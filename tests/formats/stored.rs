@@ -10,6 +10,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_data::{
     Columns, HubSource, Manifest, MaxBadRecords, NamedSplit, Preparation, TextOptions,
 };
+use neuroshard_node::node::NodeStatus;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
@@ -261,6 +262,19 @@ fn a_synthetic_run_gives_its_weights_and_does_not_continue() {
     store.run("train data/book --resume stories/run --set train.stop_after=0", 1);
     store.run("export stories/run weights", 0);
     store.run("verify ./weights", 0);
+    assert!(!store.path("weights/tokenizer.json").exists());
+}
+
+#[test]
+fn a_stopped_member_keeps_its_status() {
+    for release in [FIRST, SECOND] {
+        let store = Store::unpack(release);
+        for member in ["anna", "bern", "volunteer"] {
+            let stored = store.json(&format!("{member}/status.json"));
+            let status = NodeStatus::load(&store.path(member)).unwrap().unwrap();
+            assert_eq!(json!(status.contribution), stored["contribution"], "{release} {member}");
+        }
+    }
 }
 
 #[test]

@@ -172,7 +172,8 @@ impl Diagnose for DataError {
                 .with_remedy("prepare the data again, or restore the file")
                 .blaming(Blame::Machine),
             Self::Version { path, versions } if versions.found > versions.own => {
-                versions.diagnose().at(path.display())
+                let remedy = "upgrade to the release that wrote it, or prepare the data again";
+                versions.diagnose().at(path.display()).with_remedy(remedy)
             }
             Self::Version { path, versions } => versions.diagnose().at(path.display()).with_remedy(
                 "remove its directory and prepare the data again, or use the release that \

@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
-use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files::{self, StagedDir};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
@@ -14,7 +14,7 @@ use neuroshard_protocol::{Ledger, Payload, Transaction};
 use neuroshard_train::train::merge_attachments;
 use neuroshard_train::train::provenance::ChainSummary;
 
-use crate::config::{GenesisFile, load_genesis};
+use crate::config::{self, GenesisFile, load_genesis};
 use crate::job::federation::agreed::{
     AgreedModel, FederatedJob, ModelWork, model_files, node_history, with_local_data,
 };
@@ -156,7 +156,12 @@ impl NodeDir {
         if !files::retry(&path, || path.try_exists()).map_err(files::Error::new("read", &path))? {
             return Err(FederationError::NoNode(self.path.clone()).into());
         }
-        let mut genesis = read_genesis(&path)?;
+        let mut genesis = read_genesis(&path).map_err(|error| match error {
+            Error::Config(why @ config::Error::Syntax { .. }) => {
+                why.diagnose().with_remedy("restore the file from any other member").into()
+            }
+            other => other,
+        })?;
         // The federation's hash does not cover this path, and anybody can republish an archive.
         if History::is_in(&self.path) {
             genesis.data.dir = None;

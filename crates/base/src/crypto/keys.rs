@@ -91,7 +91,7 @@ impl SigningKey {
         file.take(MAX_FILE_BYTES).read_to_string(&mut text).map_err(fail)?;
         let secret = text.strip_prefix(PREFIX).and_then(|rest| rest.strip_suffix('\n'));
         let secret = secret.and_then(|digits| digits.parse::<Hash>().ok());
-        let secret = secret.ok_or_else(|| invalid("not a key file of version 1"))?;
+        let secret = secret.ok_or_else(|| invalid(NO_KEY))?;
         Ok(Self::from_secret(secret.as_bytes()))
     }
 
@@ -122,6 +122,7 @@ impl std::fmt::Debug for SigningKey {
 }
 
 const PREFIX: &str = "neuroshard key 1 ";
+const NO_KEY: &str = "not a key file of version 1; if it is damaged, restore it from a backup";
 const MAX_FILE_BYTES: u64 = 1024;
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::files;
+use crate::format::Format;
 
 /// The paths in a run directory.
 #[derive(Clone, Debug)]
@@ -121,12 +122,14 @@ impl RunDir {
 
     /// Records the device of rank 0.
     pub fn write_device(&self, record: &DeviceRecord) -> Result<(), files::Error> {
-        files::replace_json(&self.device(), record)
+        let text = DEVICE_FORMAT.to_text(record).map_err(std::io::Error::other);
+        let path = self.device();
+        files::replace(&path, text.map_err(files::Error::new("write", &path))?.as_bytes())
     }
 
     /// The device of rank 0; empty if the run has not recorded it.
     pub fn read_device(&self) -> Option<DeviceRecord> {
-        serde_json::from_slice(&files::read(&self.device()).ok()??).ok()
+        DEVICE_FORMAT.read(&self.device()).ok()?
     }
 }
 
@@ -135,6 +138,8 @@ fn visible_names(dir: &Path) -> impl Iterator<Item = String> {
     let names = files::list_names(dir).unwrap_or_default().into_iter();
     names.filter(|name| !name.starts_with('.'))
 }
+
+const DEVICE_FORMAT: Format = Format::json(1, &[]).beside_program_version();
 
 /// The rendezvous file through which ranks find each other.
 const RENDEZVOUS: &str = "rendezvous";

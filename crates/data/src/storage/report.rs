@@ -8,6 +8,7 @@ use std::path::Path;
 
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
+use neuroshard_base::format::Format;
 use serde::{Deserialize, Serialize};
 
 use super::shard::read_bounded;
@@ -52,7 +53,7 @@ impl Report {
         let parse = |bytes: Vec<u8>| {
             // The parser's message could quote the text.
             let reason = "not a report".to_owned();
-            serde_json::from_slice(&bytes).or(Err(DataError::Input { path: path.clone(), reason }))
+            FORMAT.parse(&bytes).or(Err(DataError::Input { path: path.clone(), reason }))
         };
         read_bounded(&path, MAX_FILE_BYTES).and_then(parse).unwrap_or_else(|error| {
             let warning = format!("the preparation's warnings are lost: {}", one_line(&error));
@@ -96,7 +97,9 @@ impl Report {
     }
 
     pub(crate) fn save(&self, dir: &Path) -> Result<(), files::Error> {
-        files::replace_json(&dir.join(Self::FILE), self)
+        let path = dir.join(Self::FILE);
+        let text = FORMAT.to_text(self).map_err(std::io::Error::other);
+        files::replace(&path, text.map_err(files::Error::new("write", &path))?.as_bytes())
     }
 
     fn add_held_out_files(&mut self, manifest: &Manifest) {
@@ -140,5 +143,6 @@ fn describe(FilterEntry { name, dropped, .. }: &FilterEntry, manifest: &Manifest
 
 /// The label of what is not in the dataset.
 pub(crate) const LEFT_OUT: &str = "left out";
+const FORMAT: Format = Format::json(1, &[]);
 /// Every list in a report is bounded.
 const MAX_FILE_BYTES: u64 = 4 << 20;

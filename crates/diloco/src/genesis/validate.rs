@@ -53,6 +53,15 @@ impl Genesis {
         let name = &self.federation.name;
         let reason = format!("{name:?} must have 1 to 64 letters, digits, `-`, `_`, `.`");
         errors.require(is_plain_name(name), "federation.name", reason);
+        errors.merge(self.validate_inputs());
+        let reason = "the file exceeds the 1 MiB that a fraud proof can carry; drop small balances";
+        errors.require(self.to_toml().len() <= Self::MAX_BYTES, "balances", reason);
+        errors.into_result()
+    }
+
+    /// Checks the dataset and the initial model.
+    fn validate_inputs(&self) -> Result<(), ValidationErrors> {
+        let mut errors = ValidationErrors::new();
         let reason =
             "a federation starts with one dataset; add more with `federation propose --data`";
         errors.require(self.data.mixture.is_empty(), "data.mixture", reason);
@@ -69,8 +78,6 @@ impl Genesis {
         errors.require(self.data.validation.is_empty(), "data.validation", reason);
         let reason = "federation.initial_weights names a federation's base model; remove this";
         errors.require(self.model.lora_base.is_none(), "model.lora_base", reason);
-        let reason = "the file exceeds the 1 MiB that a fraud proof can carry; drop small balances";
-        errors.require(self.to_toml().len() <= Self::MAX_BYTES, "balances", reason);
         errors.into_result()
     }
 

@@ -125,7 +125,7 @@ fn write_descriptions(out: &Path, contents: &Contents<'_>, dtype: &str) -> Resul
         (GENERATION_CONFIG, generation_config(config.as_bytes()).into_bytes()),
     ];
     // An empty file marks a directory that had no tokenizer.
-    let has_tokenizer = kept::find(kept, TOKENIZER_FILE).is_none_or(|bytes| !bytes.is_empty());
+    let has_tokenizer = !kept::find(kept, TOKENIZER_FILE).unwrap_or(contents.tokenizer).is_empty();
     for (name, bytes) in own {
         if has_tokenizer && kept::find(kept, name).is_none() {
             write_file(out, name, &bytes)?;

@@ -189,7 +189,9 @@ impl ArchivedExport<'_> {
         let mut derived = with_local_data(genesis, history)?;
         parent.add_to(&mut derived, &own)?;
         if derived.federation.initial_weights != genesis.federation.initial_weights {
-            report.different(INITIAL_MODEL, "its weights are not the parent's");
+            let why = "its weights are not the parent's. The parent of a successor is the \
+                       directory of a member of its predecessor, and not an export";
+            report.different(INITIAL_MODEL, why);
             return Ok(());
         }
         // The release that wrote such a manifest kept other files of a parent.

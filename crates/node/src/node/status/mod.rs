@@ -13,6 +13,7 @@ pub(super) mod health;
 pub(super) mod hosting;
 pub(super) mod losses;
 pub(super) mod members;
+mod migration;
 pub(super) mod overview;
 pub(super) mod page;
 mod pool;
@@ -317,7 +318,7 @@ pub struct OwnWork {
 
 /// Name of the file in the node's directory.
 const STATUS_FILE: &str = "status.json";
-const FORMAT: Format = Format::json(1, &[]);
+const FORMAT: Format = Format::json(1, &[migration::complete]);
 
 impl NodeStatus {
     /// Writes the file in the node's directory.

@@ -6,6 +6,7 @@ use std::path::Path;
 use neuroshard_base::bounded_toml;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnose;
+use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{self as data, Recipe, mixture_hash};
 use serde::{Deserialize, Serialize};
@@ -302,7 +303,7 @@ fn read_sections(text: &str) -> Result<BTreeMap<String, toml::Table>, toml::de::
 fn load_dataset(dir: &Path) -> Option<data::Manifest> {
     let loaded = data::Manifest::load(dir);
     if let Err(error) = &loaded
-        && dir.exists()
+        && files::exists(dir)
     {
         tracing::warn!("the manifest leaves out a dataset: {}", error.diagnose().summary());
     }
