@@ -219,7 +219,7 @@ fn every_markdown_file_is_reachable_from_the_readme() {
     }
     let mut unreachable = markdown_files();
     unreachable.retain(|file| !reached.contains(file));
-    assert_eq!(unreachable, [Path::new("CHANGELOG.md"), Path::new(SUMMARY)]);
+    assert_eq!(unreachable, [Path::new(SUMMARY)]);
 }
 
 /// A second implementation would connect with the documented version.

@@ -67,6 +67,7 @@ fn an_invitee_without_files_trains_a_given_model_and_contributes_its_text() {
     let new = [
         "federation",
         "create",
+        "--archive",
         "--out",
         &file,
         "--dir",
@@ -136,7 +137,7 @@ fn a_later_member_fetches_the_given_model_when_a_rollback_restores_it() {
     let founder = federation.dir(0);
     let [file, address, hf] = [federation.genesis(), federation.address(0), federation.file("hf")];
     let new = ["federation", "create", &text, "--out", &file, "--dir", &founder, "--from", &hf];
-    let new = [&new[..], &["--advertise", &address]].concat();
+    let new = [&new[..], &["--advertise", &address, "--archive"]].concat();
     ok(&with_sets(&new, RULES.split(' ').chain(SHORT.iter().copied())));
     federation.start_node_with(0, &["--archive"]);
     federation.start_trainer(0);
@@ -167,6 +168,7 @@ fn continue_with_the_mixture(federation: &Federation) {
     let shown = ok(&[
         "federation",
         "create",
+        "--archive",
         "--out",
         &file,
         "--continue",
@@ -256,8 +258,8 @@ fn export_and_continue(federation: &Federation) {
     let read = |name: &str| fs::read(federation.file(name)).unwrap();
     assert_eq!(read("end-hf/LICENSE"), b"terms");
     assert_eq!(read("end-hf/tokenizer.json"), read("data/tokenizer.json"));
-    let shown =
-        ok(&["federation", "create", "--out", &next, "--dir", &dir, "--from", &run, &second]);
+    let create = ["federation", "create", "--archive", "--out", &next, "--dir", &dir];
+    let shown = ok(&[&create[..], &["--from", &run, &second]].concat());
     assert!(shown.contains("peak learning rate 0.01,"), "{shown}");
     assert_eq!(federation.logits("next"), federation.logits("end-hf"));
 }

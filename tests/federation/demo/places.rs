@@ -202,7 +202,7 @@ fn an_address_yields_the_final_model_and_follows_its_host_to_a_successor() {
         let dir = host.temp.path().join(name);
         let path = dir.to_str().unwrap();
         let create = ["federation", "create", "--no-start", "--dir", path, "--advertise", &listen];
-        ok(&[&create, arguments].concat());
+        ok(&[&create, &["--archive"][..], arguments].concat());
         let start = program(&["federation", "start", path, "--only=node", "--listen", &listen]);
         Process::start(&dir.join("node.log"), start)
     };

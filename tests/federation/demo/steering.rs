@@ -267,7 +267,7 @@ fn successor_of(old: &Federation) -> Federation {
         number: old.number + 1,
     };
     let file = new.genesis();
-    let from = ["federation", "create", "--out", &file, "--continue", &old.dir(0)];
+    let from = ["federation", "create", "--archive", "--out", &file, "--continue", &old.dir(0)];
     refused(&[&from[..], &["--dir", &old.dir(0)]].concat(), "use another directory");
     let member = format!("--member=m2@{}", new.address(1));
     let dir = new.dir(0);
