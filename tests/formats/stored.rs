@@ -278,6 +278,23 @@ fn a_stopped_member_keeps_its_status() {
 }
 
 #[test]
+fn an_intact_volunteer_verifies() {
+    for release in [FIRST, SECOND] {
+        assert!(!Store::unpack(release).run("verify volunteer", 0).contains("DAMAGED"));
+    }
+}
+
+#[test]
+fn a_newer_file_beside_the_weights_is_neither_damaged_nor_left_out() {
+    let store = Store::unpack(SECOND);
+    store.edit_json("bern/spool/history/volunteers.json", |it| it["version"] = json!(99));
+    store.run("verify bern", 2);
+    store.run("train data/book --config run.toml --out new", 0);
+    store.edit_json("data/book/manifest.json", |it| it["version"] = json!(99));
+    store.run("export new weights", 2);
+}
+
+#[test]
 fn a_synthetic_federation_gives_its_weights_and_does_not_continue() {
     let store = Store::unpack_file("golden/synthetic-member.tar.xz");
     store.run("verify member", 0);

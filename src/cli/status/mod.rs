@@ -26,7 +26,7 @@ pub struct Args {
     #[arg(value_name = "PATH", value_parser = path_or_volunteer())]
     paths: Vec<PathBuf>,
     /// Save a web page instead, or an SVG picture of the loss. A member or a demo gets its
-    /// federation's page, and several runs are compared. An existing file is overwritten.
+    /// federation's page, and several runs are compared. It replaces only such a file.
     #[arg(long, value_name = "FILE.html|FILE.svg")]
     out: Option<PathBuf>,
     /// Print JSON: an object with the key `kind`, or an array of those for several paths.

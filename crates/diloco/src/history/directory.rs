@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files::{self, Storage};
+use neuroshard_base::format::{self, Format};
 use neuroshard_protocol::{AcceptedUpdate, BlobRef, ClosedRound, VolunteerTotals};
 
 use super::replay::{Replay, ReplayInputs};
@@ -356,6 +357,7 @@ impl History {
         match self.volunteer_totals() {
             Ok(written) if written == totals => return Ok(()),
             Err(Error::Damaged { path, .. }) => _ = files::set_aside(&path)?,
+            Err(error @ Error::OtherVersion { .. }) => return Err(error),
             _ => {}
         }
         // Serializing this type cannot fail.
@@ -370,7 +372,10 @@ impl History {
         }
         let path = self.dir.join(VOLUNTEER_TOTALS);
         let Some(text) = read(&path, MAX_TOTALS_BYTES)? else { return Ok(Default::default()) };
-        serde_json::from_slice(&text).map_err(|_| Error::Damaged { path, what: "it has no totals" })
+        TOTALS_FORMAT.parse(&text).map_err(|error| match error {
+            format::Error::Version(versions) => Error::OtherVersion { path, versions },
+            format::Error::Damaged(_) => Error::Damaged { path, what: "it has no totals" },
+        })
     }
 
     /// The path of the snapshot before a round.
@@ -461,6 +466,8 @@ const STEPS: &str = "steps";
 const FOLLOWS_STEPS: &str = "follows-steps";
 const SNAPSHOTS: &str = "snapshots";
 const VOLUNTEER_TOTALS: &str = "volunteers.json";
+/// Version 1 is written without its number, which the release 831b7421 would refuse.
+const TOTALS_FORMAT: Format = Format::json(1, &[]);
 const MAX_TOTALS_BYTES: u64 = 1024;
 const FORMAT: [u8; 4] = *b"NSX6";
 /// Above the losses of the longest round in the largest federation (32 MiB).

@@ -7,7 +7,7 @@ use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::{self, ScratchDir};
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::History;
+use neuroshard_diloco::history::{History, OuterSource};
 use neuroshard_node::node::{self, ChainFile};
 use neuroshard_protocol::Amount;
 
@@ -311,15 +311,21 @@ fn verify_files(
             }
         }
     }
-    for (round, blob) in archive.snapshots.iter().filter_map(|(n, blob)| Some((*n, (*blob)?))) {
-        let path = history.snapshot_path(round);
-        check_file(&path, blob)
-            .or_else(|it| if files::exists(&path) { Err(it) } else { Ok(()) })?;
-    }
-    let files = format!("{} rounds, with {hashed} updates and their snapshots", archive.rounds);
-    found.add(Verified, format!("{files}, match the chain"));
-    // A node may keep only recent rounds, and goes on closing new ones.
     let is_member = found.kind == PathKind::Member;
+    if is_member && history.source()? == OuterSource::Steps {
+        found.add(Verified, format!("{} rounds match the chain", archive.rounds));
+        // They lack the outer momentum, so they are not the files that the chain names.
+        found.add(NotCovered, "a volunteer's snapshots, which `export` compares with the chain");
+    } else {
+        for (round, blob) in archive.snapshots.iter().filter_map(|(n, it)| Some((*n, (*it)?))) {
+            let path = history.snapshot_path(round);
+            check_file(&path, blob)
+                .or_else(|it| if files::exists(&path) { Err(it) } else { Ok(()) })?;
+        }
+        let files = format!("{} rounds, with {hashed} updates and their snapshots", archive.rounds);
+        found.add(Verified, format!("{files}, match the chain"));
+    }
+    // A node may keep only recent rounds, and goes on closing new ones.
     let incomplete = if is_member { NotCovered } else { Inconclusive };
     for gap in &archive.gaps {
         found.add(incomplete, format!("rounds {} to {}: not kept here", gap.start, gap.end - 1));

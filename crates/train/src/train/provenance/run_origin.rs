@@ -98,7 +98,8 @@ impl ModelOrigin {
         let own_data = own_data.map_err(|it| malformed(it.to_string()))?;
         let data = moved_data.unwrap_or(&own_data);
         let weights = data.dir.iter().map(|_| 1).chain(data.mixture.iter().map(|it| it.weight));
-        let datasets = data.dirs().filter_map(load_dataset).filter(data::Manifest::has_recipe);
+        let datasets = data.dirs().map(load_dataset).collect::<Result<Vec<_>, _>>()?;
+        let datasets = datasets.into_iter().flatten().filter(data::Manifest::has_recipe);
         let datasets = datasets.map(|it| DatasetIdentity {
             hash: it.dataset_hash(),
             root: Some(it.root),
@@ -299,15 +300,19 @@ fn read_sections(text: &str) -> Result<BTreeMap<String, toml::Table>, toml::de::
     Ok(sections)
 }
 
-/// The weights do not depend on it, so one that is gone or unreadable only leaves its recipe out.
-fn load_dataset(dir: &Path) -> Option<data::Manifest> {
-    let loaded = data::Manifest::load(dir);
-    if let Err(error) = &loaded
-        && files::exists(dir)
-    {
-        tracing::warn!("the manifest leaves out a dataset: {}", error.diagnose().summary());
+/// The weights do not depend on it, so one that is gone or damaged only leaves its recipe out.
+/// One of another release has a recipe, which must not be lost.
+fn load_dataset(dir: &Path) -> Result<Option<data::Manifest>, checkpoint::Error> {
+    match data::Manifest::load(dir) {
+        Err(data::DataError::Version { path, versions }) => {
+            Err(checkpoint::Error::Version { path, versions })
+        }
+        Err(error) if files::exists(dir) => {
+            tracing::warn!("the manifest leaves out a dataset: {}", error.diagnose().summary());
+            Ok(None)
+        }
+        loaded => Ok(loaded.ok()),
     }
-    loaded.ok()
 }
 
 fn run_of(saved: &SavedCheckpoint) -> Option<RunDir> {
