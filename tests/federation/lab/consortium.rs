@@ -91,7 +91,8 @@ impl Scenario {
     }
 
     fn genesis(&self) {
-        let options = ["--dir=member", "--from=../pretrained", "../data/bern"].map(str::to_owned);
+        let options = ["--dir=member", "--archive", "--from=../pretrained", "../data/bern"];
+        let options = options.map(str::to_owned);
         let settings = option("SETTINGS");
         let settings = Vec::from_iter(settings.split_whitespace());
         println!("{}", create_genesis(&MEMBERS, &settings, &options));

@@ -294,8 +294,7 @@ fn node_script(join: &str, node: &str) -> String {
 /// Creates federation.toml at the first site, and copies it to the others. Returns the output of
 /// `federation create`.
 fn create_genesis(founders: &[Site], settings: &[&str], options: &[String]) -> String {
-    let mut args =
-        ["federation", "create", "--archive", "--out", GENESIS].map(str::to_owned).to_vec();
+    let mut args = ["federation", "create", "--out", GENESIS].map(str::to_owned).to_vec();
     args.extend(settings.iter().map(|setting| format!("--set={setting}")));
     args.extend_from_slice(options);
     for site in founders {
