@@ -71,13 +71,14 @@ fn resume_and_report_do_not_follow_symlinks() {
     for name in ["r/receipts.jsonl", "r/exports"] {
         with_link(dir, name, || resume().refused(1));
     }
-    // Pruning the checkpoint leaves this link dangling, as if the file had been purged.
-    let pruned = checkpoint(dir).join("link");
-    symlink(&pruned, dir.join("r/privacy-secret")).unwrap();
-    let sets =
-        "--set train.stop_after=0 --set train.checkpoint_every=1 --set train.keep_checkpoints=1";
-    with_link(dir, &pruned, || run(dir, &format!("train --resume r {sets}")).ok());
-    assert!(!pruned.parent().unwrap().exists());
+    let in_checkpoint = checkpoint(dir).join("link");
+    for name in [Path::new("r/privacy-secret"), Path::new("r/.converted-1/a"), &in_checkpoint] {
+        with_link(dir, name, || assert!(resume().exited(1).stderr.contains("a symlink to")));
+    }
+    // These lead nowhere else.
+    symlink("config.toml", dir.join("r/settings")).unwrap();
+    symlink("r", dir.join("alias")).unwrap();
+    run(dir, "train --resume alias --set train.stop_after=0").ok();
 }
 
 /// Retention would take directories that are named by date for old checkpoints.

@@ -1,8 +1,13 @@
 //! Symlinks in a stranger's directory. One may point at the reader's secrets, in the hope that they
 //! end up in an export, a report or a federation's bundle, or at a file that is to be destroyed.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
+
+use rustix::process::geteuid;
+
+use super::{Error, if_found, retry};
 
 /// Whether `path` is a symlink to anything but a blob of the Hub cache or of git-annex. Even a
 /// sibling is untrusted, since the reader may create a key there. A dangling link is not: reading
@@ -51,6 +56,47 @@ pub fn reject_link(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Checks a directory before a command writes or deletes in it. Fails if a symlink at any depth
+/// leads out of it, or to nothing. `dir` may be missing, or be a symlink itself.
+///
+/// It lists each subdirectory once, and neither opens nor inspects regular files.
+pub fn reject_links_out_of(dir: &Path) -> Result<(), Error> {
+    let real = retry(dir, || if_found(fs::canonicalize(dir))).map_err(Error::new("use", dir))?;
+    let Some(real) = real.filter(|it| it.is_dir()) else { return Ok(()) };
+    let mut pending = vec![dir.to_owned()];
+    while let Some(next) = pending.pop() {
+        for (path, kind) in dirs_and_links(&next).map_err(Error::new("read", &next))? {
+            if kind.is_dir() {
+                pending.push(path);
+            } else if !fs::canonicalize(&path).is_ok_and(|target| target.starts_with(&real)) {
+                reject_link(&path).map_err(Error::new("use", &path))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// None if `dir` has just been pruned, or is another user's secret.
+fn dirs_and_links(dir: &Path) -> io::Result<Vec<(PathBuf, fs::FileType)>> {
+    let list = || {
+        let mut found = Vec::new();
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            let kind = if_found(entry.file_type())?.filter(|it| it.is_dir() || it.is_symlink());
+            found.extend(kind.map(|kind| (entry.path(), kind)));
+        }
+        Ok(found)
+    };
+    // An archive can unpack to a directory that its owner may write to, but not list.
+    let is_own = || fs::metadata(dir).is_ok_and(|it| it.uid() == geteuid().as_raw());
+    match retry(dir, || if_found(list())) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !is_own() => {
+            Ok(Vec::new())
+        }
+        listed => Ok(listed?.unwrap_or_default()),
+    }
+}
+
 fn is_named_by_hash(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().as_encoded_bytes();
     name.split(|byte| !byte.is_ascii_hexdigit()).any(|digits| digits.len() >= MIN_HASH_DIGITS)
@@ -72,6 +118,22 @@ mod tests {
         symlink("absent", &link).unwrap();
         check_link(&link).unwrap();
         assert_eq!(resolve_trusted_link(&link).unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn only_links_that_stay_inside_pass() {
+        for (target, stays) in
+            [("../file", true), ("..", true), ("../..", false), ("/", false), ("absent", false)]
+        {
+            let temp = tempfile::tempdir().unwrap();
+            let [dir, alias] = ["run", "alias"].map(|name| temp.path().join(name));
+            reject_links_out_of(&dir).unwrap();
+            fs::create_dir_all(dir.join(".deep")).unwrap();
+            fs::write(dir.join("file"), "").unwrap();
+            symlink(&dir, &alias).unwrap();
+            symlink(target, dir.join(".deep/link")).unwrap();
+            assert_eq!(reject_links_out_of(&alias).is_ok(), stays, "{target}");
+        }
     }
 
     #[test]

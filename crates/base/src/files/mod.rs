@@ -14,6 +14,7 @@ mod journaled;
 mod kept;
 mod links;
 mod lock;
+mod readers;
 mod retry;
 mod shared;
 mod staged;
@@ -36,8 +37,11 @@ pub use dir::{
 };
 pub use journaled::{AppendFile, JournaledFile};
 pub use kept::{keep, restore_kept};
-pub use links::{check_link, is_untrusted_link, reject_link, resolve_trusted_link};
+pub use links::{
+    check_link, is_untrusted_link, reject_link, reject_links_out_of, resolve_trusted_link,
+};
 pub use lock::DirLock;
+pub use readers::Readers;
 pub use retry::{
     FileBackoff, are_retries_enabled, enable_retries, is_transient, optional, retry,
     without_retries,

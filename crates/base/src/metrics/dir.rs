@@ -96,15 +96,9 @@ impl RunDir {
         visible_names(&self.path).find(|name| !left_by_a_start(name))
     }
 
-    /// Fails if an entry that training modifies is a symlink, because the run may be a stranger's.
-    /// The run directory itself may be one.
+    /// Fails if a symlink leads out of it, because the run may be a stranger's.
     pub fn reject_links(&self) -> Result<(), files::Error> {
-        let written = [self.config(), self.device(), self.metrics(), self.receipts()];
-        let pruned = [self.checkpoints(), self.exports()];
-        for path in written.into_iter().chain(pruned) {
-            files::reject_link(&path).map_err(files::Error::new("use", &path))?;
-        }
-        Ok(())
+        files::reject_links_out_of(&self.path)
     }
 
     /// Whether the `bytes` of `config.toml` have lost settings in a way that no edit explains: they

@@ -192,12 +192,14 @@ fn grow(setup: &RunSetup<'_>, saved: &SavedCheckpoint) -> Result<SavedCheckpoint
 
 /// Checks that a new run may use `dir`: it must not hold a run, or anything else.
 pub fn check_unused(dir: &RunDir) -> Result<(), Error> {
-    dir.reject_links()?;
     let path = dir.path().to_owned();
     if dir.has_run() {
         return Err(Error::RunExists { path });
     }
-    dir.other_contents().map_or(Ok(()), |name| Err(Error::DirInUse { path, name }))
+    match dir.other_contents() {
+        Some(name) => Err(Error::DirInUse { path, name }),
+        None => Ok(dir.reject_links()?),
+    }
 }
 
 /// Creates and locks the directory of a new run.
