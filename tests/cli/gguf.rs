@@ -111,7 +111,7 @@ fn a_gguf_file_has_the_weights_the_tokenizer_and_the_template() {
     assert_eq!(exact["blk.0.attn_k.weight"].1, rows.concat());
     let ggml = |key: &str| &metadata[format!("tokenizer.ggml.{key}")];
     let end = ggml("eot_token_id").as_u64().unwrap() as usize;
-    assert_eq!([&ggml("tokens")[end], ggml("pre")], ["<|im_end|>", "gpt-2"]);
+    assert_eq!([&ggml("tokens")[end], ggml("pre")], ["<|im_end|>", "qwen35"]);
     assert_eq!([0, 1, end, 295].map(|token| &ggml("token_type")[token]), [3, 1, 3, 5]);
     assert!(metadata["tokenizer.chat_template"].as_str().unwrap().contains("<|im_start|>"));
 
@@ -142,7 +142,7 @@ fn a_gguf_file_has_the_weights_the_tokenizer_and_the_template() {
 
     // llama.cpp would silently split words differently.
     let path = dir.join("hf/tokenizer.json");
-    let other = fs::read_to_string(&path).unwrap().replace("regex\": true", "regex\": false");
+    let other = fs::read_to_string(&path).unwrap().replace("regex\": false", "regex\": true");
     fs::write(path, other).unwrap();
     run("export hf back.gguf").refused(1);
     assert!(!dir.join("back.gguf").exists());

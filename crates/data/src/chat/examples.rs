@@ -10,7 +10,7 @@ use std::ops::Range;
 use super::json::JsonExt;
 use super::marks::Rendered;
 use super::message::END_THINK;
-use super::renderer::{Renderer, shows};
+use super::renderer::{Renderer, Variant, shows};
 use super::reply::{Reply, missing_part};
 use super::{Chat, ChatMessage, ChatTemplate};
 use crate::{DataError, MASKED, Tokenizer};
@@ -26,6 +26,13 @@ pub struct ChatExamples {
     pub warnings: BTreeSet<&'static str>,
 }
 
+impl ChatExamples {
+    /// The warning, if any, that a part of an answer is lost, so that a model would learn it wrong.
+    pub fn loss(&self) -> Option<&'static str> {
+        self.warnings.get(NO_ARGUMENTS).copied()
+    }
+}
+
 impl ChatTemplate {
     /// The examples of `chat`. What follows their first `max_tokens` + 1 may be masked or missing.
     /// Special tokens in the chat stay plain text.
@@ -37,8 +44,9 @@ impl ChatTemplate {
         chat: &Chat,
         max_tokens: usize,
     ) -> Result<ChatExamples, DataError> {
-        let renderer = Renderer::new(self, tokenizer, chat);
-        let whole = renderer.finished(&renderer.messages)?;
+        let mut renderer = Renderer::new(self, tokenizer, chat);
+        renderer.render_ahead(&usual_variants(chat))?;
+        let whole = renderer.render(Variant::Finished(chat.messages.len()))?;
         let has_calls = chat.messages.iter().any(|message| !message.tool_calls.is_empty());
         if has_calls && !renderer.capabilities.prints_calls() {
             let reason = "has no format for \"tool_calls\"; use a --chat-template that prints them";
@@ -56,9 +64,11 @@ impl ChatTemplate {
             if !reply.follows_prompt {
                 found.warnings.insert(OTHER_HEADER);
             }
-            let mut arguments = message.tool_calls.iter().flat_map(|it| it.arguments.fields());
-            if !arguments.all(|(name, _)| shows(reply.text(), name)) {
-                found.warnings.insert(NO_ARGUMENTS);
+            let arguments = message.tool_calls.iter().flat_map(|it| it.arguments.fields());
+            for (_, value) in arguments.filter(|(name, _)| !shows(reply.text(), name)) {
+                // Some templates print only the value of the one argument of a built-in tool.
+                let has_value = shows(reply.text(), &value.to_text());
+                found.warnings.insert(if has_value { NO_ARGUMENT_NAMES } else { NO_ARGUMENTS });
             }
             if !examples.iter_mut().any(|example| example.try_add(message, &reply)) {
                 let answers = vec![(message, reply.answer)];
@@ -73,6 +83,21 @@ impl ChatTemplate {
         }
         Ok(found)
     }
+}
+
+/// The renderings that the examples of `chat` need with most templates, up to the first check of
+/// its length.
+fn usual_variants(chat: &Chat) -> Vec<Variant> {
+    let count = chat.messages.len();
+    let answers = Vec::from_iter((0..count).filter(|&index| chat.messages[index].is_trained));
+    let mut variants = vec![Variant::Finished(count)];
+    for &index in answers.iter().take(ANSWERS_PER_LENGTH_CHECK) {
+        variants.extend((index + 1 < count).then_some(Variant::Finished(index + 1)));
+        variants.extend((index > 0).then_some(Variant::Prompt(index)));
+    }
+    let last = answers.last().filter(|_| answers.len() <= ANSWERS_PER_LENGTH_CHECK);
+    variants.extend(last.map(|&index| Variant::MarkedPrompt(index)));
+    variants
 }
 
 /// A text, and the answers that count in it with their bytes.
@@ -236,6 +261,8 @@ const NOT_MARKED: &str = "a part of an answer is outside the template's {% gener
     and does not count in the loss; widen or remove the blocks";
 const NO_ARGUMENTS: &str =
     "the template omits arguments of a tool call; use a --chat-template that prints them";
+const NO_ARGUMENT_NAMES: &str = "the template omits the name of an argument of a tool call; if the \
+    tool needs it, use a --chat-template that prints it";
 const CHANGED_CONTEXT: &str = "the template changes or omits text before an answer, as it will at \
     inference; if the answers need that text, use another --chat-template";
 const ANSWERS_PER_LENGTH_CHECK: usize = 16;

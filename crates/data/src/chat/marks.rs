@@ -97,24 +97,29 @@ impl Rendered {
 pub(super) fn escape(
     template: &ChatTemplate,
     tokenizer: &Tokenizer,
-    tags: Option<&BTreeSet<&str>>,
+    tags: Option<&BTreeSet<String>>,
     text: &str,
 ) -> String {
     let special = tokenizer.special_tokens();
     let mut escaped = String::with_capacity(text.len());
-    for (at, c) in text.char_indices() {
-        let is_unknown = |tags: &BTreeSet<_>| tag(&text[at..]).is_none_or(|it| !tags.contains(it));
+    let mut copied = 0;
+    let first_of_open = OPEN.encode_utf8(&mut [0; 4]).as_bytes()[0];
+    let is_suspect =
+        |&(_, byte): &(usize, u8)| byte == first_of_open || special.is_first_byte(byte);
+    for (at, _) in text.bytes().enumerate().filter(is_suspect) {
+        let c = text[at..].chars().next().unwrap_or_default();
+        let is_unknown =
+            |tags: &BTreeSet<String>| tag(&text[at..]).is_none_or(|it| !tags.contains(it));
         let added = special.at_start(&text[at..]);
         if c == OPEN
             || added.is_some_and(|it| it.special || template.is_role_marker(&it.content))
             || special.is_opener(c) && tags.is_some_and(is_unknown)
         {
-            escaped += &format!("{OPEN}{}{CLOSE}", u32::from(c));
-        } else {
-            escaped.push(c);
+            escaped += &format!("{}{OPEN}{}{CLOSE}", &text[copied..at], u32::from(c));
+            copied = at + c.len_utf8();
         }
     }
-    escaped
+    escaped + &text[copied..]
 }
 
 /// The tags in a template's source, such as `</think>`.
@@ -133,7 +138,10 @@ fn tag(text: &str) -> Option<&str> {
 pub(super) fn escape_json(escape: &impl Fn(&str) -> String, value: &Json) -> Json {
     let inner = |value| escape_json(escape, value);
     // Some templates write a key as a tag, which would make `<|im_end|>` of `|im_end|`.
-    let key = |key| escape(key).replace('|', &format!("{OPEN}{}{CLOSE}", u32::from('|')));
+    let key = |key| match escape(key) {
+        key if key.contains('|') => key.replace('|', &format!("{OPEN}{}{CLOSE}", u32::from('|'))),
+        key => key,
+    };
     match value {
         Json::String(string) => Json::String(escape(string)),
         Json::Array(items) => Json::Array(items.iter().map(inner).collect()),

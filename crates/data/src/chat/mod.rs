@@ -1,7 +1,8 @@
 //! Chat templates: Jinja programs that turn messages into text, as in transformers'
 //! `apply_chat_template`.
 //!
-//! * `jinja` sets up the template engine; `sandbox` runs it in a process with resource limits.
+//! * `jinja` sets up the template engine; `sandbox` runs it in a process with resource limits, on
+//!   the input that `context` writes.
 //! * `marks` tells the template's special tokens from those written in messages.
 //! * `message` is the type of training and serving alike; `switches` reads its weight in the loss.
 //! * `capabilities` converts a message for a template; `renderer` does so for a chat.
@@ -11,6 +12,7 @@
 
 mod attach;
 mod capabilities;
+mod context;
 mod examples;
 mod jinja;
 pub(crate) mod json;
@@ -28,7 +30,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use capabilities::Capabilities;
+use context::Context;
 pub use examples::ChatExamples;
+use jinja::RenderError;
 use json::JsonExt;
 use marks::Rendered;
 use message::ToolCall;
@@ -64,6 +68,8 @@ struct Probed {
     /// For chats without tools, and with them.
     capabilities: [OnceLock<Capabilities>; 2],
     tool_call_format: OnceLock<Option<ToolCallFormat>>,
+    /// The [`marks::tags_in`] its sources.
+    tags: OnceLock<BTreeSet<String>>,
 }
 
 /// The prompt for the assistant's next message.
@@ -207,24 +213,19 @@ impl ChatTemplate {
         variables: &Value,
         add_generation_prompt: bool,
     ) -> Result<Rendered, DataError> {
-        let sandbox = self.sandbox(!variables["tools"].is_null());
-        let mut context = variables.clone();
-        for (name, text) in &self.variables {
-            context.set(name, text[..].into());
-        }
-        // transformers always defines these.
-        for name in ["tools", "documents"] {
-            context.set(name, variables[name].clone());
-        }
-        context.set("messages", Value::Array(messages.to_vec()));
-        context.set("add_generation_prompt", Value::Bool(add_generation_prompt));
-        match sandbox.render(&serde_json::to_string(&context).unwrap_or_default()) {
-            Ok(text) => Ok(Rendered::parse(&text)),
-            Err(failure) => Err(self.error(failure.line, failure.reason)),
+        let context = Context::new(self, variables);
+        self.parse(&context.sandbox.render(context.with(messages, add_generation_prompt)))
+    }
+
+    /// Resolves the marks in what a sandbox has returned.
+    fn parse(&self, output: &Result<String, RenderError>) -> Result<Rendered, DataError> {
+        match output {
+            Ok(text) => Ok(Rendered::parse(text)),
+            Err(failure) => Err(self.error(failure.line, failure.reason.clone())),
         }
     }
 
-    fn error(&self, line: Option<usize>, reason: String) -> DataError {
+    pub(crate) fn error(&self, line: Option<usize>, reason: String) -> DataError {
         DataError::Template { path: self.path.clone(), line, reason }
     }
 }

@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 use super::ChatMessage;
 use super::marks::{self, Rendered};
 use super::message::{END_THINK, THINK};
-use super::renderer::{Renderer, edit_content, shows};
+use super::renderer::{Renderer, Variant, edit_content, shows};
 use crate::DataError;
 
 /// A chat up to the end of an answer.
@@ -27,13 +27,15 @@ impl Reply {
     /// Renders message `index`. Fails if the template drops any of its text, reasoning or calls.
     pub fn render(renderer: &Renderer<'_>, index: usize) -> Result<Self, DataError> {
         let message = &renderer.chat.messages[index];
-        let mut messages = renderer.messages[..=index].to_vec();
-        let reply = Self::locate(renderer, &messages)?;
+        let messages = &renderer.messages[..=index];
+        let reply =
+            Self::locate(renderer, messages, renderer.render(Variant::Finished(index + 1))?)?;
         let Some((part, remedy)) = missing_part(message, reply.text()) else { return Ok(reply) };
         if message.has_reasoning() {
+            let mut messages = messages.to_vec();
             // A template cannot cut at a tag that it does not find.
             edit_content(&mut messages[index], |text| marks::hide_tag(text, END_THINK));
-            let reply = Self::locate(renderer, &messages)?;
+            let reply = Self::locate(renderer, &messages, renderer.finished(&messages)?)?;
             let is_closed = reply.prompt().trim_end().ends_with(END_THINK)
                 || reply.text().matches(END_THINK).count() > 1;
             if !is_closed && missing_part(message, reply.text()).is_none() {
@@ -59,18 +61,22 @@ impl Reply {
         inside.strip_prefix(END_THINK).map_or(self.text(), str::trim_start)
     }
 
-    /// Finds the last of `messages` in their rendering, and puts its prompt before it.
-    fn locate(renderer: &Renderer<'_>, messages: &[Json]) -> Result<Self, DataError> {
+    /// Finds the last of `messages` in their rendering, and puts its prompt before it. Only that one
+    /// may differ from the chat's own.
+    fn locate(
+        renderer: &Renderer<'_>,
+        messages: &[Json],
+        finished: Rendered,
+    ) -> Result<Self, DataError> {
         let index = messages.len() - 1;
         let message = &renderer.chat.messages[index];
-        let finished = renderer.finished(messages)?;
         let end = answer_end(renderer, &finished);
         // If the assistant speaks first, there is no generation prompt.
         if index == 0 {
             let start = finished.text[..end].rfind(message.content().trim()).unwrap_or(end);
             return Ok(Self { rendered: finished, answer: start..end, follows_prompt: true });
         }
-        let prompt = renderer.prompt(&messages[..index])?;
+        let prompt = renderer.render(Variant::Prompt(index))?;
         if finished.text.starts_with(&prompt.text) {
             let answer = prompt.text.len()..end.max(prompt.text.len());
             return Ok(Self { rendered: finished, answer, follows_prompt: true });

@@ -1,8 +1,6 @@
 //! The tokenizer of a preparation: the one that is given, or one that is trained on the inputs.
 
 use std::path::Path;
-use std::sync::mpsc::sync_channel;
-use std::thread;
 
 use neuroshard_base::crypto::{Domain, Hash};
 use serde_json::Value;
@@ -12,6 +10,7 @@ use super::prepare::PrepareStage;
 use super::scan::ScannedInput;
 use crate::input::{Input, Item, MIN_CHAT_SEQ_LEN, NamedSplit, ReadOptions};
 use crate::tokenization::end_token::read_side_file;
+use crate::tokenization::training::TokenizerTrainer;
 use crate::tokenization::unusable::Unusable;
 use crate::{ChatTemplate, DataError, Manifest, Options, Tokenizer};
 
@@ -78,25 +77,24 @@ pub(super) fn max_seq_len(options: &Options) -> u64 {
     options.max_seq_len.or_else(of_model).unwrap_or(USUAL_SEQ_LEN)
 }
 
-/// Trains on the first [`CHAT_SAMPLE_BYTES`] of the messages in the train split, and adds `chatml`.
+/// Trains on the first [`TRAIN_BYTES`] of the messages in the train split, and adds `chatml`.
 pub(super) fn train_on_chats(
     out: &Path,
     inputs: &[Input],
     options: &Options,
 ) -> Result<Tokenizer, DataError> {
-    let mut sample = Vec::new();
+    let mut trainer = TokenizerTrainer::new();
     let mut total_bytes = 0;
     for input in inputs.iter().filter(|input| input.split.is_train()) {
         input.read_messages(|text| {
-            if total_bytes < CHAT_SAMPLE_BYTES {
-                sample.push(text.to_owned());
+            if total_bytes < TRAIN_BYTES {
+                trainer.feed(text.to_owned());
             }
             total_bytes += text.len() as u64;
         })?;
     }
     let path = &out.join(Manifest::TOKENIZER_FILE);
-    let vocab_size = vocab_size(options, total_bytes);
-    let tokenizer = Tokenizer::train(path, vocab_size, sample.into_iter(), 1, || {})?;
+    let tokenizer = trainer.finish(path, vocab_size(options, total_bytes), &CHATML_TOKENS)?;
     ChatTemplate::attach(Path::new(CHATML), path, tokenizer)
 }
 
@@ -113,37 +111,23 @@ pub(super) fn train_tokenizer(
     let inputs = &inputs[..count];
     let found = &found[..count];
     let total_bytes: u64 = found.iter().map(|f| f.text_bytes).sum();
-    let vocab_size = vocab_size(options, total_bytes);
     let stride = total_bytes.div_ceil(TRAIN_BYTES).max(1);
-    thread::scope(|scope| {
-        let (send, receive) = sync_channel(WAITING_PIECES);
-        let reader = scope.spawn(move || {
-            let mut count = 0u64;
-            let mut done_bytes = 0;
-            read_kept_documents(inputs, found, read_options, &mut |item| {
-                done_bytes += item.bytes();
-                report(PrepareStage::TrainTokenizer, done_bytes);
-                let Item::Text(piece) = item else { return Ok(()) };
-                count += 1;
-                if (count - 1).is_multiple_of(stride) {
-                    send.send(piece).map_err(|_| DataError::Stopped)
-                } else {
-                    Ok(())
-                }
-            })
-        });
-        let path = out.join(Manifest::TOKENIZER_FILE);
-        let long_parts_one_in = total_bytes.min(TRAIN_BYTES).div_ceil(LONG_WORDS_BYTES);
-        let pieces = receive.into_iter();
-        let on_merging = || report(PrepareStage::MergePairs, 0);
-        let tokenizer = Tokenizer::train(&path, vocab_size, pieces, long_parts_one_in, on_merging);
-        match reader.join() {
-            // The reader stops because the trainer stopped.
-            Ok(Ok(()) | Err(DataError::Stopped)) => tokenizer,
-            Ok(Err(error)) => Err(error),
-            Err(panic) => std::panic::resume_unwind(panic),
+    let mut trainer = TokenizerTrainer::new();
+    let mut pieces = 0u64;
+    let mut done_bytes = 0;
+    read_kept_documents(inputs, found, read_options, &mut |item| {
+        done_bytes += item.bytes();
+        report(PrepareStage::TrainTokenizer, done_bytes);
+        if let Item::Text(piece) = item {
+            if pieces.is_multiple_of(stride) {
+                trainer.feed(piece);
+            }
+            pieces += 1;
         }
-    })
+        Ok(())
+    })?;
+    report(PrepareStage::MergePairs, 0);
+    trainer.finish(&out.join(Manifest::TOKENIZER_FILE), vocab_size(options, total_bytes), &[])
 }
 
 /// The vocabulary that `options` ask for, or else one that suits the amount of text. A larger one
@@ -158,20 +142,13 @@ fn vocab_size(options: &Options, text_bytes: u64) -> usize {
 }
 
 const CHATML: &str = "chatml";
+const CHATML_TOKENS: [&str; 2] = ["<|im_start|>", "<|im_end|>"];
 /// The longest sequences of chats for a model whose context is unknown.
 const USUAL_SEQ_LEN: u64 = 2048;
 /// The same for a model with a long context. More would need much memory, so it must be asked for.
 const LONG_SEQ_LEN: u64 = 8192;
-/// About how many bytes of text are used to train the tokenizer. The trainer counts pairs in 32
-/// bits.
+/// About how many bytes of text are used to train the tokenizer.
 const TRAIN_BYTES: u64 = 1 << 30;
-/// About how many of these may be in very long words, such as DNA or base64. The trainer needs over
-/// a hundred bytes of memory for each.
-const LONG_WORDS_BYTES: u64 = 64 << 20;
-/// The maximum number of pieces that wait for the trainer.
-const WAITING_PIECES: usize = 256;
-/// The sample of chats is held in memory.
-const CHAT_SAMPLE_BYTES: u64 = 64 << 20;
 
 #[cfg(test)]
 mod tests {

@@ -24,6 +24,8 @@ pub(crate) struct SpecialTokens {
     added: Vec<(u32, AddedToken)>,
     /// The punctuation with which added tokens begin, such as `<`.
     openers: BTreeSet<char>,
+    /// Whether an added token begins with each byte.
+    first_bytes: [bool; 256],
 }
 
 impl SpecialTokens {
@@ -32,14 +34,24 @@ impl SpecialTokens {
         let texts = added.iter().map(|(_, token)| &token.content);
         let firsts = texts.clone().filter_map(|text| text.chars().next());
         let openers = firsts.filter(|c| !c.is_alphanumeric() && !c.is_whitespace()).collect();
+        let mut first_bytes = [false; 256];
+        for byte in texts.clone().filter_map(|text| text.bytes().next()) {
+            first_bytes[usize::from(byte)] = true;
+        }
         let mut builder = AhoCorasick::builder();
         builder.match_kind(MatchKind::LeftmostLongest).start_kind(StartKind::Both);
-        Ok(Self { matcher: builder.build(texts)?, added, openers })
+        Ok(Self { matcher: builder.build(texts)?, added, openers, first_bytes })
     }
 
     /// Whether `token` is one of them.
     pub fn contains(&self, token: u32) -> bool {
         self.added.iter().any(|(id, added)| *id == token && added.special)
+    }
+
+    /// Whether an added token begins with `byte`.
+    #[inline]
+    pub fn is_first_byte(&self, byte: u8) -> bool {
+        self.first_bytes[usize::from(byte)]
     }
 
     /// The longest added token with which `text` begins.

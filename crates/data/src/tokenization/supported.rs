@@ -16,7 +16,7 @@ use super::unusable::Unusable;
 use crate::DataError;
 
 /// Naming the model spares the crate from copying the vocabulary to find out its type.
-pub(super) type BpeTokenizer = TokenizerImpl<
+type BpeTokenizer = TokenizerImpl<
     BPE,
     NormalizerWrapper,
     PreTokenizerWrapper,
@@ -61,17 +61,6 @@ pub(super) fn build(mut whole: Value) -> Result<tokenizers::Tokenizer, Unusable>
     // Not the file's own text, in which a duplicate key could hide a component from the checks.
     let tokenizer = serde_json::from_value::<BpeTokenizer>(whole);
     tokenizer.map(Into::into).map_err(|error| Unusable::Parse(error.into()))
-}
-
-/// Whether GPT-2's rule alone decides where the tokenizer splits plain text.
-pub(super) fn splits_like_gpt2(whole: &Value) -> bool {
-    let splitter = &whole["pre_tokenizer"];
-    let added = whole["added_tokens"].as_array().map_or(&[][..], Vec::as_slice);
-    whole["normalizer"].is_null()
-        && splitter["type"] == "ByteLevel"
-        && splitter["add_prefix_space"] == false
-        && splitter["use_regex"] != false
-        && added.iter().all(|token| token["special"] == true)
 }
 
 fn check_model(model: &Value) -> Result<(), Unusable> {

@@ -85,9 +85,7 @@ mod tests {
     #[test]
     fn streaming_decode_matches_full_decode() {
         // A token for each byte, so every other character comes in parts.
-        let pieces = [String::new()].into_iter();
-        let path = std::path::Path::new("tokenizer.json");
-        let tokenizer = Tokenizer::train(path, 257, pieces, 1, || ()).unwrap();
+        let tokenizer = Tokenizer::learn("", 257);
         let text = "é日本 😀, it's \u{fffd} 12!\n".repeat(40);
         check(&tokenizer, &tokenizer.encode(&text).unwrap(), &[0, 2, 8, 30]);
         // A prompt or a completion may end with a literal replacement character.

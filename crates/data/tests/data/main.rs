@@ -5,3 +5,4 @@ mod datasets;
 mod inputs;
 mod integrity;
 mod recipes;
+mod tokenizers;

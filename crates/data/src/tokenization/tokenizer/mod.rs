@@ -1,49 +1,44 @@
 //! Byte-level BPE tokenization, using the `tokenizers` crate and its file format.
 //!
 //! Any text can be encoded, and decoding restores the same bytes (after Unicode normalization, for
-//! some tokenizers). Loading checks this on a sample, and encoding warns of dropped bytes.
+//! some tokenizers). Loading checks this on a sample, and encoding notes dropped bytes.
 //! [`Tokenizer::encode`] treats special tokens in the text as plain text;
 //! [`Tokenizer::encode_special`] parses them.
 
+mod encoding;
 mod warnings;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash};
-use rayon::prelude::*;
 use serde_json::Value;
-use tokenizers::{Encoding, Model, NormalizedString, Normalizer};
+use tokenizers::{Model, NormalizedString, Normalizer};
 
 use self::warnings::DroppedText;
-use super::special_tokens::{
-    LocatedToken, SpecialTokens, leading_tokens, replace_rarest, replace_reserved,
-};
-use super::token_lengths::TokenLengths;
+use super::encoder::{Encoder, Merges};
+use super::special_tokens::{SpecialTokens, leading_tokens, replace_rarest, replace_reserved};
+use super::token_lengths::{TokenLengths, model_tokens};
 use super::unusable::Unusable;
-use super::word_cache::WordCache;
-use crate::preparation::text::Pieces;
 use crate::storage::shard::read_bounded;
-use crate::tokenization::{end_token, supported};
+use crate::tokenization::{byte_level, end_token, supported};
 use crate::{ChatTemplate, DataError, MASKED};
 
 /// The token between documents.
 pub const END_OF_TEXT: &str = "<|endoftext|>";
 
-/// A tokenizer and the bytes of its file.
+/// A tokenizer and the bytes of its file. Its clones share the vocabulary and the caches.
 #[derive(Clone, Debug)]
 pub struct Tokenizer {
-    inner: tokenizers::Tokenizer,
-    json: Vec<u8>,
+    inner: Arc<tokenizers::Tokenizer>,
+    encoder: Arc<Encoder>,
+    json: Arc<Vec<u8>>,
     hash: Hash,
     lengths: TokenLengths,
     end_of_text: u32,
     bos: Vec<u32>,
     special: SpecialTokens,
     split_special_tokens: bool,
-    /// `None` unless it splits text like GPT-2.
-    words: Option<Arc<WordCache<u32>>>,
     /// The template to save with it, and the `tokenizer_config.json` that does so.
     chat: Option<(ChatTemplate, Value)>,
     dropped: DroppedText,
@@ -104,11 +99,12 @@ impl Tokenizer {
     ) -> Result<Self, DataError> {
         let fail = |why: Unusable| why.in_file(path);
         let bos = leading_tokens(&whole["post_processor"]);
-        let words = supported::splits_like_gpt2(&whole).then(Arc::default);
+        let merges = Merges::new(&whole["model"]);
+        let tokens = model_tokens(&whole["model"]);
         let mut inner = supported::build(whole).map_err(fail)?;
         inner.set_encode_special_tokens(true);
         let end_of_text = find_end(&inner).map_err(fail)?;
-        let lengths = TokenLengths::new(&inner).map_err(fail)?;
+        let lengths = TokenLengths::new(&inner, tokens).map_err(fail)?;
         if bos.len() > MAX_BOS_TOKENS
             || bos.iter().any(|&token| token as usize >= lengths.vocab_size())
         {
@@ -116,21 +112,22 @@ impl Tokenizer {
         }
         let hash = Hash::digest(Domain::Tokenizer, &json);
         let special = SpecialTokens::new(&inner).map_err(|e| fail(Unusable::Parse(e.into())))?;
+        let encoder = Encoder::new(&inner, merges).map_err(|e| fail(Unusable::Parse(e.into())))?;
         let tokenizer = Self {
-            inner,
-            json,
+            inner: inner.into(),
+            encoder: encoder.into(),
+            json: json.into(),
             hash,
             lengths,
             end_of_text,
             bos,
             special,
             split_special_tokens: false,
-            words,
             chat: None,
             dropped: DroppedText::default(),
         };
         let expected = tokenizer.normalized(PROBE).map_err(|e| fail(Unusable::Parse(e)))?;
-        match tokenizer.encode(PROBE).and_then(|tokens| tokenizer.decode(&tokens)) {
+        match tokenizer.encode_with_crate(PROBE).and_then(|tokens| tokenizer.decode(&tokens)) {
             Ok(back) if back == expected => Ok(tokenizer),
             _ => Err(fail(Unusable::Lossy)),
         }
@@ -217,6 +214,11 @@ impl Tokenizer {
         self.lengths.vocab_size()
     }
 
+    /// Whether it merges bytes into longer tokens. A learned one that does not reveals no text.
+    pub fn has_merges(&self) -> bool {
+        self.encoder.has_merges()
+    }
+
     /// The token that ends a document.
     pub fn end_of_text(&self) -> u32 {
         self.end_of_text
@@ -266,11 +268,9 @@ impl Tokenizer {
 
     /// The bytes that a token stands for, which may be part of a character.
     pub fn token_bytes(&self, token: u32) -> Vec<u8> {
-        // Byte-level BPE spells the unprintable bytes as the characters from U+0100 on.
-        let unprintable = || (0..=b' ').chain(0x7f..=0xa0).chain([0xad]);
-        let byte = |c: char| u8::try_from(c).ok().or_else(|| unprintable().nth(c as usize - 0x100));
         let text = self.token_text(token).unwrap_or_default();
-        text.chars().map(byte).collect::<Option<_>>().unwrap_or_else(|| text.into_bytes())
+        let bytes = text.chars().map(byte_level::byte).collect::<Option<_>>();
+        bytes.unwrap_or_else(|| text.into_bytes())
     }
 
     /// The bytes of text that `tokens` stand for. Special and masked tokens have none.
@@ -280,112 +280,6 @@ impl Tokenizer {
         };
         let tokens = tokens.iter().map(|token| token & !crate::DOCUMENT_START);
         tokens.filter(is_text).map(|token| self.token_bytes(token).len() as u64).sum()
-    }
-
-    /// The tokens of a plain text, without BOS. Its pieces are encoded on all threads.
-    pub fn encode(&self, text: &str) -> Result<Vec<u32>, DataError> {
-        let mut pieces = Pieces::from_text(Path::new("the text"), text);
-        let mut all = Vec::new();
-        while let Some(piece) = pieces.next_piece()? {
-            all.push(piece);
-        }
-        let encoded: Result<Vec<_>, _> =
-            all.par_iter().map(|piece| self.encode_plain(piece)).collect();
-        Ok(encoded?.concat())
-    }
-
-    /// The tokens of a prompt, like `tokenizer(text)` in transformers: BOS comes first if the
-    /// tokenizer adds it, and special tokens in the text become those tokens.
-    pub fn encode_prompt(&self, text: &str) -> Result<Vec<u32>, DataError> {
-        Ok([self.bos(), &self.encode_special(text)?].concat())
-    }
-
-    /// Like [`Self::encode_prompt`] for untrusted text, whose special tokens are spelled out.
-    pub fn encode_plain_prompt(&self, text: &str) -> Result<Vec<u32>, DataError> {
-        Ok([self.bos(), &self.encode(text)?].concat())
-    }
-
-    /// The tokens of a piece of a document, on this thread.
-    pub(crate) fn encode_piece(&self, piece: &str) -> Result<Vec<u32>, DataError> {
-        if self.split_special_tokens {
-            return self.encode_plain(piece);
-        }
-        let special = self.special.find(piece, &[], &|_| false);
-        encode_between(piece, &special, |plain| self.encode_plain(plain))
-    }
-
-    fn encode_plain(&self, piece: &str) -> Result<Vec<u32>, DataError> {
-        let encode = |text: &str| {
-            Ok(self.checked(text, || self.inner.encode_fast(text, false))?.get_ids().to_vec())
-        };
-        match &self.words {
-            Some(words) => words.convert(piece, encode),
-            None => encode(piece),
-        }
-    }
-
-    /// Runs the crate's encoder on `text`. Some regular expressions make it panic, and it silently
-    /// drops the bytes that a vocabulary lacks: in SmolLM2's, six control characters among others.
-    fn checked(
-        &self,
-        text: &str,
-        encode: impl FnOnce() -> tokenizers::Result<Encoding>,
-    ) -> Result<Encoding, DataError> {
-        let panicked = |_| Err("crashed on this text; check its regular expressions".into());
-        let encoding =
-            catch_unwind(AssertUnwindSafe(encode)).unwrap_or_else(panicked).map_err(failed)?;
-        let bytes = self.lengths.text_bytes(encoding.get_ids());
-        if bytes != text.len() && bytes != self.normalized(text).map_err(failed)?.len() {
-            let decoded = self.decode(encoding.get_ids()).unwrap_or_default();
-            let same = text.chars().zip(decoded.chars()).take_while(|(a, b)| a == b).count();
-            self.dropped.add(text.chars().nth(same).unwrap_or_default());
-        }
-        Ok(encoding)
-    }
-
-    /// Like [`Self::encode`], but special tokens in the text become those tokens.
-    pub fn encode_special(&self, text: &str) -> Result<Vec<u32>, DataError> {
-        self.encode_around(text, &self.special.find(text, &[], &|_| false))
-    }
-
-    /// The tokens of a text that is plain except for the `special` tokens.
-    pub(crate) fn encode_around(
-        &self,
-        text: &str,
-        special: &[LocatedToken],
-    ) -> Result<Vec<u32>, DataError> {
-        encode_between(text, special, |plain| self.encode(plain))
-    }
-
-    /// Like [`Self::encode_around`], with the bytes of each token, on this thread. Stops soon after
-    /// it has more than `max_tokens`, since encoding takes hundreds of bytes per byte of text.
-    pub(crate) fn encode_with_offsets(
-        &self,
-        text: &str,
-        special: &[LocatedToken],
-        max_tokens: usize,
-    ) -> Result<Vec<LocatedToken>, DataError> {
-        let mut tokens = Vec::new();
-        let mut from = 0;
-        for next in special.iter().map(Some).chain([None]) {
-            let plain = &text[from..next.map_or(text.len(), |(_, range)| range.start)];
-            let mut pieces = Pieces::from_text(Path::new("the text"), plain);
-            while tokens.len() <= max_tokens
-                && let Some(piece) = pieces.next_piece()?
-            {
-                let encoded = self.checked(&piece, || self.inner.encode(&piece[..], false))?;
-                let ranges =
-                    encoded.get_offsets().iter().map(|(start, end)| from + start..from + end);
-                tokens.extend(encoded.get_ids().iter().copied().zip(ranges));
-                from += piece.len();
-            }
-            if tokens.len() > max_tokens {
-                break;
-            }
-            tokens.extend(next.cloned());
-            from = next.map_or(from, |(_, range)| range.end);
-        }
-        Ok(tokens)
     }
 
     /// Returns the tokenizer if its hash is `hash`. `path` is for errors.
@@ -402,22 +296,6 @@ impl Tokenizer {
     pub fn decode(&self, tokens: &[u32]) -> Result<String, DataError> {
         self.inner.decode(tokens, false).map_err(failed)
     }
-}
-
-/// The `special` tokens of a text, and between them the tokens that `encode` returns.
-fn encode_between(
-    text: &str,
-    special: &[LocatedToken],
-    encode: impl Fn(&str) -> Result<Vec<u32>, DataError>,
-) -> Result<Vec<u32>, DataError> {
-    let mut tokens = Vec::new();
-    let mut from = 0;
-    for (token, range) in special {
-        tokens.extend(encode(&text[from..range.start])?.into_iter().chain([*token]));
-        from = range.end;
-    }
-    tokens.extend(encode(&text[from..])?);
-    Ok(tokens)
 }
 
 fn failed(error: tokenizers::Error) -> DataError {

@@ -11,9 +11,11 @@ fn from_json(json: &[u8]) -> Result<Tokenizer, DataError> {
 /// The crate's decoders panic on unexpected values.
 #[test]
 fn corruption_anywhere_is_an_error() {
-    let text = ["some words, ".repeat(9)];
-    let trained = Tokenizer::train(Path::new("t"), 270, text.into_iter(), 1, || {}).unwrap();
-    let json = trained.json();
+    let trained = Tokenizer::learn(&"some words, ".repeat(9), 270);
+    // Compiling a splitting rule for each copy would take most of the time.
+    let mut json: Value = serde_json::from_slice(trained.json()).unwrap();
+    json["pre_tokenizer"]["pretokenizers"][0]["pattern"]["Regex"] = " ?[a-z]+".into();
+    let json = &format!("{json:#}").into_bytes()[..];
     let find = |what: &[u8]| json.windows(what.len()).position(|w| w == what).unwrap();
     let decoder = find(b"\"decoder\"");
     for at in (0..600).chain(decoder..decoder + 300) {
@@ -38,8 +40,7 @@ fn a_template_cannot_multiply_its_tokens() {
 
 #[test]
 fn components_that_panic_or_expand_the_text_never_reach_the_crate() {
-    let text = ["some words, ".repeat(9)];
-    let trained = Tokenizer::train(Path::new("t"), 270, text.into_iter(), 1, || {}).unwrap();
+    let trained = Tokenizer::learn(&"some words, ".repeat(9), 270);
     let good: Value = serde_json::from_slice(trained.json()).unwrap();
     let table = json!({ "type": "Precompiled", "precompiled_charsmap": "AAAA" });
     let mut model = good["model"].clone();
@@ -68,7 +69,7 @@ fn components_that_panic_or_expand_the_text_never_reach_the_crate() {
 
 /// A tokenizer with one token per byte, after `edit` has changed its file.
 fn edited(edit: impl FnOnce(&mut Value)) -> Result<Tokenizer, DataError> {
-    let trained = Tokenizer::train(Path::new("t"), 257, [String::new()].into_iter(), 1, || {})?;
+    let trained = Tokenizer::learn("", 257);
     let mut json = serde_json::from_slice(trained.json()).unwrap();
     edit(&mut json);
     from_json(json.to_string().as_bytes())
@@ -99,16 +100,4 @@ fn offsets_continue_across_pieces_and_stop_after_the_limit() {
     let tokens = edited(|_| {}).unwrap().encode_with_offsets(&text, &[], 70_000).unwrap();
     assert!((70_001..140_000).contains(&tokens.len()), "{}", tokens.len());
     assert!(tokens.iter().enumerate().all(|(at, (_, range))| *range == (at..at + 1)));
-}
-
-#[test]
-fn cached_words_give_the_tokens_of_the_whole_text() {
-    let parts = ["a", "it's", " ", "  ", "\n", "\t", "\r\n", ".", "'", "12", "é", "\u{a0}", "日"];
-    let text: String =
-        (0..20_000usize).map(|i| parts[i * i * i / 7 % 1009 % parts.len()]).collect();
-    let cached =
-        Tokenizer::train(Path::new("t"), 600, [text.clone()].into_iter(), 1, || {}).unwrap();
-    assert!(cached.words.is_some());
-    let whole = Tokenizer { words: None, ..cached.clone() };
-    assert_eq!(cached.encode(&text).unwrap(), whole.encode(&text).unwrap());
 }

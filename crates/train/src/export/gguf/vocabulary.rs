@@ -159,6 +159,7 @@ fn pre_tokenizer_name(json: &Value) -> Option<&'static str> {
         ([LLAMA3], true) => Some("llama-bpe"),
         ([LLAMA3], false) => Some("smaug-bpe"),
         ([QWEN2], false) => Some("qwen2"),
+        ([QWEN35], false) => Some("qwen35"),
         ([TEKKEN], true) => Some("tekken"),
         _ => None,
     }
@@ -186,6 +187,11 @@ const LLAMA3: &str = concat!(
 const QWEN2: &str = concat!(
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}",
     r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+);
+/// Also that of the tokenizers that `prepare` learns.
+const QWEN35: &str = concat!(
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}",
+    r"| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 );
 /// Mistral Nemo's.
 const TEKKEN: &str = concat!(
