@@ -255,9 +255,10 @@ fn megabytes(bytes: u64) -> f64 {
 fn print_result(manifest: &Manifest, args: &Args, out: &mut Stdout) -> Result<(), Failure> {
     let dir = &args.out;
     let tokens = manifest.tokens;
-    let bytes: u64 = manifest.recipe.inputs.iter().map(|input| input.file.bytes).sum();
+    let bytes = manifest.recipe.inputs.bytes;
+    let list = neuroshard_data::InputList::load(dir, &manifest.recipe)?;
     let mut kinds = BTreeMap::new();
-    for input in &manifest.recipe.inputs {
+    for input in list.entries() {
         *kinds.entry(&input.file.format[..]).or_insert(0) += 1;
     }
     let by_kind: Vec<_> = kinds.iter().map(|(kind, count)| format!("{count} {kind}")).collect();

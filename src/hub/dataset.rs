@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use neuroshard_data::{HubSource, InputEntry};
+use neuroshard_data::{HubFiles, HubSource, InputEntry};
 
 use super::cache::Listing;
 use super::download::check_free_space;
@@ -63,10 +63,11 @@ impl HubDataset {
         inputs: &[InputEntry],
     ) -> Result<DatasetSplit, HubError> {
         let fits = |split: &DatasetSplit| {
-            let Some(first) = split.files.get(..source.files.len()) else { return false };
+            let Some(first) = split.files.get(..source.files.count) else { return false };
             let is_whole_file =
                 |it: &InputEntry| first.iter().any(|file| file.size_bytes == it.file.bytes);
-            first.iter().map(|file| &file.path).eq(&source.files)
+            HubFiles::new(&Vec::from_iter(first.iter().map(|file| file.path.clone())))
+                == source.files
                 && (split.field.is_none() || !inputs.iter().all(is_whole_file))
         };
         let current = self.split(Some(&source.subset), Some(&source.split));

@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use neuroshard_train::export::{HfListing, KeptFile};
+use neuroshard_data::InputList;
+use neuroshard_train::export::{self, HfListing, KeptFile};
 use walkdir::WalkDir;
 
 use super::environment::Environment;
@@ -97,6 +98,14 @@ impl HubSnapshot {
         further.retain(|file| FURTHER_FILES.contains(file) || KeptFile::is_essential(file));
         if let Err(error) = further.iter().take(MAX_FURTHER_FILES).try_for_each(fetch) {
             tracing::warn!("{name} may lack its card, a license or a template: {error}");
+        }
+        // An export of this program lists its inputs, which a run compares with its own.
+        let has = |file: &str| self.files.contains(file);
+        if has(export::PROVENANCE_FILE)
+            && has(InputList::FILE)
+            && let Err(error) = self.fetch(InputList::FILE, InputList::MAX_BYTES)
+        {
+            tracing::warn!("{name} may lack the list of its inputs: {error}");
         }
         Ok(())
     }

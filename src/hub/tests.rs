@@ -334,7 +334,9 @@ fn a_recipe_finds_the_files_of_its_release_but_none_that_its_author_picks() {
             commit: COMMIT.into(),
             subset: "default".into(),
             split: split.into(),
-            files: recorded.split(' ').map(str::to_owned).collect(),
+            files: neuroshard_data::HubFiles::new(&Vec::from_iter(
+                recorded.split(' ').map(str::to_owned),
+            )),
         };
         let files = dataset.recorded_split(&source, &[]).unwrap().files;
         assert_eq!(Vec::from_iter(files.into_iter().map(|file| file.path)).join(" "), expected);

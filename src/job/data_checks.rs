@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use neuroshard_data::{Corpus, Dataset, PASSAGE, RepeatedText, open_validation_sets};
+use neuroshard_data::{Corpus, Dataset, InputList, PASSAGE, RepeatedText, open_validation_sets};
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::train::Plan;
 
@@ -35,7 +35,11 @@ impl JobInputs {
         }
         check_vocab(vocab, &dataset)?;
         Corpus::expect_one_template(dataset.corpora())?;
-        neuroshard_data::Recipe::check_mixture(dataset.corpora().map(|it| &it.manifest().recipe))?;
+        if !dataset.sources().is_empty() {
+            let lists =
+                dataset.corpora().map(|it| InputList::load(it.dir(), &it.manifest().recipe));
+            InputList::check_mixture(&lists.collect::<Result<Vec<_>, _>>()?)?;
+        }
         if self.config.privacy.is_on() {
             self.check_privacy(&dataset)?;
         }

@@ -96,6 +96,7 @@ const RUN: &[LastingEntry] = &[
     stays("config.toml"),
     stays("request.json"),
     stays("recipe.json"),
+    stays("inputs.jsonl"),
     stays("device.json"),
     stays("checkpoints"),
     stays("lora-base"),

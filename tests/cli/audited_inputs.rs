@@ -3,7 +3,10 @@
 use std::fs;
 use std::path::Path;
 
+use neuroshard::job::Hash;
+use neuroshard_data::{InputEntry, InputList, Manifest, NamedSplit};
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 use crate::fine_tuning::pretrained;
 use crate::hub::FakeHub;
@@ -14,6 +17,16 @@ use crate::starts::{run_in, train_args};
 use crate::transcript::Transcript;
 
 const SHORT: &str = "--steps 2 --batch 2 --seq-len 16";
+
+/// Gives the one dataset of the export `forged` other inputs.
+fn replace_inputs(forged: &Path, manifest: &mut Value, entries: Vec<InputEntry>) {
+    let list = InputList::new(entries);
+    list.save(forged).unwrap();
+    manifest["origin"]["run"]["datasets"][0]["recipe"]["inputs"] = json!(list.summary());
+    let bytes = fs::read(forged.join(InputList::FILE)).unwrap();
+    manifest["input_lists"] =
+        json!({ "size_bytes": bytes.len(), "sha256": Hash(Sha256::digest(&bytes).into()) });
+}
 
 #[test]
 fn tokens_are_tied_to_the_auditors_text() {
@@ -33,24 +46,24 @@ fn tokens_are_tied_to_the_auditors_text() {
     run(dir, "audit hf --data forger published").shown();
 
     // The recipe claims the public text, but the tokens are the forger's.
-    let honest = neuroshard_data::Manifest::load(&dir.join("text")).unwrap().recipe;
-    for root in [None, Some(neuroshard_data::Manifest::load(&dir.join("published")).unwrap().root)]
-    {
-        forge(dir, |_, manifest| {
-            let dataset = &mut manifest["origin"]["run"]["datasets"][0];
-            dataset["recipe"]["inputs"] = json!(honest.inputs);
-            dataset["root"] = json!(root);
+    let entries = |name: &str| {
+        let recipe = Manifest::load(&dir.join(name)).unwrap().recipe;
+        InputList::load(&dir.join(name), &recipe).unwrap().entries().to_vec()
+    };
+    for root in [None, Some(Manifest::load(&dir.join("published")).unwrap().root)] {
+        forge(dir, |forged, manifest| {
+            replace_inputs(forged, manifest, entries("text"));
+            manifest["origin"]["run"]["datasets"][0]["root"] = json!(root);
         });
         run(dir, "audit forged --data text.txt").exited(1);
     }
     // Held-out files come last, so this one would be trained on.
-    forge(dir, |_, it| {
-        it["origin"]["run"]["datasets"][0]["recipe"]["inputs"][0]["split"] = "test".into()
-    });
+    let held_out = InputEntry { split: NamedSplit::Test, ..entries("published").remove(0) };
+    forge(dir, |forged, manifest| replace_inputs(forged, manifest, vec![held_out]));
     run(dir, "audit forged --data forger").refused(2);
     forge(dir, |_, manifest| {
         let name = "a\nverdict     passed.\u{1b}[8m";
-        manifest["origin"]["run"]["datasets"][0]["recipe"]["inputs"][0]["name"] = name.into();
+        manifest["origin"]["run"]["datasets"][0]["recipe"]["name"] = name.into();
     });
     run(dir, "audit forged").refused(2);
     forge_setting(dir, "model.preset", r#""a\nverdict     passed.""#);

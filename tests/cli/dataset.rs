@@ -124,7 +124,7 @@ fn a_killed_preparation_resumes_to_the_same_root() {
     let mut names: Vec<_> = fs::read_dir(&out).unwrap().map(|e| e.unwrap().file_name()).collect();
     names.retain(|name| !name.to_str().unwrap().starts_with("shard-"));
     names.sort();
-    assert_eq!(names, ["manifest.json", "report.json", "tokenizer.json"]);
+    assert_eq!(names, ["inputs.jsonl", "manifest.json", "report.json", "tokenizer.json"]);
     // If the command line differs, the old work is not used.
     let other = path("other");
     for (rest, said) in [(&[][..], "resuming"), (&["--seed", "5"], "restarting")] {

@@ -79,7 +79,7 @@ fn the_unit_of_privacy_is_one_chat() {
 
     // Without a separator, the chats of a sequence could not be told apart.
     let mut manifest = Manifest { separator: None, ..Manifest::load(&dir.join("sorted")).unwrap() };
-    manifest.root = manifest.compute_root().unwrap();
+    manifest.seal();
     fs::write(dir.join("sorted/manifest.json"), serde_json::to_vec(&manifest).unwrap()).unwrap();
     train("joined", "train.seq_len=128").refused(1);
 }

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use neuroshard::job::{EvalOptions, MaxBadRecords, Model};
 use neuroshard_data::{
-    Corpus, Dataset, Manifest, NamedSplit, Options, Subset, check_proof, prepare,
+    Corpus, Dataset, InputList, Manifest, NamedSplit, Options, Recipe, RecipeContents, Report,
+    Subset, check_proof, prepare,
 };
 use serde_json::{Value, json};
 
@@ -197,8 +198,12 @@ fn held_out_files_train_neither_model_nor_tokenizer() {
     assert_ne!(moved.compute_root().unwrap(), moved.root);
     assert_ne!(moved.dataset_hash(), dataset.hash());
     let mut renamed = corpus.manifest().clone();
-    renamed.recipe.inputs[2].split = NamedSplit::Train;
-    assert_ne!(renamed.compute_root().unwrap(), renamed.root);
+    let mut entries = InputList::load(corpus.dir(), &renamed.recipe).unwrap().entries().to_vec();
+    entries[2].split = NamedSplit::Train;
+    let inputs = InputList::new(entries).summary();
+    renamed.recipe = Recipe::new(RecipeContents { inputs, ..(*renamed.recipe).clone() });
+    renamed.seal();
+    assert_ne!(renamed.root, corpus.manifest().root);
 }
 
 #[test]
@@ -216,9 +221,11 @@ fn splits_are_recognized_by_whole_words_within_the_given_directory() {
         write(&root.join(name), name);
     }
     let options = Options { vocab_size: 257, block_tokens: Some(2), ..Options::default() };
-    let found = |inputs: &[_], out| -> Vec<_> {
+    let found = |inputs: &[_], out: &str| -> Vec<_> {
         let manifest = prepare(inputs, &temp.path().join(out), &options, &|_| {}).unwrap();
-        manifest.recipe.inputs.into_iter().map(|it| (it.name, it.split)).collect()
+        let list = InputList::load(&temp.path().join(out), &manifest.recipe).unwrap();
+        let names = Report::load(&temp.path().join(out), &manifest).inputs.into_iter();
+        names.zip(list.entries()).map(|(input, entry)| (input.name, entry.split)).collect()
     };
     let all = found(std::slice::from_ref(&root), "all");
     for (names, split) in splits.iter().zip(NamedSplit::ALL) {

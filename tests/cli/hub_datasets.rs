@@ -50,11 +50,14 @@ fn a_budget_takes_the_first_rows_of_the_first_files() {
     hub.run("prepare lab/web --subset sample --tokens 25k --tokenizer lab/tiny --out sample").ok();
     assert_eq!(hub.count("GET /datasets/"), 2);
     let manifest = DatasetManifest::load(&dir.join("sample")).unwrap();
-    assert_eq!(manifest.documents_by_input, [1000, 500]);
+    assert_eq!((manifest.documents, manifest.recipe.inputs.files), (1500, 2));
     let options = &manifest.recipe.options;
     let source = options.hub.as_ref().unwrap();
     assert_eq!((&*source.commit, options.rows), (COMMIT, Some(1500)));
-    assert_eq!(source.files, ["sample/0.jsonl", "sample/1.jsonl"]);
+    assert_eq!(
+        source.files,
+        neuroshard_data::HubFiles::new(&["sample/0.jsonl", "sample/1.jsonl"].map(String::from))
+    );
 
     hub.run(&format!("plan lab/web --subset sample --tokens 25k {JOB}")).ok();
     hub.run("federation create lab/web --subset sample --tokens 25k --size nano --no-start").ok();
@@ -98,7 +101,7 @@ fn chats_in_a_named_split_are_trained_on_whatever_their_files_are_called() {
     upload(&hub, "data/test_sft-00000-of-00001.parquet", chats);
     hub.run("prepare lab/web --split test_sft --out prepared --seq-len 256").ok();
     let manifest = DatasetManifest::load(&hub.temp.path().join("prepared")).unwrap();
-    assert!(manifest.is_masked() && manifest.recipe.inputs[0].split.is_train());
+    assert!(manifest.is_masked() && manifest.split.test_tokens == 0);
 }
 
 #[test]
@@ -142,7 +145,7 @@ fn identical_files_and_the_records_in_a_cards_field_are_trained_on_and_audited()
         }
         hub.run("prepare lab/web --tokenizer lab/tiny --out prepared").ok();
         let manifest = DatasetManifest::load(&hub.temp.path().join("prepared")).unwrap();
-        assert_eq!(manifest.documents_by_input.iter().sum::<u64>(), 400);
+        assert_eq!(manifest.documents, 400);
         hub.run(&format!("train lab/web {JOB} --steps 2 --out run")).ok();
         hub.run("export run exported").ok();
         fs::remove_dir_all(hub.temp.path().join("cache")).unwrap();

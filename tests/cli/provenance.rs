@@ -48,7 +48,9 @@ pub fn forge(dir: &Path, edit: impl FnOnce(&Path, &mut Value)) {
     fs::remove_file(forged.join("provenance.json")).unwrap();
     edit(&forged, &mut manifest);
     let entries = fs::read_dir(&forged).unwrap().map(Result::unwrap);
-    for entry in entries.filter(|entry| entry.file_name() != "README.md") {
+    for entry in entries
+        .filter(|entry| !["README.md", "inputs.jsonl"].iter().any(|it| entry.file_name() == *it))
+    {
         let bytes = fs::read(entry.path()).unwrap();
         manifest["files"][entry.file_name().to_str().unwrap()] =
             json!({ "size_bytes": bytes.len(), "sha256": Hash(Sha256::digest(&bytes).into()) });
@@ -111,7 +113,7 @@ fn verify_notices_missing_changed_and_added_files() {
 
     // The file that is checked is the one that is named, and not the one in the manifest.
     run(dir, "export r a.gguf").ok();
-    for ending in ["gguf", "gguf.README.md", "gguf.provenance.json"] {
+    for ending in ["gguf", "gguf.README.md", "gguf.provenance.json", "gguf.inputs.jsonl"] {
         fs::copy(dir.join(format!("a.{ending}")), dir.join(format!("b.{ending}"))).unwrap();
     }
     run(dir, &format!("audit b.gguf {INPUTS}")).shown();
@@ -247,7 +249,9 @@ fn raw_files_and_mixtures_are_audited() {
     run(dir, "audit mixed-hf --data text chats").refused(2);
     let mut manifest = neuroshard_data::Manifest::load(&dir.join("chats")).unwrap();
     manifest.tokenizer_settings = None;
-    assert_ne!(manifest.compute_root(), Some(manifest.root));
+    let root = manifest.root;
+    manifest.seal();
+    assert_ne!(manifest.root, root);
 }
 
 #[test]

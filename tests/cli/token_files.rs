@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use neuroshard_data::{Manifest, NamedSplit, Options, ShardEntry, Tokenizer, prepare};
+use neuroshard_data::{Manifest, Options, ShardEntry, Tokenizer, prepare};
 use tempfile::TempDir;
 
 use crate::lora::run;
@@ -89,7 +89,7 @@ fn every_format_yields_the_same_shards_as_its_text() {
     let check = |files: &[(&str, &[u8])], named: &str| {
         let manifest = base.prepare(files, named).unwrap();
         assert_eq!((&manifest.shards, manifest.documents), (&base.shards, 3), "{named}");
-        assert_eq!((manifest.recipe.inputs.len(), manifest.filters.len()), (1, 2));
+        assert_eq!((manifest.recipe.inputs.files, manifest.filters.len()), (1, 2));
     };
     let plain = base.documents.concat();
     let stream = base.stream();
@@ -112,7 +112,7 @@ fn every_format_yields_the_same_shards_as_its_text() {
 
     let nano = [("train.bin", &bytes(&stream, 2)[..]), ("val.bin", &bytes(&plain[..9], 2))];
     let manifest = base.prepare(&nano, "").unwrap();
-    assert_eq!(manifest.recipe.inputs[1].split, NamedSplit::Validation);
+    assert_eq!(manifest.documents - manifest.training_documents, 1);
     assert_eq!((manifest.tokens, manifest.split.validation_tokens), (51, 10));
 }
 

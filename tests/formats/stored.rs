@@ -7,9 +7,7 @@ use std::process::Command;
 
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
-use neuroshard_data::{
-    Columns, HubSource, Manifest, MaxBadRecords, NamedSplit, Preparation, TextOptions,
-};
+use neuroshard_data::{InputList, Manifest, Preparation, Recipe};
 use neuroshard_node::node::NodeStatus;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -164,8 +162,15 @@ fn a_stored_recipe_gives_the_same_root() {
         let dir = store.path("data").join(name);
         let Manifest { recipe, root, .. } = Manifest::load(&dir).unwrap();
         let tokenizer = dir.join(Manifest::TOKENIZER_FILE);
-        let again =
-            Preparation::from_recipe(&recipe, &[store.path(text)], Some(&tokenizer), None, &|_| {});
+        let list = InputList::load(&dir, &recipe).unwrap();
+        let again = Preparation::from_recipe(
+            &recipe,
+            &list,
+            &[store.path(text)],
+            Some(&tokenizer),
+            None,
+            &|_| {},
+        );
         assert_eq!(again.unwrap().write(&store.path(name), &|_| {}).unwrap().root, root, "{name}");
     }
 }
@@ -174,23 +179,38 @@ fn a_stored_recipe_gives_the_same_root() {
 #[test]
 fn a_recipe_keeps_its_hash() {
     let store = Store::unpack(SECOND);
-    let mut recipe = Manifest::load(&store.path("data/chats")).unwrap().recipe;
-    let [repository, commit, subset, split] = ["a/b", "c", "d", "e"].map(String::from);
-    let columns = Some(Columns::QuestionAndAnswer("q".into(), "a".into()));
-    recipe.options.hub =
-        Some(HubSource { repository, commit, subset, split, files: vec!["f".into()] });
-    recipe.options.text = TextOptions { columns, keep_duplicates: true };
-    recipe.options.rows = Some(7);
-    recipe.options.max_bad_records = MaxBadRecords::PerMillion(8);
-    recipe.options.block_tokens = Some(9);
-    recipe.options.ignore_splits = true;
-    recipe.inputs[0].columns = Some(Columns::Text("body".into()));
-    recipe.inputs[0].split = NamedSplit::Test;
-    recipe.inputs[0].file.index = Some(Hash([1; 32]));
+    let mut json = json!(Manifest::load(&store.path("data/chats")).unwrap().recipe);
+    let options = &mut json["options"];
+    options["hub"] =
+        json!({ "repository": "a/b", "commit": "c", "subset": "d", "split": "e", "files": ["f"] });
+    options["text"] =
+        json!({ "columns": { "question_and_answer": ["q", "a"] }, "keep_duplicates": true });
+    options["rows"] = json!(7);
+    options["max_bad_records"] = json!({ "per_million": 8 });
+    options["block_tokens"] = json!(9);
+    options["ignore_splits"] = json!(true);
+    let input = &mut json["inputs"][0];
+    input["columns"] = json!({ "text": "body" });
+    input["split"] = json!("test");
+    input["file"]["index"] = json!(Hash([1; 32]));
+    let recipe: Recipe = serde_json::from_value(json).unwrap();
     assert_eq!(
         recipe.hash().to_string(),
         "4ced6aca20e878bc062db394ebe2b17a5490c6abea928a70223a15fb5185bd66"
     );
+}
+
+#[test]
+fn an_old_run_and_an_old_export_are_exported_without_file_names() {
+    let store = Store::unpack(SECOND);
+    for (model, out) in [("runs/finished", "of-run"), ("./exports/hf", "converted")] {
+        store.run(&format!("export {model} {out}"), 0);
+        for file in ["README.md", "provenance.json", "inputs.jsonl"] {
+            let text = fs::read_to_string(store.path(out).join(file)).unwrap();
+            assert!(!text.contains("book.txt"), "{text}");
+        }
+    }
+    store.run("audit ./of-run --data book.txt", 0);
 }
 
 #[test]

@@ -89,16 +89,16 @@ pub enum DataError {
     )]
     InputChanged { path: PathBuf },
     /// The files are not the inputs of a recipe.
-    #[error("these are not the files that the dataset was prepared from: {name:?} {problem}")]
+    #[error("these are not the files that the dataset was prepared from: {name} {problem}")]
     OtherInput { name: String, problem: &'static str },
     /// Two datasets of a mixture, counted from 1, were prepared from the same file.
     #[error(
-        "datasets {} and {} of the mixture both have the file {name:?}; keep it in one, and raise \
-         the weight of that",
+        "datasets {} and {} of the mixture have the same file, which is input {number} of the \
+         latter; keep it in one, and raise the weight of that",
         datasets[0],
         datasets[1]
     )]
-    RepeatedInput { name: String, datasets: [usize; 2] },
+    RepeatedInput { number: usize, datasets: [usize; 2] },
     /// The output directory is not empty.
     #[error("{} exists and is not an empty directory that can be replaced; choose another --out or \
          remove it", path.display())]

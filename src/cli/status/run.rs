@@ -4,7 +4,7 @@ use std::path::Path;
 
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::units::{format_duration, format_si};
-use neuroshard_data::{Manifest, list_names};
+use neuroshard_data::{Manifest, Report};
 use serde_json::json;
 
 use super::StatusView;
@@ -131,7 +131,7 @@ fn print_warnings(
 fn describe_data(status: &RunStatus) -> String {
     let describe = |dir: &Path| match Manifest::load(dir) {
         Ok(manifest) => {
-            let names = list_names(manifest.recipe.inputs.iter().map(|input| &input.name));
+            let names = Report::load(dir, &manifest).input_names(&manifest);
             let tokens = format_si(manifest.tokens as f64, "");
             format!("{names} ({tokens} tokens)")
         }

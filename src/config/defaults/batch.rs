@@ -292,7 +292,7 @@ impl Derivation<'_> {
         let chats = self.chats.as_ref().filter(|_| data.mixture.is_empty())?;
         // A private run has one chat in each sequence. A federation's public members do not.
         let sequences = if privacy.is_on() && self.context.federation.is_none() {
-            2 * chats.training_documents()
+            2 * chats.training_documents
         } else {
             chats.fine_tuning_tokens().div_ceil((train.seq_len as u64).saturating_add(1))
         };

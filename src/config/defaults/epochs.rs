@@ -20,7 +20,7 @@ impl RunConfig {
         let text = Manifest::load(self.data.first_dir()?).ok()?;
         // A private run has one chat in each sequence.
         let sequences = if self.privacy.is_on() && text.is_masked() {
-            text.training_documents()
+            text.training_documents
         } else {
             text.epoch_sequences(self.train.seq_len)?
         };

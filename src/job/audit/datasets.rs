@@ -6,7 +6,9 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::{abbreviate, one_line};
 use neuroshard_base::files;
 use neuroshard_base::units::format_number;
-use neuroshard_data::{ChatTemplate, Corpus, DataError, InputEntry, Manifest, Preparation, Recipe};
+use neuroshard_data::{
+    ChatTemplate, Corpus, DataError, InputEntry, InputList, Manifest, Preparation, Recipe,
+};
 
 use super::hub::{check_is_unambiguous, pin_commit};
 use super::text::NamedText;
@@ -19,9 +21,8 @@ use crate::job::{Error, TOKENIZER_FILE};
 /// A dataset as its author describes it.
 pub(crate) struct ClaimedDataset<'a> {
     pub recipe: &'a Recipe,
-    /// Whether the recipe has only the inputs, so that the dataset cannot be prepared again.
-    pub lacks_options: bool,
-    /// `None` if the dataset was gone at the time of the export.
+    pub list: &'a InputList,
+    /// `None` if the author has not stated it.
     pub root: Option<Hash>,
     /// A directory of the author's that has its tokenizer. That is used only if no other fits, and
     /// is then on the author's word.
@@ -41,10 +42,9 @@ pub(crate) fn check_datasets(
     report: &mut AuditReport,
 ) -> Result<Vec<Option<PathBuf>>, Error> {
     files::create_dir(scratch, 0o777)?;
-    let recipes = Vec::from_iter(claimed.iter().map(|it| it.recipe));
-    let text = NamedText::find(&named.data, &recipes, scratch, report)?;
+    let text = NamedText::find(&named.data, claimed, scratch, report)?;
     let mut dirs = vec![None; claimed.len()];
-    if !check_text_is_used(&text, &recipes, report)? {
+    if !check_text_is_used(&text, claimed, report)? {
         return Ok(dirs);
     }
     let mut tokenizers = Vec::new();
@@ -68,8 +68,7 @@ pub(crate) fn check_datasets(
             tokenizers.push(TokenizerFile { path: out.join(TOKENIZER_FILE), source });
         }
     }
-    let is_attributed = |input: &InputEntry| !input.licence.is_empty() || !input.source.is_empty();
-    if recipes.iter().flat_map(|recipe| &recipe.inputs).any(is_attributed) {
+    if claimed.iter().any(|it| !it.recipe.attributions.is_empty()) {
         report.limit("The sources and licenses of the text are only the author's statements.");
     }
     Ok(dirs)
@@ -129,10 +128,10 @@ fn percent(part: u64, whole: u64) -> String {
 /// Reports the named files that no recipe has. Returns false if the text is the wrong one.
 fn check_text_is_used(
     text: &NamedText,
-    recipes: &[&Recipe],
+    claimed: &[ClaimedDataset<'_>],
     report: &mut AuditReport,
 ) -> Result<bool, Error> {
-    let (arguments, files) = text.unused(recipes);
+    let (arguments, files) = text.unused(claimed);
     if !files.is_empty() {
         report.fact("not read", text.describe(&files));
     }
@@ -140,8 +139,10 @@ fn check_text_is_used(
         return Ok(true);
     }
     let problem = format!("no dataset was prepared from {}", names(&arguments));
-    let is_found = |it: &&Recipe| !text.select(it).contains(&None) || text.prepared(it).is_some();
-    if recipes.iter().all(is_found) {
+    let is_found = |it: &ClaimedDataset<'_>| {
+        !text.select(it.list).contains(&None) || text.prepared(it.recipe).is_some()
+    };
+    if claimed.iter().all(is_found) {
         return Err(Error::invalid("--data", format!("{problem}; leave it out")));
     }
     report.different("the text", problem);
@@ -180,17 +181,21 @@ impl DatasetCheck<'_> {
     ) -> Result<Option<PathBuf>, Error> {
         let Self { number, claimed, text, .. } = *self;
         let recipe = claimed.recipe;
-        if claimed.lacks_options {
+        if !recipe.is_complete() {
             report.not_checked(self.tokens(), "an older release made them, without a recipe", None);
             return Ok(None);
         }
-        let found = text.select(recipe);
+        let found = text.select(claimed.list);
         let Some(files) = found.iter().copied().collect::<Option<Vec<_>>>() else {
-            let missing = recipe.inputs.iter().zip(found).filter(|(_, file)| file.is_none());
-            let missing =
-                Vec::from_iter(missing.map(|(input, _)| abbreviate(&input.name, 80).into()));
-            let what = format!("the text of dataset {number}, which its author calls");
-            report.on_authors_word(format!("{what} {}", names(&missing)), "--data TEXT");
+            let missing = found.iter().filter(|file| file.is_none()).count();
+            let mut what = format!("the text of dataset {number}");
+            if missing < found.len() {
+                what = format!("{missing} of the {} files with {what}", found.len());
+            }
+            if !recipe.name.is_empty() {
+                what += &format!(", which its author calls {}", abbreviate(&recipe.name, 80));
+            }
+            report.on_authors_word(what, "--data TEXT");
             return text.prepared(recipe).map_or(Ok(None), |dir| self.check_copy(dir, report));
         };
         report.fact("dataset", format!("{number}: {}", self.describe_files(&files)));
@@ -217,18 +222,20 @@ impl DatasetCheck<'_> {
         Ok(Some(out.to_owned()))
     }
 
-    /// Names the files, with their columns and splits.
+    /// Names the files, with their formats, columns and splits.
     fn describe_files(&self, files: &[usize]) -> String {
-        let inputs = Vec::from_iter(self.claimed.recipe.inputs.iter().zip(files));
-        let groups =
-            inputs.chunk_by(|(a, _), (b, _)| (&a.columns, a.split) == (&b.columns, b.split));
+        let inputs = Vec::from_iter(self.claimed.list.entries().iter().zip(files));
+        let groups = inputs.chunk_by(|(a, _), (b, _)| {
+            (&a.file.format, &a.columns, a.split) == (&b.file.format, &b.columns, b.split)
+        });
         let describe = |group: &[(&InputEntry, &usize)]| {
-            let InputEntry { columns, split, .. } = group[0].0;
+            let InputEntry { file, columns, split } = group[0].0;
             let names = self.text.describe(&Vec::from_iter(group.iter().map(|(_, file)| **file)));
-            let columns = columns.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();
+            let columns = columns.as_ref().map(|it| format!(": {it}")).unwrap_or_default();
+            let format = abbreviate(&file.format, 20);
             let split =
                 if split.is_train() { String::new() } else { format!(", only for {split}") };
-            format!("{names}{columns}{split}")
+            format!("{names} ({format}{columns}){split}")
         };
         Vec::from_iter(groups.map(describe)).join("; ")
     }
@@ -240,11 +247,12 @@ impl DatasetCheck<'_> {
         tokenizers: &[TokenizerFile],
         report: &mut AuditReport,
     ) -> Result<Option<Preparation>, Error> {
-        let Self { number, claimed: ClaimedDataset { recipe, copy, .. }, named, text } = *self;
+        let Self { number, claimed: ClaimedDataset { recipe, list, copy, .. }, named, text } =
+            *self;
         if recipe.tokenizer.is_none() {
             report.fact("tokenizer", format!("{number}: learned from its text"));
             self.report_options(None, report);
-            return Ok(Some(Preparation::from_recipe(recipe, paths, None, None, &|_| {})?));
+            return Ok(Some(Preparation::from_recipe(recipe, list, paths, None, None, &|_| {})?));
         }
         let copy_in = |dir: &Path| TokenizerFile {
             path: dir.join(TOKENIZER_FILE),
@@ -256,7 +264,7 @@ impl DatasetCheck<'_> {
         for tokenizer in tokenizers.iter().chain(&copies).filter(|it| files::exists(&it.path)) {
             let path = Some(tokenizer.path.as_path());
             for &template in &templates {
-                match Preparation::from_recipe(recipe, paths, path, template, &|_| {}) {
+                match Preparation::from_recipe(recipe, list, paths, path, template, &|_| {}) {
                     Ok(preparation) => {
                         self.report_tokenizer(tokenizer, template, report)?;
                         self.report_options(path, report);
@@ -304,8 +312,8 @@ impl DatasetCheck<'_> {
     }
 
     fn report_options(&self, tokenizer: Option<&Path>, report: &mut AuditReport) {
-        let recipe = self.claimed.recipe;
-        let options = changed_values(&recipe.options, &recipe.default_options(tokenizer));
+        let [own, defaults] = self.claimed.recipe.options_and_defaults(tokenizer);
+        let options = changed_values(&own, &defaults);
         if !options.is_empty() {
             report.fact("options", format!("{}: {}", self.number, options.join(", ")));
         }

@@ -1,18 +1,18 @@
 //! [`NamedText`]: the files behind the auditor's `--data`.
 //!
-//! A recipe's inputs are recognized among them by their contents. They are always shown under the
-//! auditor's names, because those in a recipe are the author's choice.
+//! A recipe's inputs are recognized among them by their contents. They are shown under the
+//! auditor's names.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::{Domain, Hash, hash_file};
 use neuroshard_base::files;
-use neuroshard_data::{self as data, InputEntry, Manifest, Recipe};
+use neuroshard_data::{self as data, InputEntry, InputList, Manifest, Recipe};
 use walkdir::WalkDir;
 
-use super::AuditReport;
 use super::hub::{check_is_unambiguous, pin_commit};
+use super::{AuditReport, ClaimedDataset};
 use crate::hub::{HubDataset, HubName, RepositoryKind};
 use crate::job::{Error, hub_dataset};
 
@@ -37,18 +37,18 @@ struct NamedFile {
 }
 
 impl NamedText {
-    /// Lists what `arguments` name, and downloads what `recipes` need of datasets on the Hub. The
-    /// program's own stories need no name, and are written into `scratch`.
+    /// Lists what `arguments` name, and downloads what the `claimed` datasets need from the Hub.
+    /// The program's own stories need no name, and are written into `scratch`.
     pub fn find(
         arguments: &[PathBuf],
-        recipes: &[&Recipe],
+        claimed: &[ClaimedDataset<'_>],
         scratch: &Path,
         report: &mut AuditReport,
     ) -> Result<Self, Error> {
         let mut text = Self { arguments: arguments.to_vec(), ..Self::default() };
         for (argument, path) in arguments.iter().enumerate() {
             if let Some(name) = hub_dataset(path) {
-                text.download(argument, &name, recipes, report)?;
+                text.download(argument, &name, claimed, report)?;
             } else if data::is_prepared(path) {
                 text.prepared.push((argument, Manifest::load(path)?));
             } else {
@@ -58,14 +58,14 @@ impl NamedText {
             }
         }
         // The members of a federation may have added their text to the stories.
-        let mut inputs = recipes.iter().flat_map(|recipe| &recipe.inputs);
-        if arguments.is_empty() || inputs.any(|input| input.name == STORIES_FILE) {
+        let inputs = claimed.iter().flat_map(|it| it.list.entries());
+        let sizes: HashSet<_> = inputs.map(|input| input.file.bytes).collect();
+        let stories = data::generate_stories();
+        if sizes.contains(&(stories.len() as u64)) {
             let path = scratch.join(STORIES_FILE);
-            files::replace(&path, data::generate_stories().as_bytes())?;
+            files::replace(&path, stories.as_bytes())?;
             text.files.push(NamedFile { argument: None, name: STORIES.to_owned(), path });
         }
-        let inputs = recipes.iter().flat_map(|recipe| &recipe.inputs);
-        let sizes: HashSet<_> = inputs.map(|input| input.file.bytes).collect();
         for (position, NamedFile { path, .. }) in text.files.iter().enumerate() {
             let failed = || files::Error::new("read", path);
             if sizes.contains(&files::metadata(path).map_err(failed())?.len()) {
@@ -73,19 +73,21 @@ impl NamedText {
                 text.by_hash.entry(hash).or_default().push(position);
             }
         }
-        text.indexes = text.find_indexes(recipes)?;
+        text.indexes = text.find_indexes(claimed)?;
         Ok(text)
     }
 
     /// The indexes that are read with Megatron's token files. Each must be named too, because it
     /// sets the integer type and the documents, and the author may have shipped it.
-    fn find_indexes(&self, recipes: &[&Recipe]) -> Result<Vec<usize>, Error> {
-        let inputs = recipes.iter().flat_map(|it| it.inputs.iter().zip(self.select(it)));
+    fn find_indexes(&self, claimed: &[ClaimedDataset<'_>]) -> Result<Vec<usize>, Error> {
+        let inputs =
+            claimed.iter().flat_map(|it| it.list.entries().iter().zip(self.select(it.list)));
         let indexed = inputs.filter_map(|(input, file)| input.file.index.and(file));
+        let positions: HashMap<_, _> = self.files.iter().map(|it| &it.path).zip(0..).collect();
         let find = |file: usize| {
             let NamedFile { name, path, .. } = &self.files[file];
             let index = path.with_extension("idx");
-            self.files.iter().position(|it| it.path == index).ok_or_else(|| {
+            positions.get(&index).copied().ok_or_else(|| {
                 let reason = format!("{name} was read with an index; name your own .idx file too");
                 Error::invalid("--data", reason)
             })
@@ -93,15 +95,16 @@ impl NamedText {
         indexed.map(find).collect()
     }
 
-    /// The file for each input of `recipe`, if there is one.
-    pub fn select(&self, recipe: &Recipe) -> Vec<Option<usize>> {
+    /// The file for each input of `list`, if there is one. One file will do for all its copies.
+    pub fn select(&self, list: &InputList) -> Vec<Option<usize>> {
         let mut taken = HashMap::new();
         let take = |input: &InputEntry| {
             let count = taken.entry(input.file.hash).or_insert(0);
             *count += 1;
-            self.by_hash.get(&input.file.hash)?.get(*count - 1).copied()
+            let copies = self.by_hash.get(&input.file.hash)?;
+            copies.get(*count - 1).or(copies.first()).copied()
         };
-        recipe.inputs.iter().map(take).collect()
+        list.entries().iter().map(take).collect()
     }
 
     pub fn paths(&self, files: &[usize]) -> Vec<PathBuf> {
@@ -124,17 +127,18 @@ impl NamedText {
 
     /// The prepared dataset with this `recipe`, if the auditor has one.
     pub fn prepared(&self, recipe: &Recipe) -> Option<&Path> {
-        let (argument, _) = self.prepared.iter().find(|(_, found)| found.recipe == *recipe)?;
+        let (argument, _) = self.prepared.iter().find(|(_, found)| is_from(found, recipe))?;
         Some(&self.arguments[*argument])
     }
 
-    /// The arguments that none of `recipes` uses, and the unused files of the other arguments.
-    pub fn unused(&self, recipes: &[&Recipe]) -> (Vec<PathBuf>, Vec<usize>) {
-        let inputs = recipes.iter().flat_map(|it| self.select(it)).flatten();
+    /// The arguments that none of `claimed` uses, and the unused files of the other arguments.
+    pub fn unused(&self, claimed: &[ClaimedDataset<'_>]) -> (Vec<PathBuf>, Vec<usize>) {
+        let inputs = claimed.iter().flat_map(|it| self.select(it.list)).flatten();
         let used: HashSet<_> = inputs.chain(self.indexes.iter().copied()).collect();
         let mut arguments: HashSet<_> =
             used.iter().filter_map(|&it| self.files[it].argument).collect();
-        let prepared = self.prepared.iter().filter(|(_, it)| recipes.contains(&&it.recipe));
+        let is_claimed = |found: &Manifest| claimed.iter().any(|it| is_from(found, it.recipe));
+        let prepared = self.prepared.iter().filter(|(_, found)| is_claimed(found));
         arguments.extend(prepared.map(|(argument, _)| argument));
         let is_left_out = |file: &usize| {
             !used.contains(file)
@@ -168,15 +172,15 @@ impl NamedText {
         Ok(())
     }
 
-    /// Adds the first files of each split that one of `recipes` has taken from the dataset `name`.
+    /// Adds the first files of each split that one of `claimed` has taken from the dataset `name`.
     fn download(
         &mut self,
         argument: usize,
         name: &HubName,
-        recipes: &[&Recipe],
+        claimed: &[ClaimedDataset<'_>],
         report: &mut AuditReport,
     ) -> Result<(), Error> {
-        for recipe in recipes {
+        for ClaimedDataset { recipe, list, .. } in claimed {
             let Some(source) = &recipe.options.hub else { continue };
             if !source.repository.eq_ignore_ascii_case(name.repository()) {
                 continue;
@@ -185,9 +189,9 @@ impl NamedText {
             let kind = RepositoryKind::Dataset;
             let pinned = pin_commit(kind, name, claimed.as_slice(), "the text", report);
             let dataset = HubDataset::open(&pinned)?;
-            let split = dataset.recorded_split(source, &recipe.inputs)?;
+            let split = dataset.recorded_split(source, list.entries())?;
             let total = split.files.len();
-            let taken = split.files.into_iter().take(source.files.len());
+            let taken = split.files.into_iter().take(source.files.count);
             let taken = Vec::from_iter(taken.map(|file| file.path));
             let part = format!("subset {}, split {}", split.subset, split.name);
             report.fact("hub", format!("{pinned}: {part}, {} of {total} files", taken.len()));
@@ -199,6 +203,11 @@ impl NamedText {
         }
         Ok(())
     }
+}
+
+/// Whether `recipe` is that of the dataset with this `manifest`, or what may be published of it.
+fn is_from(manifest: &Manifest, recipe: &Recipe) -> bool {
+    manifest.recipe == *recipe || manifest.recipe.without_names() == *recipe
 }
 
 const STORIES_FILE: &str = "stories.jsonl";

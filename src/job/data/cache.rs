@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! .datasets/HASH/          a dataset, named after the hash of its recipe
-//! .datasets/stories.jsonl  the built-in stories; their datasets are `stories-HASH`
+//! .datasets/stories.jsonl  the built-in stories; their datasets are `stories-v4-HASH`
 //! .datasets/.work/HASH/    its lock, and the dataset until it is complete
 //! ```
 //!

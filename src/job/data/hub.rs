@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::units::format_si;
-use neuroshard_data::{self as data, HubSource, InputEntry, TextOptions};
+use neuroshard_data::{self as data, HubFiles, HubSource, InputEntry, TextOptions};
 
 use crate::hub::{DataFile, DatasetSplit, HubDataset, HubName};
 use crate::job::Error;
@@ -75,15 +75,16 @@ pub(super) fn download_sample(
     if let Some(tokens) = tokens {
         split.files.truncate(files_for(&split.files, tokens));
     }
+    let files = Vec::from_iter(split.files.into_iter().map(|file| file.path));
     let source = HubSource {
         repository: name.repository().to_owned(),
         commit: dataset.commit().to_owned(),
         subset: split.subset,
         split: split.name,
-        files: split.files.into_iter().map(|file| file.path).collect(),
+        files: HubFiles::new(&files),
     };
     let check = |path| data::check_inputs(&[path], text).map_err(Error::from);
-    let paths = dataset.download(&source.files, split.field.as_deref(), check)?;
+    let paths = dataset.download(&files, split.field.as_deref(), check)?;
     let rows = match tokens {
         Some(it) => data::rows_for_text(&paths, text, it.saturating_mul(TEXT_BYTES_PER_TOKEN))?,
         None => None,
@@ -108,8 +109,9 @@ pub(super) fn download_recorded(
     let name =
         name.ok_or_else(|| Diagnostic::new(format!("{pinned:?} is no commit on the Hub")))?;
     let dataset = HubDataset::open(&name)?;
-    let field = dataset.recorded_split(source, inputs)?.field;
-    dataset.download(&source.files, field.as_deref(), |_| Ok(()))
+    let split = dataset.recorded_split(source, inputs)?;
+    let files = split.files.into_iter().take(source.files.count).map(|file| file.path);
+    dataset.download(&Vec::from_iter(files), split.field.as_deref(), |_| Ok(()))
 }
 
 /// `OWNER/DATASET@COMMIT`.

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{
-    self as data, Columns, DataError, Manifest, Options, Preparation, PrepareProgress, Recipe,
-    TextOptions,
+    self as data, Columns, DataError, InputList, Manifest, Options, Preparation, PrepareProgress,
+    Recipe, TextOptions,
 };
 use neuroshard_train::checkpoint;
 
@@ -122,14 +122,15 @@ impl JobConfig {
             return Ok(());
         }
         let recipe = if is_deleted { Recipe::load(run)? } else { Manifest::load(own)?.recipe };
-        check_same_text_options(&self.text, &recipe)?;
+        let list = InputList::load(if is_deleted { run } else { own }, &recipe)?;
+        check_same_text_options(&self.text, &recipe, &list)?;
         let changed = || Error::TextChanged { run: run.clone(), data: names(&self.data) };
         let paths = match (only_hub_dataset(&self.data)?, &recipe.options.hub) {
             (None, _) if !self.data.is_empty() => self.data.clone(),
             (Some(name), Some(source)) if !self.hub.can_mean(&name, source) => {
                 return Err(changed());
             }
-            (_, Some(source)) if is_deleted => hub::download_recorded(source, &recipe.inputs)?,
+            (_, Some(source)) if is_deleted => hub::download_recorded(source, list.entries())?,
             // A commit cannot change, so its files need not be here.
             (_, Some(_)) => return Ok(()),
             (_, None) => return Err(changed()),
@@ -139,7 +140,9 @@ impl JobConfig {
         let tokenizer = newest.as_ref().map_or(own, |(path, _)| path).join(TOKENIZER_FILE);
         let inputs = &shown_names(&paths, &recipe.options);
         let preparation = cache::show_progress(inputs, |show| {
-            Preparation::from_recipe(&recipe, &paths, Some(&tokenizer), None, show)
+            let found =
+                Preparation::from_recipe(&recipe, &list, &paths, Some(&tokenizer), None, show)?;
+            check_no_text_was_added(&found, &paths).map(|()| found)
         });
         let preparation = preparation.map_err(|error| match error {
             DataError::OtherInput { .. } => changed(),
@@ -204,6 +207,20 @@ fn has_lost_hub_dataset(settings: &RunConfig) -> bool {
         && Recipe::load(&settings.run.dir).is_ok_and(|recipe| recipe.options.hub.is_some())
 }
 
+/// Checks that `paths` have no more text than the run's `preparation` reads. Older releases chose
+/// other files of a directory, so for their runs that is no sign of a change.
+fn check_no_text_was_added(preparation: &Preparation, paths: &[PathBuf]) -> Result<(), DataError> {
+    match preparation.check_is_complete(paths) {
+        Err(error) if preparation.recipe().version < Manifest::VERSION => {
+            if let DataError::OtherInput { name, .. } = error {
+                tracing::warn!("the run continues on the files that it began with, without {name}");
+            }
+            Ok(())
+        }
+        checked => checked,
+    }
+}
+
 /// Prepares the deleted dataset of a `run` again. It must have the `hash` of its checkpoints.
 fn restore(
     preparation: Preparation,
@@ -233,15 +250,22 @@ fn restore(
 pub(crate) fn check_text_options(text: &TextOptions, dataset: Option<&Path>) -> Result<(), Error> {
     match dataset {
         _ if *text == TextOptions::default() => Ok(()),
-        Some(dir) => check_same_text_options(text, &Manifest::load(dir)?.recipe),
+        Some(dir) => {
+            let recipe = Manifest::load(dir)?.recipe;
+            check_same_text_options(text, &recipe, &InputList::load(dir, &recipe)?)
+        }
         None => Err(Error::invalid(TEXT_FLAGS, "they apply to raw files; name those as DATA")),
     }
 }
 
-/// Checks that those of the `text` options that are given agree with a `recipe`.
-fn check_same_text_options(text: &TextOptions, recipe: &Recipe) -> Result<(), Error> {
+/// Checks that those of the `text` options that are given agree with a `recipe` and its `list`.
+fn check_same_text_options(
+    text: &TextOptions,
+    recipe: &Recipe,
+    list: &InputList,
+) -> Result<(), Error> {
     let TextOptions { columns, keep_duplicates } = text;
-    let mut read = recipe.inputs.iter().filter_map(|input| input.columns.as_ref());
+    let mut read = list.entries().iter().filter_map(|input| input.columns.as_ref());
     let has_columns = columns.as_ref().is_none_or(|named| read.all(|read| read == named));
     if has_columns && (!keep_duplicates || recipe.options.text.keep_duplicates) {
         return Ok(());

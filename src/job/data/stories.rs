@@ -18,6 +18,11 @@ use crate::job::Error;
 /// If `vocab` has no room for all bytes, the stories are shorter than two sequences, or the files
 /// cannot be written.
 pub fn prepare_stories(beside: &Path, vocab: usize, seq_len: usize) -> Result<PathBuf, Error> {
+    prepare_as(DIR_PREFIX, beside, vocab, seq_len)
+}
+
+/// [`prepare_stories`], in the version of the datasets whose directories have this `prefix`.
+fn prepare_as(prefix: &str, beside: &Path, vocab: usize, seq_len: usize) -> Result<PathBuf, Error> {
     if vocab < data::MIN_VOCAB {
         let reason = format!(
             "{vocab}, but text needs at least {} tokens: one for each byte, and one for its end",
@@ -28,16 +33,23 @@ pub fn prepare_stories(beside: &Path, vocab: usize, seq_len: usize) -> Result<Pa
     let text = [cache::store(beside, STORIES_FILE, data::generate_stories().as_bytes())?];
     // Runs that differ only beyond these bounds get the same tokens, so they share one dataset.
     let options = options_for_text(None, Some(vocab.min(MAX_VOCAB)), Some(seq_len.max(MIN_BLOCK)));
-    let preparation = Preparation::new(&text, &options, &|_| {})?;
-    let dir = cache::entry(beside, DIR_PREFIX, preparation.recipe());
+    let mut preparation = Preparation::new(&text, &options, &|_| {})?;
+    if prefix == VERSION_3_PREFIX {
+        preparation = preparation.into_version_3();
+    }
+    let dir = cache::entry(beside, prefix, preparation.recipe());
     cache::fill(&dir, |draft| Ok(preparation.write(draft, &|_| {}).map(drop)?))?;
     Ok(std::path::absolute(&dir).map_err(files::Error::new("read", &dir))?)
 }
 
 /// Whether `dataset` is a result of [`prepare_stories`]. It need not exist any more.
 pub(crate) fn is_stories(dataset: &Path) -> bool {
-    let name = dataset.file_name().unwrap_or_default().to_string_lossy();
-    cache::contains(dataset) && name.starts_with(DIR_PREFIX)
+    prefix_of(dataset).is_some()
+}
+
+fn prefix_of(dataset: &Path) -> Option<&'static str> {
+    let name = dataset.file_name().filter(|_| cache::contains(dataset))?.to_string_lossy();
+    [DIR_PREFIX, VERSION_3_PREFIX].into_iter().find(|prefix| name.starts_with(prefix))
 }
 
 /// Prepares the stories again, beside the path `beside`, if `data` names them and they are gone.
@@ -47,8 +59,10 @@ pub(crate) fn restore_stories(
     train: &train::Config,
     beside: &Path,
 ) -> Result<(), Error> {
-    if data.dir.as_deref().is_some_and(|dir| is_stories(dir) && !data::is_prepared(dir)) {
-        data.dir = Some(prepare_stories(beside, model.dims()?.vocab, train.seq_len)?);
+    if let Some(prefix) =
+        data.dir.as_deref().filter(|dir| !data::is_prepared(dir)).and_then(prefix_of)
+    {
+        data.dir = Some(prepare_as(prefix, beside, model.dims()?.vocab, train.seq_len)?);
     }
     Ok(())
 }
@@ -65,12 +79,18 @@ pub(crate) fn prepare_stories_for_model(
     if own.is_none() || vocab < data::MIN_VOCAB {
         return Ok(None);
     }
-    let dir = prepare_stories(beside, vocab, seq_len)?;
-    Ok((files::read(&dir.join(Manifest::TOKENIZER_FILE))? == own).then_some(dir))
+    for prefix in [DIR_PREFIX, VERSION_3_PREFIX] {
+        let dir = prepare_as(prefix, beside, vocab, seq_len)?;
+        if files::read(&dir.join(Manifest::TOKENIZER_FILE))? == own {
+            return Ok(Some(dir));
+        }
+    }
+    Ok(None)
 }
 
 const STORIES_FILE: &str = "stories.jsonl";
-const DIR_PREFIX: &str = "stories-";
+const DIR_PREFIX: &str = "stories-v4-";
+const VERSION_3_PREFIX: &str = "stories-";
 /// More tokens than the stories can fill.
 const MAX_VOCAB: usize = 4096;
 /// Their blocks hold longer sequences than this in any case.

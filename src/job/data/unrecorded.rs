@@ -45,7 +45,7 @@ impl JobConfig {
             let options = Options { text: self.text.clone(), ..options };
             let preparation =
                 cache::show_progress(paths, |show| Preparation::new(paths, &options, show))?;
-            restore(preparation, paths, run, Some(trained_on(&manifest)))
+            restore(preparation.into_version_3(), paths, run, Some(trained_on(&manifest)))
         };
         let all = likely_options(settings, [checkpoint.join(TOKENIZER_FILE)]);
         let mut first_error = None;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_data::{Dataset, Recipe, WeightedDir};
+use neuroshard_data::{Dataset, InputList, WeightedDir};
 use neuroshard_train::train::provenance::RunOrigin;
 use neuroshard_train::train::{Parent, context_length};
 use neuroshard_train::{checkpoint, parallel};
@@ -185,11 +185,20 @@ impl<'a> InputSearch<'a> {
             self.config.data.mixture = sources;
             return Ok(true);
         }
-        Recipe::check_mixture(datasets.iter().map(|it| &it.recipe))?;
-        let copy = Some(self.audit.export.location.path());
-        let claimed = datasets.iter().map(|it| ClaimedDataset {
+        let location = &self.audit.export.location;
+        let path = location.input_lists_path();
+        let stored = location.read_input_lists(&self.audit.manifest)?;
+        let lists = datasets.iter().map(|it| stored.parse(&it.recipe, &path));
+        let Some(lists) = lists.collect::<Result<Option<Vec<_>>, _>>()? else {
+            let why = format!("{} is missing, or lacks their inputs", path.display());
+            report.not_checked("the datasets", why, None);
+            return Ok(false);
+        };
+        InputList::check_mixture(&lists)?;
+        let copy = Some(location.path());
+        let claimed = datasets.iter().zip(&lists).map(|(it, list)| ClaimedDataset {
             recipe: &it.recipe,
-            lacks_options: false,
+            list,
             root: it.root,
             copy,
         });

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use neuroshard_base::files;
-use neuroshard_data::{self as data, Dataset, Options, WeightedDir};
+use neuroshard_data::{self as data, Dataset, Options, Preparation, WeightedDir};
 use neuroshard_train::train::provenance::RunOrigin;
 
 use crate::job::audit::check_is_unambiguous;
@@ -41,10 +41,11 @@ impl UnrecordedData<'_> {
         for path in &text {
             check_is_unambiguous("--data", path)?;
         }
-        let attempts = if text.is_empty() { 1 } else { self.preparations.len() };
+        let attempts = if text.is_empty() { 1 } else { 2 * self.preparations.len() };
         let mut errors = Vec::new();
-        for options in self.preparations.iter().take(attempts) {
-            match self.prepare(options) {
+        let ways = [true, false].map(|is_old| self.preparations.iter().map(move |it| (it, is_old)));
+        for (options, is_old) in ways.into_iter().flatten().take(attempts) {
+            match self.prepare(options, is_old) {
                 Ok(mixture) if self.has_tokens_of_log(&mixture)? => {
                     report.named(format!("the tokens of {}", names(self.named)));
                     return Ok(Some(mixture));
@@ -61,8 +62,9 @@ impl UnrecordedData<'_> {
         Ok(None)
     }
 
-    /// The named sources, of which the raw ones are prepared with `options`.
-    fn prepare(&self, options: &Options) -> Result<Vec<WeightedDir>, Error> {
+    /// The named sources, of which the raw ones are prepared with `options`, in version 3 if
+    /// the run `is_old`.
+    fn prepare(&self, options: &Options, is_old: bool) -> Result<Vec<WeightedDir>, Error> {
         files::remove_dir(&self.scratch)?;
         let weights = &self.run.dataset_weights;
         let mut options = options.clone();
@@ -72,7 +74,10 @@ impl UnrecordedData<'_> {
                 [dir] if data::is_prepared(dir) => dir.clone(),
                 _ => {
                     let dir = self.scratch.join(mixture.len().to_string());
-                    show_progress(inputs, |show| data::prepare(inputs, &dir, &options, show))?;
+                    show_progress(inputs, |show| {
+                        let found = Preparation::new(inputs, &options, show)?;
+                        if is_old { found.into_version_3() } else { found }.write(&dir, show)
+                    })?;
                     dir
                 }
             };

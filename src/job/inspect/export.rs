@@ -80,10 +80,16 @@ impl FoundExport {
             |path: &Path| path.file_name().unwrap_or_default().display().to_string();
         snapshot.fetch(&in_repository(&location.manifest_path()), ExportManifest::MAX_BYTES)?;
         // A damaged manifest is reported when it is read again, and a wrong size as a change.
-        for (mut file, claimed) in location.read_manifest().into_iter().flat_map(|it| it.files) {
-            if location.is_gguf() {
-                file = in_repository(location.path());
+        let mut listed = Vec::new();
+        if let Ok(manifest) = location.read_manifest() {
+            for (name, file) in manifest.files {
+                let is_gguf = location.is_gguf();
+                listed.push((if is_gguf { in_repository(location.path()) } else { name }, file));
             }
+            let lists = in_repository(&location.input_lists_path());
+            listed.extend(manifest.input_lists.map(|file| (lists, file)));
+        }
+        for (file, claimed) in listed {
             if sizes.get(&file) == Some(&claimed.size_bytes) {
                 snapshot.fetch(&file, claimed.size_bytes)?;
             }

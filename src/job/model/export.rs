@@ -11,7 +11,7 @@ use neuroshard_train::export::{
 use neuroshard_train::model::MergeLoss;
 use neuroshard_train::train::provenance::{
     CARD_FILE, ExportFormat, ExportManifest, ExportWriter, ExportedWeights, Lineage, ModelOrigin,
-    public_name, publish,
+    TrainingTexts, public_name, publish,
 };
 use neuroshard_train::train::{ExportOptions, StopSignal, export_adapter, export_checkpoint};
 
@@ -31,7 +31,8 @@ impl Model {
         }
         let profile = self.config.numerics.profile;
         let manifest = ExportManifest::new(format, profile, self.origin()?, self.lineage()?);
-        self.export_with_manifest(out, manifest, None)
+        let texts = TrainingTexts::with_moved_data(&self.checkpoint, Some(&self.config.data))?;
+        self.export_with_manifest(out, manifest.with_texts(texts), None)
     }
 
     /// Writes the export that `manifest` describes. `base` replaces the name of an adapter's base.
@@ -48,7 +49,7 @@ impl Model {
         let note = manifest.lineage.volunteer_warning();
         publish(out, manifest, self.checkpoint.attachment(CARD_FILE)?.as_deref(), |draft| {
             let mut written = match writer {
-                ExportWriter::Version3 => {
+                ExportWriter::Version3 | ExportWriter::Version4 => {
                     self.write_version_3(draft, format, note.as_deref(), base)
                 }
             };

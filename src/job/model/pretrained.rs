@@ -15,7 +15,7 @@ use neuroshard_train::export::{
     PeftAdapter, SavedModules,
 };
 use neuroshard_train::model::{self, Dims};
-use neuroshard_train::train::provenance::Lineage;
+use neuroshard_train::train::provenance::{Lineage, TrainingTexts};
 use neuroshard_train::train::{Plan, expected_weights, keep_context, warn_of_adapter_stop_tokens};
 
 use super::ModelError;
@@ -86,6 +86,11 @@ impl Pretrained {
         }
         attachments.extend(kept.into_iter().map(to_attachment));
         read_lineage(&files)?.attach(&mut attachments);
+        let mut texts = TrainingTexts::from_export(files.base.dir());
+        if let Some(adapter) = &files.adapter {
+            texts.extend(&TrainingTexts::from_export(adapter.dir()));
+        }
+        texts.attach(&mut attachments);
         keep_context(&mut attachments, positions, config.train.seq_len);
         let name = name.to_owned();
         Ok(Self { name, files, source, adapter, config, attachments, tokenizer, tokenizer_problem })

@@ -395,6 +395,6 @@ fn forge_manifest(dir: &Path, settings: &str) {
     }
     let mut manifest = Manifest::load(dir).unwrap();
     manifest.tokenizer_settings = Some(hasher.finish());
-    manifest.root = manifest.compute_root().unwrap();
+    manifest.seal();
     fs::write(dir.join(Manifest::FILE), serde_json::to_vec(&manifest).unwrap()).unwrap();
 }

@@ -21,6 +21,7 @@ mod own_files;
 mod packed_pages;
 mod parquet_decoder;
 mod parquet_file;
+mod recorded;
 mod row_limit;
 mod split_names;
 mod text_check;
@@ -47,6 +48,7 @@ use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::nearest::nearest;
 pub(super) use notes::RecordNotes;
 pub use parquet_file::PARQUET_WORKER;
+pub(super) use recorded::find_recorded;
 use row_limit::RowLimit;
 pub(super) use row_limit::limit_rows;
 pub use split_names::NamedSplit;
@@ -84,7 +86,7 @@ pub(super) enum Compression {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Input {
     pub path: PathBuf,
-    /// Its name in the manifest: the file's name, or the directory's name and the path within it,
+    /// Its name in messages: the file's name, or the directory's name and the path within it,
     /// with slashes.
     pub name: String,
     pub kind: FileKind,

@@ -80,7 +80,9 @@ pub(super) fn secret_in(path: &Path, start: &[u8]) -> Option<&'static str> {
 pub(super) fn is_report(path: &Path, start: &[u8]) -> bool {
     let name = path.to_string_lossy();
     start.starts_with(REPORT_START.as_bytes())
-        || [".gguf.README.md", ".gguf.provenance.json"].iter().any(|it| name.ends_with(it))
+        || [".gguf.README.md", ".gguf.provenance.json", ".gguf.inputs.jsonl"]
+            .iter()
+            .any(|it| name.ends_with(it))
 }
 
 /// Whether `text` begins with an encoded secret, which is longer than any word.

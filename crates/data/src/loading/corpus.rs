@@ -127,10 +127,12 @@ impl Corpus {
     /// Its directory or, if that is only a hash in the cache, the files that it was prepared from.
     pub fn name(&self) -> String {
         let is_cached = self.dir.parent().is_some_and(|parent| parent.ends_with(crate::CACHE_DIR));
-        match &self.manifest.recipe.inputs[..] {
-            _ if !is_cached => self.dir.display().to_string(),
-            [only] => only.name.clone(),
-            several => format!("{} files", several.len()),
+        if !is_cached {
+            return self.dir.display().to_string();
+        }
+        match self.manifest.recipe.inputs.files {
+            1 => crate::Report::load(&self.dir, &self.manifest).input_names(&self.manifest),
+            several => format!("{several} files"),
         }
     }
 
@@ -160,7 +162,8 @@ impl Corpus {
             progress(shard.tokens() * u64::from(self.manifest.token_bytes));
             failed
         });
-        first.map_or(Ok(()), Err)
+        first.map_or(Ok(()), Err)?;
+        crate::InputList::load(&self.dir, &self.manifest.recipe).map(drop)
     }
 
     /// Checks that every token is below `vocab_size`. The hashes cannot show this: the dataset's

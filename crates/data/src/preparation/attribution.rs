@@ -1,58 +1,85 @@
 //! Licences and sources of the inputs, as declared by the dataset's creator.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
 
 use neuroshard_base::bounded_toml;
 use neuroshard_base::files::read_bounded;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
-use crate::DataError;
+use crate::{DataError, list_names};
 
-/// Licence and source of an input.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(crate) struct Attribution {
+/// A licence and a source that the creator of a dataset has stated, and the inputs that have them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Attribution {
+    /// May be empty.
     pub licence: String,
+    /// May be empty.
     pub source: String,
+    /// Number of those inputs.
+    pub files: u64,
+    /// The sum of their sizes.
+    pub bytes: u64,
 }
 
-/// The attributions of the inputs `names`, in order, from the TOML file `path`, if there is one.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Stated {
+    licence: String,
+    source: String,
+}
+
+/// The attributions of `inputs`, which are names and sizes, from the TOML file `path`.
 ///
-/// It has tables `["NAME"]`. NAME is the name of an input in the manifest, or of a directory that
-/// contains inputs. `*` stands for all other inputs. A table that matches no name is an error.
+/// It has tables `["NAME"]`. NAME is the name of an input, or of a directory that contains inputs.
+/// `*` stands for all other inputs. A table that matches no name is an error.
 pub(crate) fn read_attributions(
-    path: Option<&Path>,
-    names: &[&str],
+    path: &Path,
+    inputs: &[(&str, u64)],
 ) -> Result<Vec<Attribution>, DataError> {
-    let Some(path) = path else { return Ok(vec![Attribution::default(); names.len()]) };
     let fail = |reason| DataError::Input { path: path.to_path_buf(), reason };
     let bytes = read_bounded(path, MAX_FILE_BYTES).map_err(DataError::read(path))?;
     let text = String::from_utf8(bytes).map_err(|e| fail(format!("not UTF-8: {e}")))?;
-    let mut by_name: BTreeMap<String, Attribution> =
+    let mut by_name: BTreeMap<String, Stated> =
         bounded_toml::from_str(&text).map_err(|e| fail(e.to_string()))?;
     let fallback = by_name.remove("*").unwrap_or_default();
-    for stated in by_name.keys() {
-        if !names.iter().any(|name| covers(stated, name)) {
-            return Err(fail(format!("[{stated:?}] is not an input; the inputs are {names:?}")));
-        }
+    let known: HashSet<_> = inputs.iter().flat_map(|(name, _)| with_directories(name)).collect();
+    if let Some(stated) = by_name.keys().find(|stated| !known.contains(&stated[..])) {
+        let names = list_names(inputs.iter().map(|(name, _)| format!("{name:?}")));
+        return Err(fail(format!("[{stated:?}] is not an input; the inputs are {names}")));
     }
-    let about = |name: &&str| {
-        let stated = by_name.iter().filter(|(stated, _)| covers(stated, name));
-        let closest = stated.max_by_key(|(stated, _)| stated.len()).map(|(_, s)| s);
-        let Attribution { licence, source } = closest.unwrap_or(&fallback).clone();
-        let or = |text: String, other: &String| if text.is_empty() { other.clone() } else { text };
-        Attribution {
-            licence: or(licence, &fallback.licence),
-            source: or(source, &fallback.source),
-        }
-    };
-    Ok(names.iter().map(about).collect())
+    Ok(sum_attributions(inputs.iter().map(|&(name, bytes)| {
+        let closest = with_directories(name).find_map(|it| by_name.get(it)).unwrap_or(&fallback);
+        let texts = [(&closest.licence, &fallback.licence), (&closest.source, &fallback.source)];
+        let [licence, source] = texts.map(|(own, other)| if own.is_empty() { other } else { own });
+        (&licence[..], &source[..], bytes)
+    })))
 }
 
-/// Whether `stated` is this name or a directory above it.
-fn covers(stated: &str, name: &str) -> bool {
-    name.strip_prefix(stated).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+/// The distinct statements about inputs, each of which is a licence, a source and a size.
+pub(crate) fn sum_attributions<'a>(
+    inputs: impl Iterator<Item = (&'a str, &'a str, u64)>,
+) -> Vec<Attribution> {
+    let mut sums = BTreeMap::new();
+    for (licence, source, size) in inputs {
+        let (files, bytes) = sums.entry((licence, source)).or_insert((0, 0u64));
+        *files += 1;
+        *bytes = bytes.saturating_add(size);
+    }
+    sums.remove(&("", ""));
+    let attribution = |((licence, source), (files, bytes)): ((&str, &str), _)| Attribution {
+        licence: licence.to_owned(),
+        source: source.to_owned(),
+        files,
+        bytes,
+    };
+    sums.into_iter().map(attribution).collect()
+}
+
+/// `name`, and the directories above it from the closest on.
+fn with_directories(name: &str) -> impl Iterator<Item = &str> {
+    std::iter::successors(Some(name), |name| Some(name.rsplit_once('/')?.0))
 }
 
 const MAX_FILE_BYTES: u64 = 16 << 20;
@@ -67,12 +94,12 @@ mod tests {
         let path = dir.path().join("info.toml");
         let read = |text: &str, names: &[&str]| {
             std::fs::write(&path, format!("['*']\nlicence = 'L'\nsource = 'S'\n{text}")).unwrap();
-            read_attributions(Some(&path), names)
+            read_attributions(&path, &Vec::from_iter(names.iter().map(|name| (*name, 5))))
         };
         let stated = "[\"a\"]\nlicence = \"A\"\n[\"a/b.txt\"]\nsource = \"B\"\n";
-        let about = read(stated, &["a/b.txt", "a/c.txt", "ab"]).unwrap();
-        let pairs: Vec<_> = about.iter().map(|s| (&s.licence[..], &s.source[..])).collect();
-        assert_eq!(pairs, [("L", "B"), ("A", "S"), ("L", "S")]);
+        let about = read(stated, &["a/b.txt", "a/c.txt", "ab", "a/d/e"]).unwrap();
+        let sums = about.iter().map(|it| (&it.licence[..], &it.source[..], it.files, it.bytes));
+        assert_eq!(Vec::from_iter(sums), [("A", "S", 2, 10), ("L", "B", 1, 5), ("L", "S", 1, 5)]);
         let error = read(stated, &["ab"]).unwrap_err().to_string();
         assert!(error.contains("info.toml") && error.contains("\"a\""), "{error}");
         let error = read("[\"a\"]\nlicense = \"A\"", &["a"]).unwrap_err().to_string();

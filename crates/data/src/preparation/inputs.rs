@@ -6,22 +6,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use neuroshard_base::crypto::SigningKey;
 use rayon::prelude::*;
+use serde_json::{Value, json};
 
-use super::attribution::{Attribution, read_attributions};
+use super::attribution::read_attributions;
 use super::prepare::{PrepareProgress, PrepareStage, ProgressFn};
 use super::tokenizers::{given_tokenizer, max_seq_len, template_hash, with_template};
 use crate::input::{
     FileKind, FoundInputs, Input, NamedSplit, PassedOver, ReadOptions, assign_splits,
-    choose_columns, find_inputs,
+    choose_columns, find_inputs, find_recorded,
 };
-use crate::{ChatTemplate, DataError, InputEntry, InputFile, Options, Recipe, Tokenizer};
+use crate::{
+    ChatTemplate, DataError, InputEntry, InputList, Manifest, Options, Recipe, RecipeContents,
+    Report, ReportedInput, Tokenizer, version_3,
+};
 
 /// A recipe, and the files on this machine that it names. [`Self::write`] takes every decision from
 /// the recipe, so equal recipes give equal roots.
 #[derive(Debug)]
 pub struct Preparation {
     pub(super) recipe: Recipe,
-    /// Those of the recipe, in its order.
+    pub(super) list: InputList,
+    /// Those of the list, in its order.
     pub(super) inputs: Vec<Input>,
     /// The given tokenizer, with the template that the recipe names.
     pub(super) tokenizer: Option<Tokenizer>,
@@ -60,8 +65,15 @@ impl Preparation {
         if let Some(first) = inputs.iter().find(|input| input.has_chats()) {
             tokenizer = tokenizer.map(|it| with_template(it, options, first)).transpose()?;
         }
-        let recipe = Recipe {
-            inputs: describe(&inputs, options, progress)?,
+        let list = list_inputs(&inputs, progress)?;
+        let sizes = inputs.iter().zip(list.entries()).map(|(it, of)| (&it.name[..], of.file.bytes));
+        let attribute = |path| read_attributions(path, &Vec::from_iter(sizes));
+        let attributions = options.inputs_info.as_deref().map(attribute).transpose()?;
+        let recipe = Recipe::new(RecipeContents {
+            version: Manifest::VERSION,
+            name: corpus_name(paths, options),
+            inputs: list.summary(),
+            attributions: attributions.unwrap_or_default(),
             tokenizer: tokenizer.as_ref().map(Tokenizer::hash),
             template: tokenizer.as_ref().and_then(template_hash),
             options: Options {
@@ -73,23 +85,24 @@ impl Preparation {
                 sign: None,
                 ..options.clone()
             },
-        };
+        });
         let template = attached.or(beside.ok().flatten());
         let findings = Findings { passed_over, warnings, template };
-        Ok(Self { recipe, inputs, tokenizer, key, findings })
+        Ok(Self { recipe, list, inputs, tokenizer, key, findings })
     }
 
-    /// The preparation by a `recipe`. Its inputs are recognized among `paths` by their contents, so
-    /// they may have any names and any order.
+    /// The preparation by a `recipe`. The inputs of its `list` are recognized among `paths` by their
+    /// contents, so they may have any names and any order. Other files are ignored.
     ///
     /// Unless the recipe trains its tokenizer, it needs the `tokenizer` file of the same model, or
     /// of the dataset, or of a checkpoint that was trained on it. A `template` is as in
     /// [`Options::chat_template`], and only needed if it is not next to that file.
     ///
     /// # Errors
-    /// [`DataError::OtherInput`] if `paths` have more files, fewer or others.
+    /// [`DataError::OtherInput`] if `paths` lack an input.
     pub fn from_recipe(
         recipe: &Recipe,
+        list: &InputList,
         paths: &[PathBuf],
         tokenizer: Option<&Path>,
         template: Option<&Path>,
@@ -102,17 +115,18 @@ impl Preparation {
             add_missing_template: true,
             ..recipe.options.clone()
         };
-        options.check()?;
+        if recipe.version == Manifest::VERSION {
+            options.check()?;
+        }
         let mut tokenizer = given_tokenizer(&options)?;
-        let FoundInputs { inputs, passed_over } =
-            find_inputs(paths, &ReadOptions::new(&options.text, tokenizer.as_ref()))?;
-        let inputs = match_inputs(recipe, inputs, progress)?;
+        let inputs =
+            find_recorded(list.entries(), paths, &count_hashed(recipe.inputs.bytes, progress))?;
         check_roles(&inputs)?;
         if let Some(first) = inputs.first().filter(|_| recipe.template.is_some()) {
             tokenizer = tokenizer.map(|it| with_template(it, &options, first)).transpose()?;
         }
         let other = |what: &str| DataError::Tokenizer {
-            path: options.tokenizer.clone().unwrap_or(crate::Manifest::TOKENIZER_FILE.into()),
+            path: options.tokenizer.clone().unwrap_or(Manifest::TOKENIZER_FILE.into()),
             reason: format!("the dataset was prepared with another {what}; name that one"),
         };
         if tokenizer.as_ref().map(Tokenizer::hash) != recipe.tokenizer {
@@ -121,8 +135,117 @@ impl Preparation {
         if tokenizer.as_ref().and_then(template_hash) != recipe.template {
             return Err(other("chat template"));
         }
-        let findings = Findings { passed_over, warnings: Vec::new(), template: None };
-        Ok(Self { recipe: recipe.clone(), inputs, tokenizer, key: None, findings })
+        let findings = Findings { passed_over: Vec::new(), warnings: Vec::new(), template: None };
+        Ok(Self {
+            recipe: recipe.clone(),
+            list: list.clone(),
+            inputs,
+            tokenizer,
+            key: None,
+            findings,
+        })
+    }
+
+    /// Checks that a new preparation of `paths` would read no other text than this one.
+    ///
+    /// # Errors
+    /// [`DataError::OtherInput`] if it would.
+    pub fn check_is_complete(&self, paths: &[PathBuf]) -> Result<(), DataError> {
+        let options = ReadOptions::new(&self.recipe.options.text, self.tokenizer.as_ref());
+        let hashes = self.list.entries().iter().map(|entry| entry.file.hash);
+        let own: HashMap<_, _> = self.inputs.iter().map(|input| &input.path).zip(hashes).collect();
+        let mut unseen = HashMap::new();
+        for entry in self.list.entries() {
+            *unseen.entry(entry.file.hash).or_insert(0) += 1;
+        }
+        for input in find_inputs(paths, &options)?.inputs {
+            let hash = own.get(&input.path).copied();
+            let hash = hash.map_or_else(|| input.identify().map(|file| file.hash), Ok)?;
+            let Some(count) = unseen.get_mut(&hash).filter(|count| **count > 0u32) else {
+                let name = format!("{:?}", input.name);
+                return Err(DataError::OtherInput { name, problem: "was not among them" });
+            };
+            *count -= 1;
+        }
+        Ok(())
+    }
+
+    /// The same files, as `train` prepared them before version 4. That finds the tokens of a run
+    /// which has no recipe.
+    #[must_use]
+    pub fn into_version_3(self) -> Self {
+        use version_3::recipe::{self, VERSION};
+        let inputs = self.list.entries().iter().zip(&self.inputs);
+        let inputs = inputs.map(|(entry, it)| recipe::InputEntry::with_name(entry, &it.name));
+        let recipe = recipe::Recipe {
+            options: recipe::Options::for_training(&self.recipe.options),
+            tokenizer: self.recipe.tokenizer,
+            template: self.recipe.template,
+            inputs: inputs.collect(),
+        };
+        Self { recipe: Recipe::with_names(VERSION, recipe), ..self }
+    }
+
+    /// Writes the dataset into the directory `out`, which must be empty or not exist. After an
+    /// error, nothing is left there. If an earlier preparation with the same recipe was killed,
+    /// this one continues its work.
+    pub fn write(self, out: &Path, progress: ProgressFn<'_>) -> Result<Manifest, DataError> {
+        self.recipe.options.check()?;
+        self.write_shards(out, progress)
+    }
+
+    /// Seals and signs the `manifest`, and writes it into `dir` with the list and the `report`.
+    /// `documents` are those that were kept of each input.
+    pub(super) fn finish(
+        &self,
+        mut manifest: Manifest,
+        report: impl FnOnce(&Manifest) -> Report,
+        documents: &[u64],
+        dir: &Path,
+    ) -> Result<Manifest, DataError> {
+        if let Some(recipe) = self.recipe.to_version_3(&self.list) {
+            let stored = version_3::recipe::Manifest {
+                version: version_3::recipe::VERSION,
+                root: manifest.root,
+                signed: None,
+                tokenizer: manifest.tokenizer,
+                tokenizer_settings: manifest.tokenizer_settings,
+                vocab_size: manifest.vocab_size,
+                token_bytes: crate::storage::manifest::token_bytes(
+                    manifest.vocab_size,
+                    recipe.has_chats(),
+                ),
+                tokens: manifest.tokens,
+                documents: manifest.documents,
+                documents_by_input: documents.to_vec(),
+                separator: manifest.separator,
+                split: version_3::recipe::SplitRule {
+                    block_tokens: manifest.split.block_tokens,
+                    heldout_one_in: manifest.split.heldout_one_in,
+                    seed: manifest.split.seed,
+                    validation_tokens: manifest.split.validation_tokens,
+                    test_tokens: manifest.split.test_tokens,
+                },
+                filters: manifest.filters,
+                shards: manifest.shards,
+                recipe,
+            };
+            return stored.save(dir);
+        }
+        manifest.split()?;
+        manifest.seal();
+        if let Some(key) = &self.key {
+            manifest.sign(key);
+        }
+        let mut report = report(&manifest);
+        let names = Vec::from_iter(self.inputs.iter().map(|input| &input.name[..]));
+        report.describe_inputs(&manifest, self.list.entries(), &names);
+        for (name, &documents) in names.iter().zip(documents).take(Report::MAX_INPUTS) {
+            report.inputs.push(ReportedInput { name: (*name).into(), documents: Some(documents) });
+        }
+        report.save(dir)?;
+        self.list.save(dir)?;
+        manifest.save(dir).map(|()| manifest)
     }
 
     /// What the dataset's manifest will hold. Its hash identifies the dataset before it exists.
@@ -132,21 +255,43 @@ impl Preparation {
 }
 
 impl Recipe {
-    /// The options that it would have if its author had chosen none, with this `tokenizer` file.
-    /// Those that have no effect in [`Preparation::from_recipe`] are its own.
-    pub fn default_options(&self, tokenizer: Option<&Path>) -> Options {
+    /// Its options, and those that it would have if its author had chosen none, with this
+    /// `tokenizer` file. Those that have no effect in [`Preparation::from_recipe`] are equal.
+    pub fn options_and_defaults(&self, tokenizer: Option<&Path>) -> [Value; 2] {
         let default = Options { tokenizer: tokenizer.map(Path::to_owned), ..Options::default() };
         let tokenizer = given_tokenizer(&default).ok().flatten();
-        Options {
-            end_token: tokenizer.and_then(|it| it.token_text(it.end_of_text())),
-            max_seq_len: Some(max_seq_len(&default)),
-            tokenizer: None,
-            // The hash of the template, and the splits of the inputs, say what came of these.
-            add_missing_template: self.options.add_missing_template,
-            ignore_splits: self.options.ignore_splits,
-            hub: self.options.hub.clone(),
-            ..default
+        let [own, mut defaults] = match self.options_of_version_3() {
+            Some(own) => [json!(own), json!(version_3::recipe::Options::default())],
+            None => [json!(self.options), json!(default)],
+        };
+        defaults["end_token"] = json!(tokenizer.and_then(|it| it.token_text(it.end_of_text())));
+        defaults["max_seq_len"] = json!(max_seq_len(&default));
+        // The hash of the template, and the splits of the inputs, say what came of the first two.
+        for key in ["add_missing_template", "ignore_splits", "hub"] {
+            defaults[key] = own[key].clone();
         }
+        [own, defaults]
+    }
+}
+
+/// See [`RecipeContents::name`]. Several paths may be a shell's list of a directory's files.
+fn corpus_name(paths: &[PathBuf], options: &Options) -> String {
+    match (&options.hub, paths) {
+        (Some(hub), _) => hub.name().to_owned(),
+        (None, [path]) => {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            if path.is_dir() { &name[..] } else { without_extension(&name) }.to_owned()
+        }
+        _ => String::new(),
+    }
+}
+
+/// The `name` of a file without its extension, and without that of its compression.
+pub(crate) fn without_extension(name: &str) -> &str {
+    match name.rsplit_once('.') {
+        Some((stem, "gz" | "zst" | "zstd")) => stem.rsplit_once('.').map_or(stem, |it| it.0),
+        Some((stem, _)) => stem,
+        None => name,
     }
 }
 
@@ -185,55 +330,29 @@ fn sort_by_split(inputs: &mut Vec<Input>, options: &Options) -> Option<String> {
     None
 }
 
-/// The recipe's entries for `inputs`.
-fn describe(
-    inputs: &[Input],
-    options: &Options,
-    progress: ProgressFn<'_>,
-) -> Result<Vec<InputEntry>, DataError> {
-    let names: Vec<_> = inputs.iter().map(|input| &input.name[..]).collect();
-    let attributions = read_attributions(options.inputs_info.as_deref(), &names)?;
-    let mut entries = Vec::new();
-    for ((input, file), stated) in inputs.iter().zip(hash_all(inputs, progress)?).zip(attributions)
-    {
-        let Input { name, columns, split, .. } = input.clone();
-        let Attribution { licence, source } = stated;
-        entries.push(InputEntry { name, file, columns, split, licence, source });
-    }
-    Ok(entries)
-}
-
-/// The `found` inputs in the order of the recipe, each with its name, columns and split.
-fn match_inputs(
-    recipe: &Recipe,
-    found: Vec<Input>,
-    progress: ProgressFn<'_>,
-) -> Result<Vec<Input>, DataError> {
-    let mut by_contents: HashMap<_, Vec<_>> = HashMap::new();
-    for (file, input) in hash_all(&found, progress)?.into_iter().zip(found) {
-        by_contents.entry(file).or_default().push(input);
-    }
-    let mut inputs = Vec::new();
-    for InputEntry { name, file, columns, split, .. } in recipe.inputs.iter().cloned() {
-        let Some(input) = by_contents.get_mut(&file).and_then(Vec::pop) else {
-            return Err(DataError::OtherInput { name, problem: "is missing, or has changed" });
-        };
-        inputs.push(Input { name, columns, split, ..input });
-    }
-    match by_contents.into_values().flatten().map(|input| input.name).min() {
-        Some(name) => Err(DataError::OtherInput { name, problem: "was not among them" }),
-        None => Ok(inputs),
-    }
-}
-
-fn hash_all(inputs: &[Input], progress: ProgressFn<'_>) -> Result<Vec<InputFile>, DataError> {
+/// Hashes the `inputs`.
+fn list_inputs(inputs: &[Input], progress: ProgressFn<'_>) -> Result<InputList, DataError> {
     let sizes = inputs.iter().filter_map(|input| input.path.metadata().ok());
-    let total_bytes = sizes.map(|metadata| metadata.len()).sum();
+    let advance = count_hashed(sizes.map(|metadata| metadata.len()).sum(), progress);
+    let describe = |input: &Input| {
+        let file = input.identify().inspect(|file| advance(file.bytes))?;
+        Ok(InputEntry { file, columns: input.columns.clone(), split: input.split })
+    };
+    let list = InputList::new(inputs.par_iter().map(describe).collect::<Result<_, DataError>>()?);
+    if list.bytes().len() as u64 > InputList::MAX_BYTES {
+        let reason = format!("one of {} files, which are too many; join them", inputs.len());
+        return Err(DataError::Input { path: inputs[0].path.clone(), reason });
+    }
+    Ok(list)
+}
+
+/// A function that reports each file that has been hashed, given its size.
+fn count_hashed(total_bytes: u64, progress: ProgressFn<'_>) -> impl Fn(u64) + Sync {
     let done = AtomicU64::new(0);
-    let advance = |bytes| {
-        let done_bytes = done.fetch_add(bytes, Ordering::Relaxed) + bytes;
+    let advance = move |bytes| {
+        let done_bytes = total_bytes.min(done.fetch_add(bytes, Ordering::Relaxed) + bytes);
         progress(PrepareProgress { stage: PrepareStage::Hash, done_bytes, total_bytes });
     };
     advance(0);
-    inputs.par_iter().map(|input| input.identify().inspect(|file| advance(file.bytes))).collect()
+    advance
 }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use neuroshard_base::crypto::{Domain, Hash};
 use serde::{Deserialize, Serialize};
 
 use super::left_out::MaxBadRecords;
@@ -12,7 +13,8 @@ use crate::{Columns, DataError};
 /// How text becomes a dataset.
 ///
 /// A [`Recipe`](crate::Recipe) stores and hashes this very value, so it cannot miss an option. It
-/// skips the paths, and has the hashes of what they name.
+/// skips the paths, and has the hashes of what they name. A new field needs a serde default with
+/// which the tokens stay as they are.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Options {
@@ -88,8 +90,34 @@ pub struct HubSource {
     pub subset: String,
     /// The split.
     pub split: String,
-    /// The paths in the repository of the files that were taken, in order.
-    pub files: Vec<String>,
+    /// The first files of the split, which were taken.
+    pub files: HubFiles,
+}
+
+/// Identifies a list of paths in a repository, without naming them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct HubFiles {
+    /// Number of paths.
+    pub count: usize,
+    /// Hash of their list in Borsh, domain `Preparation`.
+    pub hash: Hash,
+}
+
+impl HubFiles {
+    /// The identity of `paths`.
+    pub fn new(paths: &[String]) -> Self {
+        // Writing to memory cannot fail for this type.
+        let bytes = borsh::to_vec(paths).unwrap_or_default();
+        Self { count: paths.len(), hash: Hash::digest(Domain::Preparation, &bytes) }
+    }
+}
+
+impl HubSource {
+    /// The name of the dataset, without its owner.
+    pub(crate) fn name(&self) -> &str {
+        self.repository.rsplit('/').next().unwrap_or_default()
+    }
 }
 
 impl Default for Options {

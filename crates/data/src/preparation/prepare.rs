@@ -68,10 +68,12 @@ pub fn prepare(
 }
 
 impl Preparation {
-    /// Writes the dataset into the directory `out`, which must be empty or not exist. After an
-    /// error, nothing is left there. If an earlier preparation with the same recipe was killed,
-    /// this one continues its work.
-    pub fn write(mut self, out: &Path, progress: ProgressFn<'_>) -> Result<Manifest, DataError> {
+    /// [`Self::write`], for a recipe of this version.
+    pub(super) fn write_shards(
+        mut self,
+        out: &Path,
+        progress: ProgressFn<'_>,
+    ) -> Result<Manifest, DataError> {
         check_output(out)?;
         let out = &files::follow_link(out);
         let options = &self.recipe.options;
@@ -100,9 +102,10 @@ impl Preparation {
             seed: options.seed,
             progress: &|done_bytes| advance(PrepareStage::Encode, done_bytes),
         };
-        let manifest = self.manifest(&tokenizer, encode(task, &staging, finished)?, &survey)?;
-        self.report(survey, &manifest, &tokenizer).save(staging.dir())?;
-        manifest.save(staging.dir())?;
+        let manifest = self.manifest(&tokenizer, encode(task, &staging, finished)?, &survey);
+        let documents = survey.documents.clone();
+        let report = |manifest: &Manifest| self.report(survey, manifest, &tokenizer);
+        let manifest = self.finish(manifest, report, &documents, staging.dir())?;
         staging.publish().map(|()| manifest)
     }
 
@@ -151,7 +154,7 @@ impl Preparation {
         tokenizer: &Tokenizer,
         Encoded { shards, validation_tokens, test_tokens, separator }: Encoded,
         survey: &Survey,
-    ) -> Result<Manifest, DataError> {
+    ) -> Manifest {
         let options = &self.recipe.options;
         let tokens = shards.iter().map(|s| s.tokens).sum();
         let default = SplitRule::default_block_tokens(tokens - validation_tokens - test_tokens);
@@ -159,7 +162,8 @@ impl Preparation {
         let of_chats = survey.chats.as_ref().map(|chats| chats.block_tokens());
         let block_tokens = of_chats.or(options.block_tokens).unwrap_or(default);
         let settings = tokenizer.settings_json().map(|json| (TOKENIZER_CONFIG, json));
-        let mut manifest = Manifest {
+        let trained = self.inputs.iter().zip(&survey.documents).filter(|it| it.0.split.is_train());
+        Manifest {
             version: Manifest::VERSION,
             root: Hash([0; 32]),
             signed: None,
@@ -169,7 +173,7 @@ impl Preparation {
             token_bytes: token_bytes(tokenizer.vocab_size(), self.recipe.has_chats()),
             tokens,
             documents: survey.documents.iter().sum(),
-            documents_by_input: survey.documents.clone(),
+            training_documents: trained.map(|(_, count)| count).sum(),
             separator: separator.or(options.mask_documents.then(|| tokenizer.end_of_text())),
             split: SplitRule {
                 validation_tokens,
@@ -179,14 +183,8 @@ impl Preparation {
             filters: survey.filters.clone(),
             shards,
             recipe: self.recipe.clone(),
-        };
-        manifest.split()?;
-        // Only a manifest without shards has no root, and its split would have failed.
-        manifest.root = manifest.compute_root().unwrap_or(manifest.root);
-        if let Some(key) = &self.key {
-            manifest.sign(key);
+            provenance: Hash([0; 32]),
         }
-        Ok(manifest)
     }
 }
 

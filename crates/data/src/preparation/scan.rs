@@ -12,7 +12,7 @@ use tracing::trace_span;
 
 use super::left_out::LeftOut;
 use crate::input::{BadRecord, FileKind, Input, Item, ReadOptions, max_records};
-use crate::{DataError, InputEntry, InputFile, Recipe};
+use crate::{DataError, InputEntry, InputFile, InputList, Recipe};
 
 /// The result for one input.
 #[derive(Debug)]
@@ -44,12 +44,13 @@ pub(crate) struct Scan {
 /// bytes of files that are done.
 pub(crate) fn scan_inputs(
     inputs: &[Input],
+    list: &InputList,
     recipe: &Recipe,
     read_options: ReadOptions<'_>,
     left_out: &mut LeftOut,
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<Scan, DataError> {
-    let read = read_all(inputs, recipe, read_options, progress);
+    let read = read_all(inputs, list, read_options, progress);
     let mut scan = Scan::default();
     let mut seen = HashSet::<[u8; 16]>::new();
     let mut first_error = None;
@@ -100,7 +101,7 @@ pub(crate) fn scan_inputs(
 
 fn read_all(
     inputs: &[Input],
-    recipe: &Recipe,
+    list: &InputList,
     read_options: ReadOptions<'_>,
     progress: &(dyn Fn(u64) + Sync),
 ) -> Vec<Result<ReadInput, DataError>> {
@@ -110,7 +111,7 @@ fn read_all(
         trace_span!("task").in_scope(|| read(input, &entry.file, read_options, &add))
     };
     let _region = trace_span!("parallel_region").entered();
-    inputs.par_iter().zip(&recipe.inputs).map(task).collect()
+    inputs.par_iter().zip(list.entries()).map(task).collect()
 }
 
 /// The key of a document is the first 16 bytes of its hash. `None` if it has no text.

@@ -76,13 +76,20 @@ impl Preparation {
         chats: Option<&ChatEncoder>,
         progress: ProgressFn<'_>,
     ) -> Result<(Scan, LeftOut), DataError> {
-        let total_bytes = self.recipe.inputs.iter().map(|input| input.file.bytes).sum();
+        let total_bytes = self.recipe.inputs.bytes;
         let mut left_out = LeftOut::default();
         let advance = |done_bytes| {
             progress(PrepareProgress { stage: PrepareStage::Check, done_bytes, total_bytes });
         };
         let read_options = ReadOptions { chats, ..self.read_options() };
-        let scan = scan_inputs(&self.inputs, &self.recipe, read_options, &mut left_out, &advance)?;
+        let scan = scan_inputs(
+            &self.inputs,
+            &self.list,
+            &self.recipe,
+            read_options,
+            &mut left_out,
+            &advance,
+        )?;
         Ok((scan, left_out))
     }
 

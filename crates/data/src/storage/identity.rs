@@ -1,108 +1,115 @@
-//! The bytes by which a dataset's root covers its recipe (docs/internals/datasets.md, section 4).
-//!
-//! They are written out here, in Borsh, so that they do not follow the structs. Every struct is
-//! taken apart in full, and a new field does not compile until it is listed. It must then add
-//! nothing while it has the value that a stored recipe implies.
+//! What a run and an export remember of a dataset, which may be deleted.
 
-use borsh::BorshSerialize;
-use neuroshard_base::crypto::{Domain, Hash};
+use std::path::Path;
 
-use crate::{
-    Columns, FilterEntry, HubSource, InputEntry, InputFile, Manifest, MaxBadRecords, NamedSplit,
-    Options, Recipe, TextOptions,
-};
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::error_chain::abbreviate;
+use neuroshard_base::files;
+use neuroshard_base::format::{self, Fields, Format};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-/// See [`Recipe::hash`].
-pub(super) fn hash_recipe(Recipe { options, tokenizer, template, inputs }: &Recipe) -> Hash {
-    let mut out = Encoder::default();
-    out.put(RECIPE_VERSION);
-    out.put_options(options);
-    out.put((tokenizer, template, inputs.len() as u32));
-    for InputEntry { name, file, columns, split, licence, source } in inputs {
-        let InputFile { format, bytes, hash, index } = file;
-        out.put((name, format, bytes, hash, index));
-        out.put_columns(columns.as_ref());
-        out.put((split_code(*split), licence, source));
-    }
-    Hash::digest(Domain::Preparation, &out.0)
+use super::manifest::MAX_FILE_BYTES;
+use super::shard::read_bounded;
+use crate::{Corpus, DataError, InputList, InputLists, Manifest, Recipe, SplitRule};
+
+/// A prepared dataset, and how to prepare it again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DatasetIdentity {
+    /// Covers the tokens, and everything else that affects training.
+    pub hash: Hash,
+    /// Also covers the recipe. `None` if it is unknown, or would reveal the names of files.
+    pub root: Option<Hash>,
+    /// Which tokens are held out. `None` if an older release has not recorded that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub split: Option<SplitRule>,
+    /// The options of its preparation, and the hash of its list of inputs.
+    pub recipe: Recipe,
 }
 
-/// The hash of a manifest's recipe, and of what became of its inputs.
-pub(super) fn hash_provenance(manifest: &Manifest) -> Hash {
-    let mut out = Encoder::default();
-    out.put((manifest.recipe.hash(), &manifest.documents_by_input, manifest.filters.len() as u32));
-    for FilterEntry { name, version, dropped } in &manifest.filters {
-        out.put((name, version, dropped));
-    }
-    out.put(manifest.tokenizer_settings);
-    Hash::digest(Domain::Provenance, &out.0)
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RunRecord {
+    datasets: Vec<DatasetIdentity>,
 }
 
-pub(super) fn split_code(split: NamedSplit) -> u8 {
-    match split {
-        NamedSplit::Train => 0,
-        NamedSplit::Validation => 1,
-        NamedSplit::Test => 2,
-    }
-}
-
-#[derive(Default)]
-struct Encoder(Vec<u8>);
-
-impl Encoder {
-    fn put(&mut self, value: impl BorshSerialize) {
-        // Writing to memory cannot fail for these types.
-        _ = value.serialize(&mut self.0);
-    }
-
-    fn put_options(&mut self, options: &Options) {
-        let Options {
-            vocab_size,
-            tokenizer: _,
-            end_token,
-            chat_template: _,
-            add_missing_template,
-            split_special_tokens,
-            text: TextOptions { columns, keep_duplicates },
-            hub,
-            rows,
-            max_bad_records,
-            inputs_info: _,
-            sign: _,
-            shard_tokens,
-            block_tokens,
-            seq_len,
-            max_seq_len,
-            heldout_one_in,
-            seed,
-            ignore_splits,
-            mask_documents,
-        } = options;
-        self.put((*vocab_size as u64, end_token, add_missing_template, split_special_tokens));
-        self.put_columns(columns.as_ref());
-        let hub = hub.as_ref().map(|HubSource { repository, commit, subset, split, files }| {
-            (repository, commit, subset, split, files)
-        });
-        self.put((keep_duplicates, hub, rows));
-        match max_bad_records {
-            MaxBadRecords::Few => self.put(0u8),
-            MaxBadRecords::Count(count) => self.put((1u8, count)),
-            MaxBadRecords::PerMillion(count) => self.put((2u8, count)),
-        }
-        self.put((shard_tokens, block_tokens, seq_len, max_seq_len, heldout_one_in, seed));
-        self.put((ignore_splits, mask_documents));
-    }
-
-    fn put_columns(&mut self, columns: Option<&Columns>) {
-        self.put(columns.is_some());
-        match columns {
-            None => {}
-            Some(Columns::Text(field)) => self.put((0u8, field)),
-            Some(Columns::Chats) => self.put(1u8),
-            Some(Columns::QuestionAndAnswer(question, answer)) => self.put((2u8, question, answer)),
+impl DatasetIdentity {
+    /// That of the dataset with this `manifest`.
+    pub fn new(manifest: &Manifest) -> Self {
+        Self {
+            hash: manifest.dataset_hash(),
+            root: Some(manifest.root),
+            split: Some(manifest.split),
+            recipe: manifest.recipe.clone(),
         }
     }
+
+    /// What may be published of it.
+    #[must_use]
+    pub fn without_names(self) -> Self {
+        let root = self.root.filter(|_| !self.recipe.has_names());
+        Self { root, recipe: self.recipe.without_names(), ..self }
+    }
+
+    /// Reads those of a `run`, in the order of its mixture. The hash is zero if an older release
+    /// wrote the file, which it did only for a single dataset.
+    pub fn load_all(run: &Path) -> Result<Vec<Self>, DataError> {
+        let path = run.join(Recipe::FILE);
+        match FORMAT.parse(&read_bounded(&path, MAX_FILE_BYTES)?) {
+            Ok(RunRecord { datasets }) => Ok(datasets),
+            Err(format::Error::Version(versions)) => Err(DataError::Version { path, versions }),
+            Err(format::Error::Damaged(why)) => {
+                let reason = format!("not a recipe: {}", abbreviate(&why.to_string(), 1000));
+                Err(DataError::Input { path, reason })
+            }
+        }
+    }
+
+    /// Writes those of `corpora` into the directory of their `run`, with their lists of inputs.
+    pub fn save_all(corpora: &[&Corpus], run: &Path) -> Result<(), DataError> {
+        let mut lists = InputLists::default();
+        for corpus in corpora.iter().filter(|it| !it.manifest().recipe.has_names()) {
+            lists.add_from(corpus.dir(), &corpus.manifest().recipe)?;
+        }
+        let path = run.join(InputList::FILE);
+        let stored = read_bounded(&path, InputList::MAX_BYTES).ok();
+        if !lists.bytes().is_empty() && stored.as_deref() != Some(lists.bytes()) {
+            if stored.is_some() {
+                files::set_aside(&path)?;
+            }
+            files::replace(&path, lists.bytes())?;
+        }
+        let datasets = corpora.iter().map(|it| Self::new(it.manifest())).collect();
+        let Ok(text) = FORMAT.to_text(&RunRecord { datasets }) else {
+            unreachable!("a recipe is plain JSON")
+        };
+        Ok(files::replace(&run.join(Recipe::FILE), text.as_bytes())?)
+    }
 }
 
-/// The version of the manifest that introduced recipes.
-const RECIPE_VERSION: u32 = 3;
+impl Recipe {
+    /// The name of the file in a run's directory that has those of its datasets.
+    pub const FILE: &str = "recipe.json";
+
+    /// Reads that of a `run` on a single dataset.
+    pub fn load(run: &Path) -> Result<Self, DataError> {
+        match &DatasetIdentity::load_all(run)?[..] {
+            [only] => Ok(only.recipe.clone()),
+            _ => {
+                let reason = "not the recipe of one dataset".to_owned();
+                Err(DataError::Input { path: run.join(Self::FILE), reason })
+            }
+        }
+    }
+}
+
+/// Version 1 is one recipe, and nothing else.
+fn list_datasets(recipe: Fields) -> Result<Fields, Diagnostic> {
+    let mut only = json!({ "hash": Hash([0; 32]) });
+    only["recipe"] = recipe.into();
+    Ok(Fields::from_iter([("datasets".to_owned(), vec![only].into())]))
+}
+
+const FORMAT: Format = Format::json(1, &[list_datasets]);

@@ -5,16 +5,19 @@ use std::path::Path;
 use neuroshard_base::crypto::{Domain, Hash, Hasher, PeerId, PeerSignature, SigningKey, merkle};
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
-use neuroshard_base::format::{self, Evidence};
+use neuroshard_base::format::{self, Evidence, Fields};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::documents::separator_bytes;
 use super::facts::{Facts, shard_leaf};
+use super::recipe::hash_json;
 use super::shard::read_bounded;
-use super::{identity, version_2};
+use super::version_2;
 use crate::preparation::split::{Split, SplitRule};
 use crate::tokenization::tokenizer::MAX_VOCAB;
-use crate::{DataError, FilterEntry, Recipe};
+use crate::{DataError, FilterEntry, InputList, Recipe, RecipeContents, version_3};
 
 /// The contents of `manifest.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,8 +43,8 @@ pub struct Manifest {
     pub tokens: u64,
     /// Number of documents. An end-of-text token follows each, unless they are chats.
     pub documents: u64,
-    /// How many of them come from each input of the recipe.
-    pub documents_by_input: Vec<u64>,
+    /// How many of them do not come from validation or test files.
+    pub training_documents: u64,
     /// The token between documents, as it is stored, if they must not attend to each other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub separator: Option<u32>,
@@ -53,6 +56,9 @@ pub struct Manifest {
     pub shards: Vec<ShardEntry>,
     /// The inputs and options from which all of this follows. See [`Manifest::has_recipe`].
     pub recipe: Recipe,
+    /// The hash of what was stored besides the shards, the root and its signature.
+    #[serde(skip, default = "unsealed")]
+    pub provenance: Hash,
 }
 
 /// A shard in the manifest.
@@ -68,7 +74,7 @@ pub struct ShardEntry {
 
 impl Manifest {
     /// The version that is written. A recipe gives the same root in every release.
-    pub const VERSION: u32 = 3;
+    pub const VERSION: u32 = 4;
     /// The name of the manifest in its directory.
     pub const FILE: &str = "manifest.json";
     /// The name of the tokenizer in the directory.
@@ -103,12 +109,12 @@ impl Manifest {
 
     /// Whether its recipe can prepare it again. That of version 2 has only the inputs.
     pub fn has_recipe(&self) -> bool {
-        self.version != version_2::VERSION
+        self.recipe.is_complete()
     }
 
     /// The names of all files that may belong to the dataset.
     pub fn file_names(&self) -> impl Iterator<Item = &str> {
-        let small = [Self::FILE, Self::TOKENIZER_FILE].into_iter();
+        let small = [Self::FILE, Self::TOKENIZER_FILE, InputList::FILE].into_iter();
         let small = small.chain(crate::tokenization::end_token::SETTINGS_FILES);
         small.chain(self.shards.iter().map(|shard| shard.file.as_str()))
     }
@@ -144,12 +150,6 @@ impl Manifest {
         2 * self.training_tokens()
     }
 
-    /// The documents that do not come from validation or test files.
-    pub fn training_documents(&self) -> u64 {
-        let counts = self.recipe.inputs.iter().zip(&self.documents_by_input);
-        counts.filter(|(input, _)| input.split.is_train()).map(|(_, count)| count).sum()
-    }
-
     /// The problem and its remedy, if sequences of `seq_len` would split its chats.
     pub fn cut_chats(&self, seq_len: usize) -> Option<String> {
         let packed = self.split.block_tokens - 1;
@@ -170,6 +170,19 @@ impl Manifest {
     /// the proof of a sequence leads to it. `None` if the manifest has no shards.
     pub fn compute_root(&self) -> Option<Hash> {
         Some(self.facts().root(&merkle::root(&self.shard_leaves())?))
+    }
+
+    /// Sets the provenance and the root to those of the fields, as this release writes them.
+    pub fn seal(&mut self) {
+        let shards = std::mem::take(&mut self.shards);
+        let mut json = json!(self);
+        if let Some(fields) = json.as_object_mut() {
+            fields.retain(|key, _| !["root", "signed", "shards"].contains(&key.as_str()));
+        }
+        self.provenance = hash_json(Domain::Provenance, &json);
+        self.shards = shards;
+        // A manifest without shards has no root, and is never accepted.
+        self.root = self.compute_root().unwrap_or(self.root);
     }
 
     /// Returns an error if the root of the manifest of `dir` is not `root`.
@@ -199,10 +212,6 @@ impl Manifest {
 
     /// The contents of the root besides the shards.
     pub(crate) fn facts(&self) -> Facts {
-        let provenance = match self.version {
-            version_2::VERSION => version_2::hash_provenance(self),
-            _ => identity::hash_provenance(self),
-        };
         Facts {
             tokenizer: self.tokenizer,
             vocab_size: self.vocab_size as u64,
@@ -212,7 +221,7 @@ impl Manifest {
             split: self.split,
             separator: self.separator,
             shards: self.shards.len() as u64,
-            provenance,
+            provenance: self.provenance,
         }
     }
 
@@ -268,11 +277,12 @@ impl Manifest {
         if self.filters.len() > MAX_FILTERS {
             return Err(InvalidField::Filters(self.filters.len()));
         }
-        let inputs = self.recipe.inputs.len();
-        expect("length of documents_by_input", self.documents_by_input.len(), inputs)?;
+        expect("recipe.version", self.recipe.version, self.version)?;
+        within("recipe.inputs.files", self.recipe.inputs.files.into(), MAX_INPUTS)?;
         within("documents", self.documents, tokens)?;
-        let documents = self.documents_by_input.iter().copied();
-        expect("documents", self.documents, documents.fold(0, u64::saturating_add))?;
+        if self.training_documents > self.documents {
+            within("training_documents", self.training_documents, self.documents)?;
+        }
         if self.compute_root() != Some(root) {
             return Err(InvalidField::Root(root));
         }
@@ -334,14 +344,46 @@ pub(crate) fn shard_name(index: usize) -> String {
     format!("shard-{index:06}.tokens")
 }
 
+/// Parses version 4. Its provenance follows from the stored JSON, and not from the structs.
+fn read(bytes: &[u8]) -> serde_json::Result<Manifest> {
+    #[derive(Deserialize)]
+    struct Typed {
+        #[serde(rename = "recipe")]
+        _recipe: RecipeContents,
+    }
+    #[derive(Deserialize)]
+    struct Covered {
+        #[serde(rename = "root")]
+        _root: IgnoredAny,
+        #[serde(rename = "signed")]
+        _signed: Option<IgnoredAny>,
+        #[serde(rename = "shards")]
+        _shards: IgnoredAny,
+        #[serde(flatten)]
+        fields: Fields,
+    }
+    // A stranger's JSON could fill the memory, so none is kept before it is known to fit its type.
+    serde_json::from_slice::<Typed>(bytes)?;
+    let manifest = serde_json::from_slice(bytes)?;
+    let Covered { fields, .. } = serde_json::from_slice(bytes)?;
+    Ok(Manifest { provenance: hash_json(Domain::Provenance, &fields.into()), ..manifest })
+}
+
+fn unsealed() -> Hash {
+    Hash([0; 32])
+}
+
 const FORMAT: Evidence<Manifest> = Evidence(&[
     (version_2::VERSION as u64, version_2::read),
-    (Manifest::VERSION as u64, |bytes| serde_json::from_slice(bytes)),
+    (version_3::recipe::VERSION as u64, version_3::read),
+    (Manifest::VERSION as u64, read),
 ]);
 
 pub(super) const MAX_FILE_BYTES: u64 = 256 << 20;
 /// The maximum number of shards a directory may have.
 pub(crate) const MAX_SHARDS: usize = 1 << 20;
+/// More than an [`InputList`] has room for.
+const MAX_INPUTS: u64 = 1 << 25;
 const MAX_FILTERS: usize = 64;
 /// The maximum number of tokens a shard may have.
 pub(crate) const MAX_TOKENS: u64 = 1 << 40;

@@ -3,7 +3,8 @@
 pub(crate) mod documents;
 pub(crate) mod facts;
 pub(crate) mod filters;
-mod identity;
+pub(crate) mod identity;
+pub(crate) mod input_list;
 pub(crate) mod manifest;
 pub(crate) mod opening;
 pub(crate) mod proof;

@@ -1,7 +1,7 @@
 //! What a preparation did to its inputs, in words.
 //!
 //! It is kept beside the manifest, so that every run on the dataset can show it. It may quote the
-//! text and name other files of its author, so neither the root nor a bundle includes it.
+//! text, and it names files, so neither the root nor a bundle includes it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,7 +12,9 @@ use neuroshard_base::format::Format;
 use serde::{Deserialize, Serialize};
 
 use super::shard::read_bounded;
-use crate::{Columns, DataError, FilterEntry, Manifest, NamedSplit, list_names};
+use crate::{
+    Columns, DataError, FilterEntry, InputEntry, InputList, Manifest, NamedSplit, list_names,
+};
 
 /// The report of a preparation. Anybody may have written its strings, so they must be escaped.
 ///
@@ -28,6 +30,19 @@ pub struct Report {
     pub unused_fields: BTreeSet<String>,
     /// The first example of a chat, in shortened pieces, each with whether it counts in the loss.
     pub first_chat: Vec<(String, bool)>,
+    /// The first inputs of the recipe. No other file of a dataset has their names.
+    #[serde(default)]
+    pub inputs: Vec<ReportedInput>,
+}
+
+/// An input in a [`Report`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReportedInput {
+    /// The file's name. For a file in a directory: the directory's name and the path within it.
+    pub name: String,
+    /// The documents that were kept of it. `None` for a dataset before version 4.
+    pub documents: Option<u64>,
 }
 
 /// A row of a [`Report`].
@@ -43,22 +58,48 @@ impl Report {
     /// The name of the report in its dataset's directory.
     pub const FILE: &str = "report.json";
 
+    /// The most [`Self::inputs`] that it has.
+    pub const MAX_INPUTS: usize = 20;
+
     /// The report of the dataset in `dir`. If that has none, as a federation's copy, it is the part
     /// that follows from the `manifest`.
     pub fn load(dir: &Path, manifest: &Manifest) -> Self {
         let path = dir.join(Self::FILE);
-        if !files::exists(&path) {
-            return Self::from_manifest(manifest);
-        }
+        let names = Vec::from_iter(manifest.recipe.input_names());
+        let derive = || {
+            let mut report = Self::from_manifest(manifest);
+            if let Ok(list) = InputList::load(dir, &manifest.recipe) {
+                report.describe_inputs(manifest, list.entries(), &names);
+            }
+            report
+        };
         let parse = |bytes: Vec<u8>| {
             // The parser's message could quote the text.
             let reason = "not a report".to_owned();
             FORMAT.parse(&bytes).or(Err(DataError::Input { path: path.clone(), reason }))
         };
-        read_bounded(&path, MAX_FILE_BYTES).and_then(parse).unwrap_or_else(|error| {
-            let warning = format!("the preparation's warnings are lost: {}", one_line(&error));
-            Self { warnings: vec![warning], ..Self::from_manifest(manifest) }
-        })
+        let mut report = match read_bounded(&path, MAX_FILE_BYTES).and_then(parse) {
+            Ok(report) => report,
+            Err(_) if !files::exists(&path) => derive(),
+            Err(error) => {
+                let warning = format!("the preparation's warnings are lost: {}", one_line(&error));
+                Self { warnings: vec![warning], ..derive() }
+            }
+        };
+        if report.inputs.is_empty() {
+            let input = |name: &&str| ReportedInput { name: (*name).to_owned(), documents: None };
+            report.inputs = names.iter().take(Self::MAX_INPUTS).map(input).collect();
+        }
+        report
+    }
+
+    /// The first few inputs of the dataset with this `manifest` by name, or else their number.
+    pub fn input_names(&self, manifest: &Manifest) -> String {
+        let files = manifest.recipe.inputs.files as usize;
+        if self.inputs.is_empty() {
+            return count_files(files);
+        }
+        list_names((0..files).map(|index| self.inputs.get(index).map_or("", |it| &it.name)))
     }
 
     /// The report without any quotation from the text, for the log of a private run.
@@ -71,21 +112,12 @@ impl Report {
         self
     }
 
-    /// Everything that the `manifest` can tell.
+    /// What the `manifest` can tell without its list of inputs.
     pub(crate) fn from_manifest(manifest: &Manifest) -> Self {
         let mut report = Self::default();
-        let recipe = &manifest.recipe;
-        let pair = recipe.inputs.iter().find_map(|input| match &input.columns {
-            Some(pair @ Columns::QuestionAndAnswer(..)) => Some(pair),
-            _ => None,
-        });
-        if let Some(pair) = pair {
-            report.add("read as", pair.to_string());
-        }
-        if let Some(rows) = recipe.options.rows {
+        if let Some(rows) = manifest.recipe.options.rows {
             report.add("sample", format!("at most the first {rows} rows of the training files"));
         }
-        report.add_held_out_files(manifest);
         for filter in manifest.filters.iter().filter(|filter| filter.dropped > 0) {
             report.add(LEFT_OUT, describe(filter, manifest));
         }
@@ -102,15 +134,35 @@ impl Report {
         files::replace(&path, text.map_err(files::Error::new("write", &path))?.as_bytes())
     }
 
-    fn add_held_out_files(&mut self, manifest: &Manifest) {
+    /// Puts what `entries` tell before all other remarks. `names` are theirs, or empty.
+    pub(crate) fn describe_inputs(
+        &mut self,
+        manifest: &Manifest,
+        entries: &[InputEntry],
+        names: &[&str],
+    ) {
+        let later = std::mem::take(&mut self.remarks);
+        let mut columns = entries.iter().filter_map(|input| input.columns.as_ref());
+        if let Some(pair) = columns.find(|it| matches!(it, Columns::QuestionAndAnswer(..))) {
+            self.add("read as", pair.to_string());
+        }
+        self.add_held_out_files(manifest, entries, names);
+        self.remarks.extend(later);
+    }
+
+    fn add_held_out_files(&mut self, manifest: &Manifest, entries: &[InputEntry], names: &[&str]) {
         let splits = [
             (NamedSplit::Validation, manifest.split.validation_tokens, "the held-out set"),
             (NamedSplit::Test, manifest.split.test_tokens, "only for `eval --split test`"),
         ];
         let remarks = self.remarks.len();
         for (split, tokens, purpose) in splits.into_iter().filter(|(_, tokens, _)| *tokens > 0) {
-            let own = manifest.recipe.inputs.iter().filter(|input| input.split == split);
-            let names = list_names(own.map(|input| &input.name));
+            let own = || entries.iter().enumerate().filter(|(_, input)| input.split == split);
+            let names = match own().count() {
+                0 => continue,
+                count if names.is_empty() => count_files(count),
+                _ => list_names(own().map(|(index, _)| names[index])),
+            };
             self.add(&split.to_string(), format!("{tokens} tokens, {purpose}: {names}"));
         }
         if self.remarks.len() > remarks {
@@ -118,6 +170,10 @@ impl Report {
             self.add("", how.into());
         }
     }
+}
+
+fn count_files(count: usize) -> String {
+    format!("{count} file{}", if count == 1 { "" } else { "s" })
 }
 
 /// What a filter has removed, and how to keep it.

@@ -4,11 +4,10 @@
 use neuroshard_base::crypto::{Domain, Hash, Hasher, PeerSignature};
 use serde::Deserialize;
 
-use super::identity::split_code;
-use crate::{
-    Columns, FilterEntry, InputEntry, InputFile, Manifest, NamedSplit, Options, Recipe, ShardEntry,
-    SplitRule,
+use crate::version_3::recipe::{
+    Columns, InputEntry, InputFile, Manifest, NamedSplit, Options, Recipe, SplitRule,
 };
+use crate::{FilterEntry, ShardEntry};
 
 pub(super) const VERSION: u32 = 2;
 
@@ -55,11 +54,11 @@ struct Origin {
 }
 
 /// Of the manifest's recipe, only the inputs are true.
-pub(super) fn read(bytes: &[u8]) -> serde_json::Result<Manifest> {
+pub(super) fn read(bytes: &[u8]) -> serde_json::Result<crate::Manifest> {
     let stored: StoredManifest = serde_json::from_slice(bytes)?;
     let documents_by_input = stored.inputs.iter().map(|input| input.origin.documents).collect();
     let inputs = stored.inputs.into_iter().map(to_entry).collect();
-    Ok(Manifest {
+    let manifest = Manifest {
         version: stored.version,
         root: stored.root,
         signed: stored.signed,
@@ -75,7 +74,9 @@ pub(super) fn read(bytes: &[u8]) -> serde_json::Result<Manifest> {
         filters: stored.filters,
         shards: stored.shards,
         recipe: Recipe { options: Options::default(), tokenizer: None, template: None, inputs },
-    })
+    };
+    let provenance = hash_provenance(&manifest);
+    manifest.convert(provenance)
 }
 
 fn to_entry(StoredInput { name, bytes, hash, origin }: StoredInput) -> InputEntry {
@@ -88,8 +89,8 @@ fn to_entry(StoredInput { name, bytes, hash, origin }: StoredInput) -> InputEntr
     InputEntry { name, file, columns, split, licence, source }
 }
 
-/// What the root of a manifest from [`read`] covers of its filters and inputs.
-pub(super) fn hash_provenance(manifest: &Manifest) -> Hash {
+/// What the root of a manifest covers of its filters and inputs.
+fn hash_provenance(manifest: &Manifest) -> Hash {
     let mut hasher = Hasher::new(Domain::Provenance);
     let text = |hasher: &mut Hasher, text: &str| {
         hasher.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());
@@ -115,8 +116,8 @@ pub(super) fn hash_provenance(manifest: &Manifest) -> Hash {
             text(&mut hasher, part);
         }
     }
-    if inputs.iter().any(|input| !input.split.is_train()) {
-        hasher.update(&Vec::from_iter(inputs.iter().map(|input| split_code(input.split))));
+    if inputs.iter().any(|input| input.split != NamedSplit::Train) {
+        hasher.update(&Vec::from_iter(inputs.iter().map(|input| input.split as u8)));
     }
     let hash = hasher.finish();
     match manifest.tokenizer_settings {

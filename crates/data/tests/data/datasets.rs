@@ -70,7 +70,8 @@ fn read_all(dir: &Path) -> Result<(), DataError> {
 fn prepared_text_round_trips() {
     let (dir, out, manifest) = prepared();
     assert_eq!(Manifest::load(&out).unwrap(), manifest);
-    let names: Vec<_> = manifest.recipe.inputs.iter().map(|i| i.name.as_str()).collect();
+    let inputs = neuroshard_data::Report::load(&out, &manifest).inputs;
+    let names: Vec<_> = inputs.iter().map(|i| i.name.as_str()).collect();
     assert_eq!(names, ["texts/b.txt", "texts/more/a.TXT", "texts/z.txt"]);
     assert!(manifest.shards.len() > 1, "the test needs several shards");
 
@@ -115,10 +116,9 @@ fn loaded_tokenizer_is_used_unchanged() {
     let options = Options { tokenizer: Some(path), ..options() };
     let second = prepare(&[dir.path().join("texts")], &again, &options, &quiet).unwrap();
     assert_eq!(second.recipe.tokenizer, Some(manifest.tokenizer));
-    assert_eq!(
-        Manifest { root: manifest.root, recipe: manifest.recipe.clone(), ..second },
-        manifest
-    );
+    let mut second = Manifest { recipe: manifest.recipe.clone(), ..second };
+    second.seal();
+    assert_eq!(second, manifest);
 }
 
 #[test]
@@ -386,12 +386,13 @@ fn hostile_manifests_are_rejected() {
         check("/split/heldout_one_in", n.into());
     }
     check("/version", 1.into());
-    check("/version", 4.into());
+    check("/version", 3.into());
+    check("/version", 5.into());
     check("/root", "00".repeat(32).into());
-    check("/recipe/inputs/0/name", "other".into());
-    check("/recipe/inputs/0/licence", "other".into());
+    check("/recipe/name", "other".into());
+    check("/recipe/inputs/files", 2.into());
     check("/recipe/options/rows", 5.into());
-    check("/documents_by_input", serde_json::json!([3]));
+    check("/training_documents", 1.into());
     check("/tokenizer", "00".into());
     check("/tokenizer", "00".repeat(32).into());
     check("/shards/0/hash", "00".repeat(32).into());

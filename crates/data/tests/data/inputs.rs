@@ -229,7 +229,7 @@ fn duplicate_and_empty_documents_are_skipped_and_counted() {
     fs::copy(base.path("a.jsonl"), base.path("b.jsonl")).unwrap();
     let both = base.prepare(&["a.jsonl", "b.jsonl"], "both").unwrap();
     assert_eq!(both.shards, base.manifest.shards);
-    assert_eq!(both.documents_by_input[1], 0);
+    assert_eq!(Report::load(&base.path("both"), &both).inputs[1].documents, Some(0));
 }
 
 #[test]
@@ -408,7 +408,8 @@ fn malformed_records_are_counted_up_to_a_limit() {
     let error = run(MaxBadRecords::Few, "few").unwrap_err().to_string();
     assert!(error.contains("latin1.txt: not UTF-8"), "{error}");
     let manifest = run(MaxBadRecords::Count(1), "one").unwrap();
-    assert_eq!((manifest.documents_by_input[1], &manifest.shards), (0, &base.manifest.shards));
+    let documents = Report::load(&base.path("one"), &manifest).inputs[1].documents;
+    assert_eq!((documents, &manifest.shards), (Some(0), &base.manifest.shards));
 }
 
 /// The records of a truncated download are used only on request.
@@ -603,7 +604,7 @@ fn attributions_and_signatures_are_in_the_manifest() {
     options.sign = Some(base.path("key"));
     let out = base.path("signed");
     let manifest = prepare(&[base.path("a.jsonl")], &out, &options, &|_| {}).unwrap();
-    let input = &manifest.recipe.inputs[0];
+    let input = &manifest.recipe.attributions[0];
     assert_eq!((&input.licence[..], &input.source[..]), ("CC0-1.0", "made up"));
     assert_ne!(manifest.root, base.manifest.root);
     assert_eq!(manifest.dataset_hash(), base.manifest.dataset_hash());
@@ -621,8 +622,10 @@ fn attributions_and_signatures_are_in_the_manifest() {
     let error = Manifest::load(&out).unwrap_err().to_string();
     assert!(error.contains("did not sign"), "{error}");
     let mut forged = manifest;
-    forged.recipe.inputs[0].licence = "MIT".into();
-    forged.root = forged.compute_root().unwrap();
+    let mut contents = (*forged.recipe).clone();
+    contents.attributions[0].licence = "MIT".into();
+    forged.recipe = neuroshard_data::Recipe::new(contents);
+    forged.seal();
     fs::write(&file, serde_json::to_vec(&forged).unwrap()).unwrap();
     assert!(Manifest::load(&out).unwrap_err().to_string().contains("did not sign"));
 }

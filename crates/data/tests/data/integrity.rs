@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::{ByteTree, Domain, Hash, PeerSignature, SigningKey};
 use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_data::{
-    Columns, Config, Corpus, DataError, Dataset, FilterEntry, HubSource, InputEntry, InputFile,
-    Loader, Manifest, Options, Permutation, Recipe, Report, ShardEntry, SplitRule, Subset,
-    check_proof, prepare,
+    Attribution, Config, Corpus, DataError, Dataset, Loader, Manifest, Options, Permutation,
+    Recipe, RecipeContents, Report, ShardEntry, Subset, check_proof, prepare,
 };
 use proptest::prelude::*;
+use serde_json::json;
 use tempfile::TempDir;
 
 /// Some text of made-up words.
@@ -304,47 +304,34 @@ fn golden_manifest() -> Manifest {
     let shards = [9000, 9000, 5000].map(|tokens| {
         let hash = shard_hash(&token_bytes(start, tokens, 2));
         start += tokens;
-        ShardEntry { file: "any".into(), tokens, hash }
+        let file = format!("shard-{:06}.tokens", (start - 1) / 9000);
+        ShardEntry { file, tokens, hash }
     });
     let hash = Hash(std::array::from_fn(|i| i as u8));
-    let input = InputEntry {
-        name: "a/b.jsonl".into(),
-        file: InputFile { format: "jsonl".into(), bytes: 77, hash, index: None },
-        columns: Some(Columns::Text("text".into())),
-        split: Default::default(),
-        licence: "CC0-1.0".into(),
-        source: "caf\u{e9}".into(),
-    };
-    let [repository, commit, subset, split] = ["a/b", "c0", "en", "train"].map(String::from);
-    let hub = HubSource { repository, commit, subset, split, files: vec!["en/b.jsonl".into()] };
-    let options = Options {
-        end_token: Some("</s>".into()),
-        hub: Some(hub),
-        rows: Some(15),
-        block_tokens: Some(2049),
-        max_seq_len: Some(2048),
-        heldout_one_in: 4,
-        seed: 7,
-        ..Options::default()
-    };
-    let tokenizer = Some(Hash([9; 32]));
-    Manifest {
-        version: 3,
-        root: Hash([0; 32]),
-        signed: None,
-        tokenizer: Hash([9; 32]),
-        tokenizer_settings: None,
-        vocab_size: 300,
-        token_bytes: 2,
-        tokens: start,
-        documents: 12,
-        documents_by_input: vec![12],
-        separator: None,
-        split: SplitRule::new(2049, 4, 7),
-        filters: vec![FilterEntry { name: "exact-duplicate".into(), version: 1, dropped: 3 }],
-        shards: shards.to_vec(),
-        recipe: Recipe { options, tokenizer, template: None, inputs: vec![input] },
-    }
+    let input = json!({
+        "name": "a/b.jsonl", "file": { "format": "jsonl", "bytes": 77, "hash": hash },
+        "columns": { "text": "text" }, "split": "train", "licence": "CC0-1.0", "source": "caf\u{e9}",
+    });
+    let hub = json!({
+        "repository": "a/b", "commit": "c0", "subset": "en", "split": "train",
+        "files": ["en/b.jsonl"],
+    });
+    let options = json!({
+        "vocab_size": 0, "end_token": "</s>", "add_missing_template": false,
+        "split_special_tokens": false, "text": { "keep_duplicates": false }, "hub": hub, "rows": 15,
+        "max_bad_records": "few", "shard_tokens": 1 << 26, "block_tokens": 2049, "seq_len": 0,
+        "max_seq_len": 2048, "heldout_one_in": 4, "seed": 7, "ignore_splits": false,
+        "mask_documents": false,
+    });
+    let tokenizer = Hash([9; 32]);
+    let manifest = json!({
+        "version": 3, "root": golden("root")[0][1], "tokenizer": tokenizer, "vocab_size": 300,
+        "token_bytes": 2, "tokens": start, "documents": 12, "documents_by_input": [12],
+        "split": { "block_tokens": 2049, "heldout_one_in": 4, "seed": 7 },
+        "filters": [{ "name": "exact-duplicate", "version": 1, "dropped": 3 }], "shards": shards,
+        "recipe": { "options": options, "tokenizer": tokenizer, "inputs": [input] },
+    });
+    Manifest::parse(manifest.to_string().as_bytes(), Manifest::FILE.as_ref()).unwrap()
 }
 
 /// The results of a Python program that follows docs/internals/datasets.md.
@@ -430,11 +417,11 @@ proptest! {
             Manifest::load(&out).unwrap()
         });
         let mut edited = MANIFEST.clone();
-        let input = &mut edited.recipe.inputs[0];
-        input.name = name;
-        input.licence = licence;
-        input.source = source;
-        let has_same_root = edited.compute_root() == Some(MANIFEST.root);
+        let attributions = vec![Attribution { licence, source, files: 1, bytes: 1 }];
+        let contents = RecipeContents { name, attributions, ..(*edited.recipe).clone() };
+        edited.recipe = Recipe::new(contents);
+        edited.seal();
+        let has_same_root = edited.root == MANIFEST.root;
         prop_assert_eq!(has_same_root, edited.recipe == MANIFEST.recipe);
     }
 

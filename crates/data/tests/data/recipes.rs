@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use neuroshard_data::{
-    Columns, DataError, HubSource, Manifest, MaxBadRecords, Options, Preparation, Report,
-    TextOptions, prepare,
+    Columns, DataError, HubFiles, HubSource, InputList, Manifest, MaxBadRecords, Options,
+    Preparation, Report, TextOptions, prepare,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -33,6 +33,11 @@ fn record(i: u32) -> Value {
     json!({ "text": format!("text {i} <|endoftext|>"), "title": format!("why {i}"), "body": "so" })
 }
 
+fn documents_by_input(dataset: &Path) -> Vec<u64> {
+    let report = Report::load(dataset, &Manifest::load(dataset).unwrap());
+    report.inputs.iter().map(|input| input.documents.unwrap()).collect()
+}
+
 fn reading(columns: Columns) -> TextOptions {
     TextOptions { columns: Some(columns), keep_duplicates: false }
 }
@@ -44,7 +49,8 @@ fn pair() -> TextOptions {
 /// The default options, and each option changed.
 fn variants(info: PathBuf) -> Vec<Options> {
     let [repository, commit, subset, split] = ["a/b", "c", "en", "train"].map(String::from);
-    let hub = HubSource { repository, commit, subset, split, files: vec!["a.jsonl".into()] };
+    let hub =
+        HubSource { repository, commit, subset, split, files: HubFiles::new(&["a.jsonl".into()]) };
     // Without a rest pattern, a new option does not compile until it has a variant here.
     let Options {
         vocab_size: _,
@@ -125,6 +131,7 @@ fn every_option_is_repeated_on_other_paths_and_threads() {
         let Manifest { recipe, root, .. } = Manifest::load(&first).unwrap();
         assert!(!hashes.contains(&recipe.hash()), "{options:?}");
         hashes.push(recipe.hash());
+        let list = InputList::load(&first, &recipe).unwrap();
 
         let (tokenizer, template) =
             (options.tokenizer.as_deref(), options.chat_template.as_deref());
@@ -134,7 +141,7 @@ fn every_option_is_repeated_on_other_paths_and_threads() {
             let out = TempDir::new().unwrap();
             let again = one.install(|| {
                 let found =
-                    Preparation::from_recipe(&recipe, &copies, tokenizer, template, &|_| {});
+                    Preparation::from_recipe(&recipe, &list, &copies, tokenizer, template, &|_| {});
                 found?.write(&out.path().join("again"), &|_| {})
             });
             assert_eq!(again.unwrap().root, root, "{options:?} with {tokenizer:?}");
@@ -153,10 +160,15 @@ fn a_recipe_refuses_other_files_tokenizers_and_templates() {
     let options = Options { text: pair(), ..with_model() };
     let preparation = Preparation::new(std::slice::from_ref(&a), &options, &|_| {}).unwrap();
     let (tokenizer, own) = (options.tokenizer.as_deref(), options.chat_template.as_deref());
+    let first = temp.path().join("first");
+    let recipe = prepare(std::slice::from_ref(&a), &first, &options, &|_| {}).unwrap().recipe;
+    let list = InputList::load(&first, &recipe).unwrap();
     let again = |paths: &[&PathBuf], tokenizer, template| {
         let paths = Vec::from_iter(paths.iter().copied().cloned());
-        Preparation::from_recipe(preparation.recipe(), &paths, tokenizer, template, &|_| {})
+        Preparation::from_recipe(&recipe, &list, &paths, tokenizer, template, &|_| {})?
+            .check_is_complete(&paths)
     };
+    again(&[&copy], tokenizer, own).unwrap();
     for paths in [&[&b][..], &[&a, &b], &[&a, &copy]] {
         assert!(matches!(again(paths, tokenizer, own), Err(DataError::OtherInput { .. })));
     }
@@ -189,7 +201,7 @@ fn a_row_limit_equals_files_that_end_there() {
             prepare(&[path(name)], &out.path().join(name), &options, &|_| {}).unwrap()
         });
         assert_eq!(limited.dataset_hash(), start.dataset_hash());
-        assert_eq!(limited.documents_by_input, [60, 15, 0, 30]);
+        assert_eq!(documents_by_input(&out.path().join("all")), [60, 15, 0, 30]);
     }
 }
 
@@ -203,7 +215,8 @@ fn kept_duplicates_still_stay_out_of_the_validation_files() {
         let text = TextOptions { columns: None, keep_duplicates };
         let options = Options { vocab_size: 257, text, ..Options::default() };
         let out = path(&keep_duplicates.to_string());
-        prepare(&[path("in")], &out, &options, &|_| {}).unwrap().documents_by_input
+        prepare(&[path("in")], &out, &options, &|_| {}).unwrap();
+        documents_by_input(&out)
     });
     assert_eq!(documents, [[40, 3], [49, 3]]);
 }

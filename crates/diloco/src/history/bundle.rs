@@ -15,7 +15,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_base::units::format_si;
-use neuroshard_data::{Manifest, TOKENIZER_CONFIG};
+use neuroshard_data::{InputList, Manifest, TOKENIZER_CONFIG};
 use neuroshard_protocol::BlobRef;
 use serde::{Deserialize, Serialize};
 
@@ -62,7 +62,7 @@ impl std::fmt::Display for BundleState {
 impl BundleFile {
     /// Whether it is read in pieces. All other files are small enough for a node's memory.
     pub fn is_bulk(&self) -> bool {
-        self.name == WEIGHTS_FILE || self.name.ends_with(".tokens")
+        [WEIGHTS_FILE, InputList::FILE].contains(&&*self.name) || self.name.ends_with(".tokens")
     }
 
     fn is_valid(&self) -> bool {
@@ -97,6 +97,7 @@ impl Bundle {
         let shards = manifest.shards.iter().map(|shard| shard.file.as_str());
         let settings = Some(TOKENIZER_CONFIG).filter(|name| files::exists(&dir.join(name)));
         let names = shards.chain([Manifest::FILE, Manifest::TOKENIZER_FILE]).chain(settings);
+        let names = names.chain((!manifest.recipe.has_names()).then_some(InputList::FILE));
         Self::from_files(dir, names.map(str::to_owned).collect())
     }
 

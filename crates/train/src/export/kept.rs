@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 
 use neuroshard_base::files::{self, is_untrusted_link};
-use neuroshard_data::{ADDED_TOKENS, CHAT_TEMPLATE, NAMED_TEMPLATES, SETTINGS_FILES};
+use neuroshard_data::{ADDED_TOKENS, CHAT_TEMPLATE, InputList, NAMED_TEMPLATES, SETTINGS_FILES};
 use serde_json::{Map, Value};
 
 use super::config::CONFIG_FILE;
@@ -141,7 +141,7 @@ impl KeptFiles {
         for name in names {
             let path = dir.join(&name);
             let is_model = name == TOKENIZER_FILE
-                || name == super::PROVENANCE_FILE
+                || [super::PROVENANCE_FILE, InputList::FILE].contains(&&name[..])
                 || ADAPTER_FILES.contains(&&name[..])
                 || name == SOURCE_ADAPTER
                 || name.ends_with(".safetensors")

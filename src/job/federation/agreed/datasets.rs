@@ -144,14 +144,14 @@ pub fn check_mixture(
     let dirs = sources.iter().map(|it| history.bundle_dir(it.bundle));
     let mut shards = 0;
     let mut bytes: u64 = sources.iter().map(|it| it.bundle.size_bytes).sum();
-    let mut recipes = Vec::new();
+    let mut lists = Vec::new();
     for dir in dirs {
         let manifest = Manifest::load(&dir)?;
         shards += manifest.shards.len();
         bytes += manifest_bytes(&dir);
-        recipes.push(manifest.recipe);
+        lists.push(data::InputList::load(&dir, &manifest.recipe)?);
     }
-    neuroshard_data::Recipe::check_mixture(&recipes)?;
+    data::InputList::check_mixture(&lists)?;
     check_manifest_bytes(genesis, bytes)?;
     if shards > MAX_MIXTURE_SHARDS {
         let most = format!("at most {MAX_MIXTURE_SHARDS} are possible; prepare larger ones");
@@ -166,7 +166,7 @@ fn manifest_bytes(dataset: &Path) -> u64 {
 
 fn check_manifest_bytes(genesis: &Genesis, bytes: u64) -> Result<(), Error> {
     if bytes > FraudProof::max_manifest_bytes(genesis) {
-        let why = "too many for a fraud proof; prepare datasets from fewer files";
+        let why = "too many for a fraud proof; prepare datasets with fewer shards";
         return Err(Error::invalid("data", format!("the manifests need {bytes} bytes, {why}")));
     }
     Ok(())

@@ -49,9 +49,11 @@ fn row(name: String, share: f64, manifest: Option<&Manifest>) -> Vec<String> {
     let Some(manifest) = manifest else {
         return vec![name, share, UNKNOWN.into(), UNKNOWN.into(), UNKNOWN.into()];
     };
-    let inputs = || manifest.recipe.inputs.iter();
-    let sources = list(inputs().map(|input| input.source.as_str()));
-    let licenses = list(inputs().map(|input| input.licence.as_str()));
+    let stated = || manifest.recipe.attributions.iter();
+    let covered = stated().map(|it| it.files).fold(0, u64::saturating_add);
+    let gap = (covered < manifest.recipe.inputs.files.into()).then_some("");
+    let sources = list(stated().map(|it| it.source.as_str()).chain(gap));
+    let licenses = list(stated().map(|it| it.licence.as_str()).chain(gap));
     vec![name, share, format_si(manifest.tokens as f64, ""), sources, licenses]
 }
 

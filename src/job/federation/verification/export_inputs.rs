@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
-use neuroshard_data::{Manifest, Recipe};
+use neuroshard_data::{InputList, Manifest};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, BundleFile, History};
 use neuroshard_protocol::BlobRef;
 use neuroshard_train::export::{BaseModelName, KeptFile};
-use neuroshard_train::train::provenance::CARD_FILE;
+use neuroshard_train::train::provenance::{CARD_FILE, TrainingTexts};
 
 use super::export::ArchivedExport;
 use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
@@ -27,6 +27,7 @@ struct ArchivedDataset {
     bundle: Option<BlobRef>,
     dir: PathBuf,
     manifest: Manifest,
+    list: InputList,
     /// What the model has read of it.
     tokens: u64,
 }
@@ -58,8 +59,8 @@ impl ArchivedExport<'_> {
         for sources in work.mixtures() {
             let is_part =
                 |it: &&ArchivedDataset| sources.iter().any(|s| Some(s.bundle) == it.bundle);
-            let recipes = datasets.iter().filter(is_part).map(|it| &it.manifest.recipe);
-            if let Err(problem) = Recipe::check_mixture(recipes) {
+            let lists = datasets.iter().filter(is_part).map(|it| &it.list);
+            if let Err(problem) = InputList::check_mixture(lists) {
                 report.different("a mixture", problem.to_string());
             }
         }
@@ -98,7 +99,9 @@ impl ArchivedExport<'_> {
                     return Ok(None);
                 }
             };
-            datasets.push(ArchivedDataset { bundle, manifest: Manifest::load(&dir)?, dir, tokens });
+            let manifest = Manifest::load(&dir)?;
+            let list = InputList::load(&dir, &manifest.recipe)?;
+            datasets.push(ArchivedDataset { bundle, manifest, list, dir, tokens });
         }
         Ok(Some(datasets))
     }
@@ -113,7 +116,7 @@ impl ArchivedExport<'_> {
     ) -> Result<(), Error> {
         let claimed = Vec::from_iter(datasets.iter().map(|it| ClaimedDataset {
             recipe: &it.manifest.recipe,
-            lacks_options: !it.manifest.has_recipe(),
+            list: &it.list,
             root: Some(it.manifest.root),
             copy: Some(&it.dir),
         }));
@@ -222,6 +225,8 @@ impl ArchivedExport<'_> {
                 CARD_FILE if !matches!(format, ExportFormat::Gguf(_)) => {}
                 // Only an adapter names its base, and `check_adapter_base` compares that name.
                 BaseModelName::FILE => {}
+                // They affect no weight, and depend on the form in which the parent was given.
+                _ if TrainingTexts::is_stored_in(name) => {}
                 _ if !claimed.contains_key(name) && is_note(name) => {}
                 _ => report.different(INITIAL_MODEL, format!("its {name} is not the parent's")),
             }

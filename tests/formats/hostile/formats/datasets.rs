@@ -5,7 +5,10 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use neuroshard_base::crypto::{ByteTree, Domain};
-use neuroshard_data::{Columns, Corpus, Loader, MASKED, Manifest, Shard, Subset, verify_tokens};
+use neuroshard_data::{
+    Columns, Corpus, InputEntry, InputList, Loader, MASKED, Manifest, Recipe, RecipeContents,
+    Shard, Subset, verify_tokens,
+};
 use neuroshard_diloco::history::SequenceOpening;
 
 use super::federation::GENESIS;
@@ -48,14 +51,14 @@ pub fn shard(path: &Path) -> Outcome {
 }
 
 pub fn manifest(path: &Path) -> Outcome {
-    _ = Manifest::load(dir_of(path));
-    let manifest: Manifest = serde_json::from_slice(&fs::read(path)?)?;
+    let loaded = Manifest::load(dir_of(path));
+    let manifest: Manifest = serde_json::from_slice(&fs::read(path)?).or(loaded)?;
     // The parser checks this before it computes the root.
     ensure(manifest.shards.iter().all(|shard| shard.tokens <= 1 << 40))?;
-    save_with_root(manifest, dir_of(path))?;
+    save_with_root(manifest, None, dir_of(path))?;
     // A judge has no shards that would bound the numbers.
     let manifest = Manifest::load(dir_of(path))?;
-    _ = (manifest.fine_tuning_tokens(), manifest.training_documents(), manifest.cut_chats(8));
+    _ = (manifest.fine_tuning_tokens(), manifest.cut_chats(8));
     _ = verify_tokens(&[(manifest, 3), (MANIFEST.clone(), 1)], 1, 8, 0, &[]);
     load(path)
 }
@@ -70,17 +73,23 @@ pub fn chat_tokens(path: &Path) -> Outcome {
     let hash = tree.root(&values).ok_or("no root")?;
     let header = borsh::to_vec(&(*b"NSTOKENS", 2u32, 4u32, tokens, hash, 0u64))?;
     let mut manifest = Manifest { tokens, token_bytes: 4, separator: Some(0), ..MANIFEST.clone() };
-    manifest.recipe.inputs[0].columns = Some(Columns::Chats);
     let shard = &mut manifest.shards[0];
     shard.tokens = tokens;
     shard.hash = hash;
     fs::write(path.with_file_name(&shard.file), [header, payload, values.concat()].concat())?;
-    save_with_root(manifest, dir_of(path))?;
+    save_with_root(manifest, Some(Columns::Chats), dir_of(path))?;
     load(path)
 }
 
-fn save_with_root(mut manifest: Manifest, dir: &Path) -> Outcome {
-    manifest.root = manifest.compute_root().ok_or("no shards")?;
+/// Saves it in the newest version, with the example's input and these `columns`.
+fn save_with_root(mut manifest: Manifest, columns: Option<Columns>, dir: &Path) -> Outcome {
+    let example = InputList::load(DATASET.as_ref(), &MANIFEST.recipe)?;
+    let list = InputList::new(vec![InputEntry { columns, ..example.entries()[0].clone() }]);
+    list.save(dir)?;
+    manifest.version = Manifest::VERSION;
+    manifest.recipe =
+        Recipe::new(RecipeContents { inputs: list.summary(), ..(*manifest.recipe).clone() });
+    manifest.seal();
     Ok(fs::write(dir.join(Manifest::FILE), serde_json::to_vec(&manifest)?)?)
 }
 

@@ -8,7 +8,7 @@ use crate::export::{
     BaseModelName, CONFIG_FILE, KeptFile, TOKENIZER_FILE, side_files, trained_context,
 };
 use crate::train::Error;
-use crate::train::provenance::SmallerModel;
+use crate::train::provenance::{SmallerModel, TrainingTexts};
 use neuroshard_base::format::{self, Format};
 use serde::de::DeserializeOwned;
 
@@ -23,6 +23,10 @@ pub fn inherit(
     let mut inherited = saved.attachments()?;
     // Training changes the weights that the first names, and the second is about the parent's run.
     inherited.retain(|file| ![BaseModelName::FILE, SmallerModel::FILE].contains(&&*file.name));
+    // Only that rank writes attachments, and the parent may have read a million files.
+    if collective::is_rank_zero() {
+        TrainingTexts::from_checkpoint(saved)?.attach(&mut inherited);
+    }
     if find(own, TOKENIZER_FILE).is_some() != find(&inherited, TOKENIZER_FILE).is_some() {
         edit(&mut inherited, side_files::forget_tokens);
     }

@@ -21,7 +21,7 @@ use crate::model::Dims;
 use crate::train::observer::{Observer, TrainEvent};
 use crate::train::private::SECRET_NAME_FILE;
 use crate::train::provenance::{
-    CARD_FILE, ExportFormat, ExportManifest, Lineage, ModelOrigin, publish,
+    CARD_FILE, ExportFormat, ExportManifest, Lineage, ModelOrigin, TrainingTexts, publish,
 };
 use crate::train::settings::setup::RunSetup;
 use crate::train::signals::StopSignal;
@@ -106,7 +106,8 @@ fn export_saved(saved: &SavedCheckpoint, options: &ExportOptions, out: &Path) ->
         if options.precision == Precision::F32 { Profile::F32 } else { Profile::Grid },
         ModelOrigin::from_checkpoint(saved, None)?,
         Lineage::from_checkpoint(saved)?,
-    );
+    )
+    .with_texts(TrainingTexts::from_checkpoint(saved)?);
     publish(out, manifest, saved.attachment(CARD_FILE)?.as_deref(), |path| match base {
         Some(base) => {
             let weights = export::AdapterWeights {

@@ -2,6 +2,7 @@
 
 use neuroshard_base::files;
 use neuroshard_base::metrics::{DeviceRecord, EventFile, StepLog};
+use neuroshard_data::DatasetIdentity;
 
 use crate::train::{Error, RunSetup};
 
@@ -14,10 +15,9 @@ pub(crate) fn open_log(setup: &RunSetup<'_>, done: u64) -> Result<Option<StepLog
     let dir = &setup.dir;
     files::optional(&dir.device(), || write_device(setup));
     // With it, the run can prepare its dataset again if that is deleted.
-    let dataset = setup.loader.dataset();
-    if dataset.sources().is_empty() && dataset.corpus().manifest().has_recipe() {
-        let recipe = &dataset.corpus().manifest().recipe;
-        files::optional(dir.path(), || Ok::<_, Error>(recipe.save(dir.path())?));
+    let corpora = setup.loader.corpora();
+    if corpora.iter().all(|corpus| corpus.manifest().has_recipe()) {
+        files::optional(dir.path(), || DatasetIdentity::save_all(&corpora, dir.path()));
     }
     for path in [dir.path(), &dir.config(), &dir.device(), &dir.privacy_secret()] {
         files::keep(path);

@@ -2,9 +2,13 @@
 //!
 //! The format: <https://huggingface.co/docs/hub/model-cards>.
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::error_chain::abbreviate;
+
 use super::manifest::percent;
 use super::{
     DatasetIdentity, ExportFormat, ExportManifest, FederationOrigin, ModelOrigin, RunOrigin,
+    public_name,
 };
 
 /// The card of an export. `parent_card` is empty if the model came without one.
@@ -38,6 +42,7 @@ pub(super) fn render(manifest: &ExportManifest, parent_card: &str) -> String {
         }
         None => body,
     };
+    let body = without_file_names(body);
     let heading = if body.trim().is_empty() { "" } else { PARENT_HEADING };
     format!("---\n{}---\n\n{}\n{heading}{body}", metadata(manifest, inherited), parts.join("\n\n"))
 }
@@ -71,6 +76,7 @@ fn describe_run(run: &RunOrigin) -> Vec<String> {
     }
     let weights = run.dataset_weights.iter().map(|&weight| u64::from(weight));
     facts.extend(describe_shares(run.datasets.iter().map(describe_dataset).zip(weights).collect()));
+    facts.extend(describe_attributions(&run.datasets));
     if let Some(last) = run.log.segments.last() {
         facts.push(format!("Training loss: {:.4} at step {}", last.loss, last.step));
     }
@@ -112,14 +118,14 @@ fn describe_federation(federation: &FederationOrigin) -> Vec<String> {
     parts
 }
 
-/// Its repository on the Hub or its first file, and its root.
+/// Its repository on the Hub or the name of its corpus, and its root.
 fn describe_dataset(dataset: &DatasetIdentity) -> String {
     let recipe = &dataset.recipe;
-    let name = match (&recipe.options.hub, &recipe.inputs[..]) {
-        (Some(hub), _) => format!("`{}@{}`", hub.repository, hub.commit),
-        (None, [only]) => format!("`{}`", only.name),
-        (None, [first, ..]) => format!("{} files, such as `{}`", recipe.inputs.len(), first.name),
-        (None, []) => "no files".to_owned(),
+    let files = count_files(recipe.inputs.files.into());
+    let name = match &recipe.options.hub {
+        Some(hub) => quote(&format!("{}@{}", hub.repository, hub.commit)),
+        None if recipe.name.is_empty() => format!("a corpus of {files}"),
+        None => format!("the corpus {} of {files}", quote(&recipe.name)),
     };
     match dataset.root {
         Some(root) => format!("{name}, with the root `{root}`"),
@@ -127,11 +133,68 @@ fn describe_dataset(dataset: &DatasetIdentity) -> String {
     }
 }
 
+/// One line for each licence and source that the creators of `datasets` have stated.
+fn describe_attributions(datasets: &[DatasetIdentity]) -> Vec<String> {
+    let all = || datasets.iter().flat_map(|dataset| &dataset.recipe.attributions);
+    let mut lines = Vec::new();
+    for stated in all().take(MAX_ATTRIBUTIONS) {
+        let parts = [("license", &stated.licence), ("source", &stated.source)].into_iter();
+        let parts = parts.filter(|(_, text)| !text.is_empty());
+        let parts = Vec::from_iter(parts.map(|(what, text)| format!("{what} {}", quote(text))));
+        lines.push(format!("Stated for {}: {}", count_files(stated.files), parts.join(", ")));
+    }
+    let more = all().count() - lines.len();
+    lines.extend((more > 0).then(|| format!("{more} more statements are in the manifest")));
+    lines
+}
+
+fn count_files(count: u64) -> String {
+    format!("{count} file{}", if count == 1 { "" } else { "s" })
+}
+
+/// Markdown that shows `text` within a line, and cannot become anything else.
+fn quote(text: &str) -> String {
+    // The second kind changes the direction of the text around it.
+    let is_invisible =
+        |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let text = abbreviate(&text.replace(is_invisible, " "), MAX_QUOTED_CHARS);
+    if !text.contains(['`', '<', '[']) {
+        return format!("`{text}`");
+    }
+    let escape = |c: char| match c.is_ascii_punctuation() {
+        true => format!("&#{};", u32::from(c)),
+        false => c.to_string(),
+    };
+    text.chars().map(escape).collect()
+}
+
+/// The text of a parent's card. One from an export of version 3 has the name of a file.
+fn without_file_names(body: &str) -> String {
+    let mut kept = String::new();
+    for line in body.split_inclusive('\n') {
+        let parts = line.split_once(OF_THE_TRAINING).filter(|_| line.starts_with("* Dataset for "));
+        let names_file = |rest: &str| match rest.strip_prefix('`') {
+            Some(quoted) => {
+                let name = quoted.split('`').next().unwrap_or_default();
+                public_name(name).is_none() && name.parse::<Hash>().is_err()
+            }
+            None => rest.contains(" files, such as `"),
+        };
+        match parts {
+            Some((start, rest)) if names_file(rest) => {
+                kept.extend([start, OF_THE_TRAINING, "a corpus of its author's\n"]);
+            }
+            _ => kept.push_str(line),
+        }
+    }
+    kept
+}
+
 /// One line for each dataset, with its part of the sum of their amounts.
 fn describe_shares(datasets: Vec<(String, u64)>) -> impl Iterator<Item = String> {
     let total = datasets.iter().map(|(_, amount)| *amount).fold(0, u64::saturating_add);
     datasets.into_iter().map(move |(name, amount)| {
-        format!("Dataset for {:.1}% of the training: {name}", percent(amount, total))
+        format!("Dataset for {:.1}{OF_THE_TRAINING}{name}", percent(amount, total))
     })
 }
 
@@ -216,6 +279,9 @@ fn split_card(card: &str) -> (&str, &str) {
     }
 }
 
+const OF_THE_TRAINING: &str = "% of the training: ";
+const MAX_ATTRIBUTIONS: usize = 100;
+const MAX_QUOTED_CHARS: usize = 1000;
 const TRAINED: &str = "# A language model trained with NeuroShard";
 const CONVERTED: &str = "# A language model converted with NeuroShard, without training";
 const PRIVATE: &str = "It was trained on private data. To protect that data, nothing about the \

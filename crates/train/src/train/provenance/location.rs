@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use neuroshard_base::files;
+use neuroshard_data::{InputList, InputLists};
 use walkdir::WalkDir;
 
 use super::{ExportFormat, ExportManifest};
@@ -88,6 +89,24 @@ impl ExportLocation {
         self.companion(PROVENANCE_FILE)
     }
 
+    pub fn input_lists_path(&self) -> PathBuf {
+        self.companion(InputList::FILE)
+    }
+
+    /// The lists of the inputs of the datasets in its `manifest`. Empty if they are missing.
+    ///
+    /// # Errors
+    /// If they cannot be read.
+    pub fn read_input_lists(&self, manifest: &ExportManifest) -> Result<InputLists, Error> {
+        let path = self.input_lists_path();
+        let Some(file) = manifest.input_lists.filter(|_| files::exists(&path)) else {
+            return Ok(InputLists::default());
+        };
+        let limit = file.size_bytes.min(InputList::MAX_BYTES);
+        let read = files::check_link(&path).and_then(|()| files::read_regular(&path, limit));
+        read.map(InputLists::from_bytes).map_err(Error::io("read", &path))
+    }
+
     pub fn has_manifest(&self) -> bool {
         self.manifest_path().symlink_metadata().is_ok()
     }
@@ -122,6 +141,21 @@ impl ExportLocation {
                 Some(_) => continue,
             };
             differences.push(format!("{name:?} {problem}"));
+        }
+        if let Some(claimed) = manifest.input_lists {
+            let path = self.input_lists_path();
+            let name = file_name(&path);
+            if !may_link_to_directory(&path) {
+                present.remove(&name);
+            }
+            match files::exists(&path) {
+                true if !claimed.describes(&path)? => {
+                    differences.push(format!("{name:?} has changed"))
+                }
+                // A GGUF file is often passed on with only its manifest.
+                false if self.is_dir => differences.push(format!("{name:?} is missing")),
+                _ => {}
+            }
         }
         // Version 1 passed on all files and settings of a parent model.
         if differences.is_empty() && manifest.writer().is_some() {

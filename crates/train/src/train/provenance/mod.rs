@@ -9,6 +9,7 @@ mod lineage;
 mod location;
 mod manifest;
 mod run_origin;
+mod texts;
 
 use std::path::Path;
 
@@ -21,7 +22,9 @@ pub use manifest::{
     ExportedFile, ExportedWeights, FederationOrigin, ModelOrigin, TokenCounts,
 };
 use neuroshard_base::files::{self, StagedFile};
-pub use run_origin::{DatasetIdentity, RunOrigin, SmallerModel, public_name};
+pub use neuroshard_data::DatasetIdentity;
+pub use run_origin::{RunOrigin, SmallerModel, public_name};
+pub use texts::{SharedText, TrainingTexts};
 
 use crate::export::{self, Error};
 
@@ -67,11 +70,12 @@ pub fn check_destination(out: &Path, format: ExportFormat) -> Result<(), Error> 
     }
 }
 
-/// The drafts of a GGUF file and of the two files beside it. Those of a removed model are replaced.
+/// The drafts of a GGUF file and of the files beside it. Those of a removed model are replaced.
 struct StagedGguf {
     model: StagedFile,
     card: StagedFile,
     manifest: StagedFile,
+    input_lists: StagedFile,
 }
 
 impl StagedGguf {
@@ -83,18 +87,21 @@ impl StagedGguf {
         let location = ExportLocation::new(out);
         let is_card = |start: &[u8]| has(start, "`neuroshard verify EXPORT`");
         let is_manifest = |start: &[u8]| has(start, "\"neuroshard export\"");
+        let is_list = |start: &[u8]| start.starts_with(b"{\"file\":");
         Ok(Self {
             model: StagedFile::create(out)?,
             card: StagedFile::replacing(&location.card_path(), is_card)?,
             manifest: StagedFile::replacing(&location.manifest_path(), is_manifest)?,
+            input_lists: StagedFile::replacing(&location.input_lists_path(), is_list)?,
         })
     }
 
-    /// The model comes last, so that it never exists without the other two.
+    /// The model comes last, so that it never exists without the others.
     fn publish(self) -> Result<(), files::Error> {
         let draft = ExportLocation::new(&self.model.path());
         let beside = [(draft.card_path(), self.card), (draft.manifest_path(), self.manifest)];
-        for (written, staged) in beside {
+        let lists = Some((draft.input_lists_path(), self.input_lists));
+        for (written, staged) in lists.filter(|it| files::exists(&it.0)).into_iter().chain(beside) {
             files::rename(&written, &staged.path()).map_err(files::Error::new("move", &written))?;
             staged.publish()?;
         }
@@ -112,6 +119,10 @@ fn add_provenance(
     for (name, path) in draft.list_files()? {
         let name = if manifest.is_gguf() { manifest::GGUF_NAME.to_owned() } else { name };
         manifest.files.insert(name, ExportedFile::from_path(&path)?);
+    }
+    if !manifest.lists.bytes().is_empty() {
+        files::replace(&draft.input_lists_path(), manifest.lists.bytes())?;
+        manifest.input_lists = Some(ExportedFile::from_path(&draft.input_lists_path())?);
     }
     Ok(files::replace(&draft.manifest_path(), manifest.to_json().as_bytes())?)
 }

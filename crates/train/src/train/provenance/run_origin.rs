@@ -1,17 +1,15 @@
 //! What a manifest says about a run, from one of its checkpoints.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use neuroshard_base::bounded_toml;
-use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnose;
-use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_data::{self as data, Recipe, mixture_hash};
+use neuroshard_data::{self as data, DatasetIdentity, InputLists, mixture_hash};
 use serde::{Deserialize, Serialize};
 
-use super::{FederationOrigin, ModelOrigin};
+use super::{FederationOrigin, ModelOrigin, TrainingTexts};
 use crate::checkpoint::{self, Attachment, SavedCheckpoint, StateRoots};
 use crate::train::{
     Error, Parent, PrivacyStatement, SegmentReceiptHead, SegmentReceiptLog, is_part_of_job,
@@ -53,18 +51,6 @@ pub struct SmallerModel {
     pub log: SegmentReceiptLog,
 }
 
-/// A prepared dataset, and how to prepare it again.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct DatasetIdentity {
-    /// Covers the tokens, and everything else that affects training.
-    pub hash: Hash,
-    /// Also covers the recipe. `None` if the dataset was gone at the time of the export.
-    pub root: Option<Hash>,
-    /// The hashes of its files, and the options of its preparation.
-    pub recipe: Recipe,
-}
-
 impl ModelOrigin {
     /// The origin of a run's checkpoint. `moved_data` is where its datasets are now, if that may
     /// differ from its settings.
@@ -88,27 +74,18 @@ impl ModelOrigin {
         }
         let config = read_sections(&manifest.config).map_err(|it| malformed(it.to_string()))?;
         let parent = config.get("run").and_then(|run| public_name(run.get("parent")?.as_str()?));
-        // The first checkpoint of a private run has no statement yet.
-        if PrivacyStatement::is_in(manifest)
-            || config.get("privacy").is_some_and(|it| !it.is_empty())
-        {
+        let Some(data) = public_data(saved, moved_data)? else {
             return Ok(Self::Private { parent });
+        };
+        let datasets = find_datasets(saved, &data)?.into_iter().map(|(it, _)| it.without_names());
+        let mut datasets = Vec::from_iter(datasets);
+        if datasets.iter().any(|it| !it.recipe.is_complete()) {
+            datasets.clear();
         }
-        let own_data = config.get("data").cloned().unwrap_or_default().try_into::<data::Config>();
-        let own_data = own_data.map_err(|it| malformed(it.to_string()))?;
-        let data = moved_data.unwrap_or(&own_data);
-        let weights = data.dir.iter().map(|_| 1).chain(data.mixture.iter().map(|it| it.weight));
-        let datasets = data.dirs().map(load_dataset).collect::<Result<Vec<_>, _>>()?;
-        let datasets = datasets.into_iter().flatten().filter(data::Manifest::has_recipe);
-        let datasets = datasets.map(|it| DatasetIdentity {
-            hash: it.dataset_hash(),
-            root: Some(it.root),
-            recipe: it.recipe,
-        });
         let mut run = RunOrigin {
             settings: BTreeMap::new(),
-            dataset_weights: weights.collect(),
-            datasets: datasets.collect(),
+            dataset_weights: dataset_weights(&data),
+            datasets,
             parent,
             step: manifest.progress.step,
             state: saved.state_roots(),
@@ -116,10 +93,6 @@ impl ModelOrigin {
             grown_from: SmallerModel::read_all(saved)?,
         };
         run.limit_logs();
-        if !run.has_datasets_of_log() {
-            let is_single = run.dataset_weights.len() == 1;
-            run.datasets = Vec::from_iter(remembered_dataset(saved).filter(|_| is_single));
-        }
         for (section, table) in &config {
             for (key, value) in table {
                 let key = format!("{section}.{key}");
@@ -232,7 +205,9 @@ impl RunOrigin {
             Some("the settings are too long".to_owned())
         } else if ![self.first_step(), self.log.head.step, last, self.step, planned].is_sorted() {
             Some(format!("step {} does not fit the log", self.step))
-        } else if !self.datasets.is_empty() && !self.has_datasets_of_log() {
+        } else if !self.datasets.is_empty()
+            && !have_hash(&self.datasets, &self.dataset_weights, self.planned("data"))
+        {
             Some("the datasets are not those of the log".to_owned())
         } else if self.parent.is_some() && self.parent_state().is_none() {
             Some("it names a parent, but the log has none".to_owned())
@@ -261,15 +236,90 @@ impl RunOrigin {
             _ => false,
         }
     }
+}
 
-    fn has_datasets_of_log(&self) -> bool {
-        let hash = match &self.datasets[..] {
-            [only] => only.hash,
-            all => mixture_hash(all.iter().map(|it| it.hash).zip(self.dataset_weights.clone())),
-        };
-        self.datasets.len() == self.dataset_weights.len()
-            && hash.to_string() == self.planned("data")
+/// Whether the mixture of `datasets` with these `weights` has the `planned` hash.
+fn have_hash(datasets: &[DatasetIdentity], weights: &[u32], planned: &str) -> bool {
+    let hash = match datasets {
+        [only] => only.hash,
+        all => mixture_hash(all.iter().map(|it| it.hash).zip(weights.iter().copied())),
+    };
+    datasets.len() == weights.len() && hash.to_string() == planned
+}
+
+fn dataset_weights(data: &data::Config) -> Vec<u32> {
+    data.dir.iter().map(|_| 1).chain(data.mixture.iter().map(|it| it.weight)).collect()
+}
+
+/// Where the datasets of the run of `saved` are. `None` if it is private.
+fn public_data(
+    saved: &SavedCheckpoint,
+    moved_data: Option<&data::Config>,
+) -> Result<Option<data::Config>, Error> {
+    let malformed = |why: toml::de::Error| checkpoint::Error::Malformed {
+        path: saved.path().into(),
+        why: why.to_string(),
+    };
+    let config = read_sections(&saved.manifest().config).map_err(malformed)?;
+    // The first checkpoint of a private run has no statement yet.
+    if PrivacyStatement::is_in(saved.manifest())
+        || config.get("privacy").is_some_and(|it| !it.is_empty())
+    {
+        return Ok(None);
     }
+    let own = config.get("data").cloned().unwrap_or_default().try_into().map_err(malformed)?;
+    Ok(Some(moved_data.cloned().unwrap_or(own)))
+}
+
+/// The datasets of the run of `saved`, each with the directory that has its list of inputs. They
+/// are those of `data`, or else those that the run remembers. Empty if neither fits its plan.
+fn find_datasets(
+    saved: &SavedCheckpoint,
+    data: &data::Config,
+) -> Result<Vec<(DatasetIdentity, PathBuf)>, Error> {
+    let planned = saved.manifest().plan.get("data").map_or("", String::as_str);
+    let weights = dataset_weights(data);
+    let loaded = data.dirs().map(load_dataset).collect::<Result<Vec<_>, _>>()?;
+    let loaded = Vec::from_iter(loaded.iter().flatten().map(DatasetIdentity::new));
+    if have_hash(&loaded, &weights, planned) {
+        return Ok(loaded.into_iter().zip(data.dirs().map(Path::to_owned)).collect());
+    }
+    let Some(run) = run_of(saved) else { return Ok(Vec::new()) };
+    let mut remembered = match DatasetIdentity::load_all(run.path()) {
+        Err(data::DataError::Version { path, versions }) => {
+            return Err(checkpoint::Error::Version { path, versions }.into());
+        }
+        loaded => loaded.unwrap_or_default(),
+    };
+    // An older release has stored only the recipe.
+    if let ([only @ DatasetIdentity { root: None, .. }], Ok(hash)) =
+        (&mut remembered[..], planned.parse())
+    {
+        only.hash = hash;
+    }
+    if !have_hash(&remembered, &weights, planned) {
+        remembered.clear();
+    }
+    Ok(remembered.into_iter().map(|it| (it, run.path().to_owned())).collect())
+}
+
+/// The datasets that the run of `saved` has read without noise.
+pub(super) fn own_texts(
+    saved: &SavedCheckpoint,
+    moved_data: Option<&data::Config>,
+) -> Result<TrainingTexts, Error> {
+    let mut texts = TrainingTexts::default();
+    let Some(data) = public_data(saved, moved_data)? else { return Ok(texts) };
+    for (dataset, dir) in find_datasets(saved, &data)? {
+        let mut lists = InputLists::default();
+        if let Err(error) = lists.add_from(&dir, &dataset.recipe)
+            && run_of(saved).is_none_or(|run| lists.add_from(run.path(), &dataset.recipe).is_err())
+        {
+            tracing::warn!("the inputs of a dataset are unknown: {}", error.diagnose().summary());
+        }
+        texts.add(dataset, &lists);
+    }
+    Ok(texts)
 }
 
 /// `origin`, if it names a model for everybody and for good: `OWNER/MODEL@COMMIT`, or two of those
@@ -300,16 +350,12 @@ fn read_sections(text: &str) -> Result<BTreeMap<String, toml::Table>, toml::de::
     Ok(sections)
 }
 
-/// The weights do not depend on it, so one that is gone or damaged only leaves its recipe out.
-/// One of another release has a recipe, which must not be lost.
+/// The weights do not depend on it, so it may be gone or damaged. One of another release has a
+/// recipe, which must not be lost.
 fn load_dataset(dir: &Path) -> Result<Option<data::Manifest>, checkpoint::Error> {
     match data::Manifest::load(dir) {
         Err(data::DataError::Version { path, versions }) => {
             Err(checkpoint::Error::Version { path, versions })
-        }
-        Err(error) if files::exists(dir) => {
-            tracing::warn!("the manifest leaves out a dataset: {}", error.diagnose().summary());
-            Ok(None)
         }
         loaded => Ok(loaded.ok()),
     }
@@ -319,13 +365,6 @@ fn run_of(saved: &SavedCheckpoint) -> Option<RunDir> {
     // A running run may have removed the checkpoint by now.
     let checkpoint = saved.path().canonicalize().unwrap_or_else(|_| saved.path().to_owned());
     checkpoint.ancestors().nth(2).map(RunDir::new)
-}
-
-/// What a run on a single dataset still knows when that is gone.
-fn remembered_dataset(saved: &SavedCheckpoint) -> Option<DatasetIdentity> {
-    let recipe = Recipe::load(run_of(saved)?.path()).ok()?;
-    let hash = saved.manifest().plan.get("data")?.parse().ok()?;
-    Some(DatasetIdentity { hash, root: None, recipe })
 }
 
 /// The receipts that lead to `saved`. Without them, a log begins and ends with its state: an audit

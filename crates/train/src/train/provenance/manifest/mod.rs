@@ -10,11 +10,12 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
 use neuroshard_base::format::{self, Evidence};
+use neuroshard_data::{DatasetIdentity, InputLists};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::{ConvictedWork, Lineage, RunOrigin, public_name};
+use super::{ConvictedWork, Lineage, RunOrigin, TrainingTexts, public_name};
 use crate::checkpoint::ARITHMETIC;
 use crate::export::{DEFAULT_FILE_BYTES, Error, ExportDtype};
 use crate::train::Profile;
@@ -32,11 +33,20 @@ pub struct ExportManifest {
     pub export: ExportFormat,
     /// The profile whose rounding the weights have.
     pub profile: Profile,
-    /// Every file but the manifest and the card. These names are only compared, and never opened.
+    /// Every file of the model. These names are only compared, and never opened.
     /// A GGUF file may be renamed, so it is always listed as `model.gguf`.
     pub files: BTreeMap<String, ExportedFile>,
     pub origin: ModelOrigin,
     pub lineage: Lineage,
+    /// The other datasets that the weights have read without noise, such as those of ancestors.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_datasets: Vec<DatasetIdentity>,
+    /// The file with the lists of the inputs of all datasets, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub input_lists: Option<ExportedFile>,
+    /// What that file is to hold.
+    #[serde(skip)]
+    pub(super) lists: InputLists,
     /// The hash of the file that it was read from.
     #[serde(skip)]
     stored_hash: Option<Hash>,
@@ -47,6 +57,7 @@ pub struct ExportManifest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExportWriter {
     Version3 = 3,
+    Version4 = 4,
 }
 
 /// The form of an export.
@@ -216,14 +227,27 @@ impl ExportManifest {
             files: BTreeMap::new(),
             origin,
             lineage,
+            earlier_datasets: Vec::new(),
+            input_lists: None,
+            lists: InputLists::default(),
             stored_hash: None,
         }
+    }
+
+    /// The same manifest, for a model that has read these `texts`.
+    #[must_use]
+    pub fn with_texts(self, TrainingTexts { mut datasets, lists }: TrainingTexts) -> Self {
+        if let ModelOrigin::Run(run) = &self.origin {
+            datasets.retain(|dataset| !run.datasets.contains(dataset));
+        }
+        Self { earlier_datasets: datasets, lists, ..self }
     }
 
     /// The writer of its files. `None` for version 1, of whose files only the tensors can be made
     /// again.
     pub fn writer(&self) -> Option<ExportWriter> {
-        [ExportWriter::Version3].into_iter().find(|writer| *writer as u32 == self.version)
+        let all = [ExportWriter::Version3, ExportWriter::Version4];
+        all.into_iter().find(|writer| *writer as u32 == self.version)
     }
 
     /// The manifest with which an audit writes this export again, with its true `lineage`.
@@ -399,7 +423,10 @@ struct Head {
 
 pub(super) const GGUF_NAME: &str = "model.gguf";
 pub(super) const FORMAT: &str = "neuroshard export";
-const NEWEST_WRITER: ExportWriter = ExportWriter::Version3;
+const NEWEST_WRITER: ExportWriter = ExportWriter::Version4;
 /// No release has written version 2.
-const VERSIONS: Evidence<ExportManifest> =
-    Evidence(&[(1, version_1::read), (3, |bytes| serde_json::from_slice(bytes))]);
+const VERSIONS: Evidence<ExportManifest> = Evidence(&[
+    (1, version_1::read),
+    (3, |bytes| serde_json::from_slice(bytes)),
+    (4, |bytes| serde_json::from_slice(bytes)),
+]);
