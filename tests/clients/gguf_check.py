@@ -24,7 +24,9 @@ from program import CORPUS, PROGRAM, run, server
 PROMPTS = ["The weights are", "A sum of"]
 # A Hugging Face directory computes in grid by default.
 F32 = "--set=numerics.profile=f32"
-TEXTS = ["é 日本 😀 it's 12,345.67, I'LL", "  two  spaces\t\r\n\n\n x ", "a<|endoftext|><|im_start|> b<|im_", "x = f(1024)**2 # ¿qué?"]
+# Words with combining marks, in Hindi, Tamil, Thai and Vietnamese, and marks that follow no letter.
+MARKS = ["किताबें हिंदी में।", "தமிழ் ที่นี่", "Vie\u0323\u0302t, \u0301a 1\u20e3 \u2764\ufe0f!"]
+TEXTS = ["é 日本 😀 it's 12,345.67, I'LL", "  two  spaces\t\r\n\n\n x ", "a<|endoftext|><|im_start|> b<|im_", "x = f(1024)**2 # ¿qué?", *MARKS]
 CHAT = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "What is a cat?"}]
 SMALL = ("numerics.profile=f32 model.layers=2 model.width=64 model.heads=4 model.kv_heads=2 model.ffn=64 "
          "train.seq_len=64 train.batch_sequences=2 train.eval_sequences=2")
@@ -136,8 +138,12 @@ with tempfile.TemporaryDirectory() as directory:
     train("chat", f"train.steps=100 optim.lr=0.01 data.dir={temp}/chats", "--from", temp / "base")
     compare(temp / "chat", TOLERANCE, has_template=True)
 
+    # Only a vocabulary that has merged the marks shows where llama.cpp splits words.
+    marked = "".join(f"{number} {text}\n" for number in range(100) for text in MARKS)
+    (temp / "marks.txt").write_text(CORPUS + marked, encoding="utf-8")
+    run(PROGRAM, "prepare", temp / "marks.txt", "--out", temp / "marks", "--vocab-size=600")
     for name, settings in ARCHITECTURES.items():
-        train(f"new-{name}", f"{SMALL} train.steps=1 data.dir={temp}/text {settings}")
+        train(f"new-{name}", f"{SMALL} train.steps=1 data.dir={temp}/marks {settings}")
         run(PROGRAM, "export", temp / f"new-{name}", temp / f"hf-{name}")
         randomize(temp / f"hf-{name}/model.safetensors")
         compare(temp / f"hf-{name}", ["f32"], has_text=False)
