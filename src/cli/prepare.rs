@@ -75,8 +75,7 @@ struct AdvancedPrepareArgs {
     split_special_tokens: bool,
     /// Skip at most this many unreadable records (lines, rows, text files): a count, or a
     /// percentage such as 0.1%. The unreadable tail of a corrupt file counts as one record, and
-    /// only a count allows it. Default: 1% or 10, whichever is larger, but never a whole file or
-    /// its tail.
+    /// only a count allows it. Default: 1%, but never a whole file or its tail.
     #[arg(long, value_name = "N|P%")]
     max_bad_records: Option<MaxBadRecords>,
     /// Record licences and sources from this TOML file. Each table ["NAME"] has `licence` and

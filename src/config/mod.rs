@@ -189,8 +189,7 @@ fn read(path: &Path) -> Result<String, Error> {
 
 /// The text of a config or genesis file, if it is within the size limit.
 pub(crate) fn read_text(path: &Path) -> io::Result<String> {
-    String::from_utf8(files::read_bounded(path, MAX_BYTES)?)
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "not valid UTF-8"))
+    data::decode_text(&files::read_bounded(path, MAX_BYTES)?)
 }
 
 /// The version of a config file. Adding or retiring a key does not change it.

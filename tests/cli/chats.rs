@@ -133,7 +133,7 @@ fn malformed_and_overlong_chats_are_reported() {
     text += &fs::read_to_string(dir.join("chats.jsonl")).unwrap();
     fs::write(dir.join("bad.jsonl"), text).unwrap();
     prepare(dir, "bad.jsonl", &["--seq-len=64", "--max-bad-records=9"]).refused(1);
-    prepare(dir, "bad.jsonl", &["--seq-len=64"]).shown();
+    prepare(dir, "bad.jsonl", &["--seq-len=64", "--max-bad-records=10"]).shown();
     let found = blocks(&dir.join("out"));
     let found = chats_in(&found);
     assert!(found[0].ends_with("xxx]"), "{found:?}");

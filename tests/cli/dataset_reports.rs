@@ -30,7 +30,7 @@ fn every_new_run_shows_the_report_but_a_private_one_quotes_nothing() {
     let temp = pretrained(&[]);
     let dir = temp.path();
     let record = |[title, body]: [String; 2]| json!({ "title": title, "body": body, "mood": "x" });
-    let lines = (0..60).chain([1, 1]).map(|i| format!("{}\n", record(turns(i))));
+    let lines = (0..100).chain([1, 1]).map(|i| format!("{}\n", record(turns(i))));
     fs::write(dir.join("in.jsonl"), String::from_iter(lines) + "\"a secret\"\n").unwrap();
     let train = |words: &str| run(dir, &format!("train {words} --from r {QUICK} --seq-len 64"));
     fs::write(dir.join("in.csv"), "title,body\na,b\n").unwrap();
@@ -97,23 +97,24 @@ fn questions_and_answers_are_the_same_chats_under_any_names() {
 }
 
 #[test]
-fn text_that_is_already_formatted_gets_a_warning() {
+fn rendered_chats_are_not_read_as_plain_text_unasked() {
     let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
-    let warnings = |before: &str, between: &str, after: &str, flags: &str| {
-        let record =
-            |q: &str, a: &str| json!({ "text": format!("{before}{q}{between}{a}{after}") });
+    let prepare = |record: &dyn Fn(&str, &str) -> Value, flags: &str| {
         write_records(&dir.join("in.jsonl"), 60, record);
-        prepare(dir, &format!("in.jsonl{flags}")).1.warnings
+        _ = fs::remove_dir_all(dir.join("out"));
+        run(dir, &format!("prepare in.jsonl --out out --tokenizer model/tokenizer.json{flags}"))
     };
-    let rendered = warnings("<|im_start|>", "<|im_end|>", "<|endoftext|>", "");
-    transcript::record(rendered.join("\n"));
+    let joined = |marker| move |q: &str, a: &str| json!({ "text": format!("{q}{marker}{a}") });
     // Only the model's own template has this marker, and only another model's the next.
-    assert_eq!(warnings("", "<|im_end|>", "", ""), rendered[..1]);
-    assert_eq!(warnings("[INST] ", " [/INST] ", "", ""), rendered[..1]);
-    assert!(warnings("[INST] ", " [/INST] ", "", " --field text").is_empty());
-    assert!(warnings("", " ", "", "").is_empty());
+    prepare(&joined("<|im_end|>"), "").refused(1);
+    prepare(&joined(" [/INST] "), "").exited(1);
+    prepare(&joined(" [/INST] "), " --field text").ok();
+    prepare(&joined(" "), "").ok();
+    let both = |q: &str, a: &str| json!({ "text": q, "question": q, "answer": a });
+    prepare(&both, "").refused(1);
+    prepare(&both, " --field text").ok();
 }
 
 #[test]
@@ -123,7 +124,7 @@ fn the_nulls_of_a_table_are_not_taught_as_arguments() {
     let dir = temp.path();
     fs::copy("tests/golden/chat/tools.jinja", dir.join("model/chat_template.jinja")).unwrap();
     fs::copy("tests/golden/chat/tokenizer.json", dir.join("model/tokenizer.json")).unwrap();
-    let prepare = |properties: Value, arguments: Value| {
+    let write = |properties: Value, arguments: Value| {
         let tool = json!({ "name": "f", "parameters": { "properties": properties } });
         let call = json!({ "function": { "name": "f", "arguments": arguments } });
         let answer = json!({ "role": "assistant", "tool_calls": [call] });
@@ -131,6 +132,9 @@ fn the_nulls_of_a_table_are_not_taught_as_arguments() {
             let question = json!({ "role": "user", "content": question });
             json!({ "tools": [tool], "messages": [question, answer] })
         });
+    };
+    let prepare = |properties: Value, arguments: Value| {
+        write(properties, arguments);
         let (manifest, report) = prepare(dir, "in.jsonl");
         (manifest.dataset_hash(), report.warnings)
     };
@@ -141,7 +145,8 @@ fn the_nulls_of_a_table_are_not_taught_as_arguments() {
     // A parameter of the tool itself may be meant to be null.
     let null = || json!({ "a": null });
     assert!(prepare(json!({ "a": { "type": ["string", "null"] } }), null()).1.is_empty());
-    transcript::record(&prepare(json!({ "a": { "type": "string" } }), null()).1[0]);
+    write(json!({ "a": { "type": "string" } }), null());
+    run(dir, "prepare in.jsonl --out refused --tokenizer model/tokenizer.json").refused(1);
 }
 
 #[test]

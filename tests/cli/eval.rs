@@ -116,10 +116,10 @@ fn every_token_is_scored_once_in_files_and_in_datasets() {
     write(&dir.join("bad.jsonl"), "{\"body\": \"a b\"}\n{\"body\": \"\"}\n{\"body\": \"cut\n");
     let data = Some(dir.join("bad.jsonl"));
     let options = EvalOptions { data, field: Some("body".into()), ..EvalOptions::default() };
-    let left_out = model.evaluate(&options).unwrap().left_out;
+    let lenient = EvalOptions { max_bad_records: MaxBadRecords::Count(1), ..options.clone() };
+    let left_out = model.evaluate(&lenient).unwrap().left_out;
     transcript::record(left_out.join("\n"));
-    let strict = EvalOptions { max_bad_records: MaxBadRecords::Count(0), ..options };
-    transcript::record(model.evaluate(&strict).unwrap_err());
+    transcript::record(model.evaluate(&options).unwrap_err());
     let refused = |args: &[&str]| run_in(dir, &[&["eval", "r"], args].concat()).refused(1);
     refused(&["bad.jsonl"]);
     refused(&["plain", "--split=test"]);

@@ -144,7 +144,7 @@ fn a_malformed_index_is_reported() {
 }
 
 #[test]
-fn a_headerless_non_token_file_gets_an_error_or_a_warning() {
+fn a_headerless_file_without_these_tokens_is_refused() {
     let _transcript = Transcript::start();
     let base = Base::new();
     let long = bytes(&base.stream().repeat(1000), 2);
@@ -167,6 +167,11 @@ fn a_headerless_non_token_file_gets_an_error_or_a_warning() {
         fs::write(dir.join(&input), file).unwrap();
         let prepare = ["prepare", &input, "--out", name, "--block-tokens=4"];
         run_in(dir, &prepare).refused(1);
-        run_in(dir, &[&prepare[..], &["--tokenizer=text/tokenizer.json"]].concat()).warned();
+        let ran = run_in(dir, &[&prepare[..], &["--tokenizer=text/tokenizer.json"]].concat());
+        if name == "good" {
+            ran.ok()
+        } else {
+            ran.refused(1)
+        };
     }
 }

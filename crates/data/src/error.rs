@@ -9,7 +9,7 @@ use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, OtherVersion, Sec
 use neuroshard_base::files;
 use thiserror::Error;
 
-use crate::input::is_damage;
+use crate::input::{SAVE_AS_UTF8, is_damage};
 
 /// A failure to prepare, open or read data.
 #[derive(Debug, Error)]
@@ -70,15 +70,13 @@ pub enum DataError {
     EmptyText { path: PathBuf },
     /// The file contains many NUL bytes, so it is not text.
     #[error(
-        "{} is binary: NUL bytes starting at offset {offset}; only text can be prepared (convert \
-         UTF-16 without a byte order mark with iconv -f UTF-16LE -t UTF-8)",
+        "{} is binary: NUL bytes starting at offset {offset}; if it is text, {SAVE_AS_UTF8}",
         path.display()
     )]
     BinaryText { path: PathBuf, offset: u64 },
     /// The file contains bytes that are not UTF-8.
     #[error(
-        "{} is not UTF-8: invalid byte at offset {offset}; convert it first, for instance with \
-         iconv -f WINDOWS-1252 -t UTF-8",
+        "{} is not UTF-8: invalid byte at offset {offset}; {SAVE_AS_UTF8}",
         path.display()
     )]
     InvalidUtf8 { path: PathBuf, offset: u64 },
@@ -198,13 +196,11 @@ impl DataError {
     /// Describes an error that affects only one input file. `None` for an I/O error.
     pub(super) fn file_fault(&self) -> Option<String> {
         match self {
-            Self::InvalidUtf8 { offset, .. } => Some(format!(
-                "not UTF-8: invalid byte at offset {offset}; convert it, for instance with iconv \
-                 -f LATIN1 -t UTF-8"
-            )),
+            Self::InvalidUtf8 { offset, .. } => {
+                Some(format!("not UTF-8: invalid byte at offset {offset}; {SAVE_AS_UTF8}"))
+            }
             Self::BinaryText { offset, .. } => Some(format!(
-                "binary: NUL bytes starting at offset {offset}; if it is UTF-16, convert it with \
-                 iconv -f UTF-16LE -t UTF-8"
+                "binary: NUL bytes starting at offset {offset}; if it is text, {SAVE_AS_UTF8}"
             )),
             Self::Input { reason, .. } => Some(reason.clone()),
             Self::Row { row, number, reason, .. } => Some(format!("{row} {number}: {reason}")),

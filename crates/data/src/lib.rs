@@ -26,7 +26,7 @@ pub use chat::{
 };
 pub use error::DataError;
 pub use input::PARQUET_WORKER;
-pub use input::{Columns, MIN_CHAT_SEQ_LEN, NamedSplit, is_prepared, unpack_records};
+pub use input::{Columns, MIN_CHAT_SEQ_LEN, NamedSplit, decode_text, is_prepared, unpack_records};
 pub use loading::batch::Batch;
 pub use loading::corpus::Corpus;
 pub use loading::eval_data::EvalData;

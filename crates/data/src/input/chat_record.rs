@@ -210,7 +210,7 @@ fn take(record: &mut Json, names: &[&'static str]) -> Option<(&'static str, Json
 
 /// The fields that hold a whole chat.
 pub const CHAT_FIELDS: [&str; 3] = ["messages", "conversations", "conversation"];
-const QUESTIONS: [&str; 2] = ["instruction", "prompt"];
+pub const QUESTIONS: [&str; 2] = ["instruction", "prompt"];
 const INPUTS: [&str; 2] = ["input", "context"];
 const ANSWERS: [&str; 3] = ["completion", "output", "response"];
 /// The one of them that stands for a named answer.

@@ -9,10 +9,9 @@ use rayon::prelude::*;
 use serde_json::Value;
 
 use super::json_field::parse_record;
-use super::null_padding::remove_null_padding;
 use super::{
-    BadRecord, Columns, FileKind, Input, Item, RecordNotes, RowLimit, Visit, chat_record, csv_file,
-    json, parquet_file,
+    BadRecord, Columns, FileKind, Input, Item, Query, RecordNotes, RowLimit, Visit, csv_file, json,
+    parquet_file, tidy,
 };
 use crate::chat::json::JsonExt;
 use crate::{ChatExamples, ChatTemplate, DataError, InvalidChat, MASKED, Tokenizer};
@@ -172,12 +171,10 @@ impl ChatEncoder {
 
     /// The examples of a record, at least one, each truncated to a sequence.
     fn encode(&self, record: Value, columns: &Columns) -> Result<ChatExamples, ChatError> {
-        let (mut chat, unused_fields) = chat_record::parse(record, columns)?;
-        let null_argument = remove_null_padding(&mut chat);
+        let (chat, unused_fields) = tidy::parse_chat(record, columns)?;
         let limit = self.seq_len;
         let mut examples = self.template.examples(&self.tokenizer, &chat, limit as usize)?;
         examples.unused_fields.extend(unused_fields);
-        examples.warnings.extend(null_argument);
         let sequences = &mut examples.sequences;
         let is_truncated = sequences.iter().any(|tokens| tokens.len() as u64 > limit);
         for tokens in sequences.iter_mut() {
@@ -202,7 +199,7 @@ impl Input {
     pub(crate) fn read_messages(&self, mut visit: impl FnMut(&str)) -> Result<(), DataError> {
         let read = self.read_records(|record| {
             let chat =
-                record.ok().and_then(|(_, it)| chat_record::parse(it, self.chat_columns()).ok());
+                record.ok().and_then(|(_, it)| tidy::parse_chat(it, self.chat_columns()).ok());
             for message in chat.iter().flat_map(|(chat, _)| &chat.messages) {
                 visit(&format!("{}\n{}", message.role, message.content_with_calls()));
             }
@@ -220,7 +217,10 @@ impl Input {
         mut push: impl FnMut(Result<(u64, Value), BadRecord>) -> Result<(), DataError>,
     ) -> Result<(), DataError> {
         RowLimit::apply(self.max_rows, |limit| {
-            self.read_all_records(|record| push(record).and_then(|()| limit.count()))
+            self.read_all_records(|record| match record {
+                Ok((_, record)) if tidy::is_empty_row(&record) => Ok(()),
+                record => push(record).and_then(|()| limit.count()),
+            })
         })
     }
 
@@ -228,9 +228,12 @@ impl Input {
         &self,
         mut push: impl FnMut(Result<(u64, Value), BadRecord>) -> Result<(), DataError>,
     ) -> Result<(), DataError> {
+        let columns = self.chat_columns();
         match self.kind {
-            FileKind::Parquet => parquet_file::read_chats(&self.path, self.chat_columns(), push),
-            FileKind::Csv => csv_file::read_rows(&self.path, self.open_text()?, push),
+            FileKind::Parquet => {
+                parquet_file::read_chats(&self.path, &Query::Parsed(columns.clone()), push)
+            }
+            FileKind::Csv => csv_file::read_rows(&self.path, self.open_text()?, columns, push),
             FileKind::Txt | FileKind::Bin(_) => Ok(()),
             FileKind::Json => json::read_records(&self.path, self.open_text()?, &mut |record| {
                 push(record.and_then(|(number, text)| match parse_record(text) {
@@ -252,7 +255,8 @@ impl Input {
     /// The error if its chats cannot be rendered.
     pub(crate) fn lacks_template(&self) -> DataError {
         let reason = "has chats, but the tokenizer has no chat template; prepare them with \
-                      `prepare --chat-template chatml`, or with a Jinja file";
+                      `prepare --chat-template chatml`, or with a Jinja file, or read \
+                      one column as plain text with --field";
         DataError::Input { path: self.path.clone(), reason: reason.into() }
     }
 }

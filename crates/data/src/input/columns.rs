@@ -43,6 +43,41 @@ impl Columns {
         }
     }
 
+    /// The same, if the standard fields may have any case.
+    pub(super) fn include_in_any_case(&self, name: &str) -> bool {
+        self.include(name) || self.are_chats() && self.include(&fold(name))
+    }
+
+    /// The columns `named`, or else those of chats or of a text, as they are spelled among `names`.
+    pub(super) fn find(names: &BTreeSet<String>, named: Option<&Self>) -> Option<Self> {
+        let find = |name: &str| spelling(names, name).cloned();
+        match named {
+            None => Self::find_chats(names).or_else(|| find(DEFAULT_FIELD).map(Self::Text)),
+            Some(Self::Text(field)) => find(field).map(Self::Text),
+            Some(Self::Chats) => {
+                chat_record::is_chat(|name| find(name).is_some()).then_some(Self::Chats)
+            }
+            Some(Self::QuestionAndAnswer(question, answer)) => {
+                Some(Self::QuestionAndAnswer(find(question)?, find(answer)?))
+            }
+        }
+    }
+
+    /// The first of its fields that is not among `names`.
+    pub(super) fn first_missing(&self, names: &BTreeSet<String>) -> Option<&str> {
+        let fields = match self {
+            Self::Text(field) => vec![&field[..]],
+            Self::Chats => vec![CHAT_FIELDS[0]],
+            Self::QuestionAndAnswer(question, answer) => vec![&question[..], answer],
+        };
+        fields.into_iter().find(|field| spelling(names, field).is_none())
+    }
+
+    /// As [`Self::detect_chats`], in any case.
+    fn find_chats(names: &BTreeSet<String>) -> Option<Self> {
+        Self::find(names, Some(&Self::Chats)).or_else(|| Self::detect_chats(names))
+    }
+
     /// The layout of chats whose records have the fields `names`, if it is a known one.
     pub(super) fn detect_chats(names: &BTreeSet<String>) -> Option<Self> {
         if chat_record::is_chat(|name| names.contains(name)) {
@@ -53,6 +88,21 @@ impl Columns {
         };
         Some(Self::QuestionAndAnswer(find(&QUESTIONS)?.clone(), find(&ANSWERS)?.clone()))
     }
+}
+
+/// The one of `names` that is `name`, or else that differs from it only in case and outer spaces.
+pub(super) fn spelling<'a>(names: &'a BTreeSet<String>, name: &str) -> Option<&'a String> {
+    names.get(name).or_else(|| names.iter().find(|it| is_same_name(it, name)))
+}
+
+pub(super) fn is_same_name(a: &str, b: &str) -> bool {
+    let letters = |name| str::trim(name).chars().flat_map(char::to_lowercase);
+    letters(a).eq(letters(b))
+}
+
+/// A name as the standard fields are spelled.
+pub(super) fn fold(name: &str) -> String {
+    name.trim().to_lowercase()
 }
 
 impl fmt::Display for Columns {
@@ -67,23 +117,16 @@ impl fmt::Display for Columns {
     }
 }
 
-/// Sets the columns of all `inputs`, of which all or none must be chats. Returns a warning if some
-/// are read as plain text against the likely intent.
+/// Sets the columns of all `inputs`, of which all or none must be chats. Returns a warning if a
+/// chat template was given for plain text.
 pub(crate) fn choose_columns(
     inputs: &mut [Input],
     options: &Options,
     has_template: bool,
 ) -> Result<Option<String>, DataError> {
-    let Some(first) = inputs.first() else { return Ok(None) };
-    // Records that can only be chats get a template, or fail for the lack of one.
-    let has_template =
-        has_template || first.choose(options, false)?.0.is_some_and(|it| it.are_chats());
     let chosen: Vec<_> = inputs.par_iter().map(|it| it.choose(options, has_template)).collect();
-    let mut first_warning = None;
     for (input, chosen) in inputs.iter_mut().zip(chosen) {
-        let (columns, warning) = chosen?;
-        input.columns = columns;
-        first_warning = first_warning.or(warning);
+        input.columns = chosen?;
     }
     let wants_chats = options.text.columns.as_ref().is_some_and(Columns::are_chats);
     let first_with = |chats| inputs.iter().find(|input| input.has_chats() == chats);
@@ -99,70 +142,59 @@ pub(crate) fn choose_columns(
             );
             (first, reason)
         }
-        _ => return Ok(first_warning),
+        (None, _) if options.chat_template.is_some() && options.text.columns.is_none() => {
+            let warn = |input: &Input| {
+                format!(
+                    "{} has no chats for --chat-template, and is read as plain text; name them \
+                     with --chat-columns, or confirm with --field {DEFAULT_FIELD}",
+                    input.name
+                )
+            };
+            return Ok(inputs.iter().find(|input| input.columns.is_some()).map(warn));
+        }
+        _ => return Ok(None),
     };
     Err(DataError::Input { path: input.path.clone(), reason })
 }
 
 impl Input {
-    /// Its columns, and perhaps a warning about them.
-    fn choose(
-        &self,
-        options: &Options,
-        has_template: bool,
-    ) -> Result<(Option<Columns>, Option<String>), DataError> {
+    /// Its columns. It refuses to guess where a model for chats would learn without a loss mask.
+    fn choose(&self, options: &Options, has_template: bool) -> Result<Option<Columns>, DataError> {
         if matches!(self.kind, FileKind::Txt | FileKind::Bin(_)) {
-            return Ok((None, None));
+            return Ok(None);
         }
+        let fail = |reason| Err(DataError::Input { path: self.path.clone(), reason });
+        let names = self.field_names(options.text.columns.as_ref())?;
         if let Some(named) = &options.text.columns {
-            self.check_has_pair(named)?;
-            return Ok((Some(named.clone()), None));
-        }
-        let names = self.field_names()?;
-        let text = Some(Columns::Text(DEFAULT_FIELD.into()));
-        let is_answer = |name: &String| ANSWERS.contains(&&*name.to_lowercase());
-        let why = match Columns::detect_chats(&names) {
-            Some(chats) if !names.contains(DEFAULT_FIELD) => return Ok((Some(chats), None)),
-            Some(Columns::Chats) if has_template => return Ok((Some(Columns::Chats), None)),
-            Some(Columns::Chats) => {
-                "there is no chat template for its chats; add `prepare --chat-template chatml`"
-                    .to_owned()
-            }
-            // The text may be the passage that the question is about.
-            Some(Columns::QuestionAndAnswer(question, answer)) if has_template => format!(
-                "its chats would lack that column; read them with --chat-columns \
-                 {question},{answer}"
-            ),
-            _ if has_template && names.contains(DEFAULT_FIELD) && names.iter().any(is_answer) => {
-                "its answers are in no known layout; name them with --chat-columns QUESTION,ANSWER"
-                    .to_owned()
-            }
-            _ if options.chat_template.is_some() => {
-                "it has no chats for --chat-template; name them with --chat-columns".to_owned()
-            }
-            _ => return Ok((text, None)),
-        };
-        let warning = format!(
-            "{}: {DEFAULT_FIELD:?} is read as plain text without a loss mask, since {why}, or \
-             confirm with --field {DEFAULT_FIELD}",
-            self.name
-        );
-        Ok((text, Some(warning)))
-    }
-
-    /// Finds a typo in the names of a question and its answer, before any record is read.
-    fn check_has_pair(&self, columns: &Columns) -> Result<(), DataError> {
-        let Columns::QuestionAndAnswer(question, answer) = columns else { return Ok(()) };
-        let names = self.field_names()?;
-        // A damaged file has no names, and is reported when it is read.
-        match [question, answer].into_iter().find(|name| !names.contains(*name)) {
-            Some(name) if !names.is_empty() => {
+            // A damaged file has no names, and is reported when it is read.
+            if let (Columns::QuestionAndAnswer(..), Some(name)) =
+                (named, named.first_missing(&names))
+                && !names.is_empty()
+            {
                 let known = names.into_iter().collect();
-                let reason = Missing { what: "column", name: name.clone(), known }.to_string();
-                Err(DataError::Input { path: self.path.clone(), reason })
+                return fail(Missing { what: "column", name: name.into(), known }.to_string());
             }
-            _ => Ok(()),
+            return Ok(Columns::find(&names, Some(named)).or(Some(named.clone())));
         }
+        let chats = Columns::find_chats(&names);
+        let Some(text) = spelling(&names, DEFAULT_FIELD) else {
+            return Ok(chats.or(Some(Columns::Text(DEFAULT_FIELD.into()))));
+        };
+        let has_answer = ANSWERS.iter().any(|name| spelling(&names, name).is_some());
+        let pair = match chats {
+            // Alpaca's `text` repeats its other fields.
+            Some(Columns::Chats) => return Ok(chats),
+            // The text may be the passage that the question is about.
+            Some(Columns::QuestionAndAnswer(question, answer)) if has_template => {
+                format!("{question},{answer}")
+            }
+            _ if has_template && has_answer => "QUESTION,ANSWER".into(),
+            _ => return Ok(Some(Columns::Text(text.clone()))),
+        };
+        fail(format!(
+            "has both {text:?} and answers; read chats with --chat-columns {pair}, or plain text \
+             without a loss mask with --field {text}"
+        ))
     }
 }
 

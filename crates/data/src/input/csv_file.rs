@@ -1,67 +1,38 @@
-//! CSV and TSV input: the header row names the columns, one of which holds the text.
+//! The one reader of the rows of CSV and TSV files, for texts and for chats.
+//!
+//! It pads short rows, and drops empty rows and repeated titles and headers.
 
-use std::cell::Cell;
-use std::io;
-use std::io::{Cursor, Read};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
-use std::rc::Rc;
 
-use csv::{ByteRecord, ErrorKind, Position, ReaderBuilder};
+use csv::{ByteRecord, ErrorKind};
 use serde_json::Value;
 
-use super::guards::{Guarded, QuoteGuard};
-use super::{BadRecord, Missing, Visit, end_at_damage, read_start, visit_document};
+use super::decompress::Damage;
+use super::encoding::SAVE_AS_UTF8;
+use super::guards::{Guard, QuoteGuard};
+use super::table_header::{Header, Padding, dialect, name};
+use super::{BadRecord, Columns, Visit, end_at_damage, read_start, visit_document};
 use crate::DataError;
 
-/// Finds the column and the delimiter in the header of a file that begins with `start`. The error
-/// lists the available columns.
-pub(super) fn find_column(start: &[u8], column: &str) -> Result<(u8, usize), Missing> {
-    let mut known = Vec::new();
-    for delimiter in DELIMITERS {
-        let names = column_names(start, delimiter);
-        if let Some(index) = names.iter().position(|name| name == column) {
-            return Ok((delimiter, index));
-        }
-        if names.len() > known.len() {
-            known = names;
-        }
-    }
-    Err(Missing { what: "column", name: column.into(), known })
-}
-
-/// The names of the columns. None if the file cannot be read.
-pub(super) fn header(mut source: impl Read) -> Vec<String> {
+/// The header with the columns `named`, or else the likely one.
+pub(super) fn header(mut source: impl Read, named: Option<&Columns>) -> Header {
     let start = read_start(Path::new(""), &mut source, START_BYTES).unwrap_or_default();
-    column_names(&start, likely_delimiter(&start))
+    Header::find(&start, named).unwrap_or_else(|likely| likely)
 }
 
-/// The delimiter that yields the most columns.
-fn likely_delimiter(start: &[u8]) -> u8 {
-    let columns = |&delimiter: &u8| column_names(start, delimiter).len();
-    DELIMITERS.into_iter().rev().max_by_key(columns).unwrap_or(b',')
-}
-
-fn column_names(start: &[u8], delimiter: u8) -> Vec<String> {
-    let mut reader =
-        ReaderBuilder::new().delimiter(delimiter).has_headers(false).from_reader(start);
-    let mut first = ByteRecord::new();
-    // Reading from memory does not fail. An empty file has no columns.
-    let _ = reader.read_byte_record(&mut first);
-    first.iter().map(|name| String::from_utf8_lossy(name).trim().to_owned()).collect()
-}
-
-/// Reads the texts of `column`.
+/// Reads the texts of `column`, which is spelled as in the header.
 pub fn read(
     path: &Path,
-    mut source: impl Read,
+    source: impl Read,
     column: &str,
     visit: Visit<'_>,
 ) -> Result<(), DataError> {
-    let start = read_start(path, &mut source, START_BYTES)?;
-    let (delimiter, index) = find_column(&start, column)
-        .map_err(|e| DataError::Input { path: path.to_path_buf(), reason: e.to_string() })?;
-    read_lines(path, start, source, delimiter, |row| {
-        let text = row.and_then(|(line, row)| cell(line, row.get(index).unwrap_or_default()));
+    for_each_row(path, source, &Columns::Text(column.into()), |row| {
+        let text = row.and_then(|row| {
+            let cell = row.cells().find(|(name, _)| *name == column);
+            row.text(cell.map_or(&[], |(_, cell)| cell))
+        });
         match text {
             Ok(text) => visit_document(path, text, visit),
             Err(bad) => visit(Err(bad)),
@@ -72,143 +43,185 @@ pub fn read(
 /// Calls `visit` with the line of each row, and an object of its cells.
 pub fn read_rows(
     path: &Path,
-    mut source: impl Read,
+    source: impl Read,
+    columns: &Columns,
     mut visit: impl FnMut(Result<(u64, Value), BadRecord>) -> Result<(), DataError>,
 ) -> Result<(), DataError> {
-    let start = read_start(path, &mut source, START_BYTES)?;
-    let delimiter = likely_delimiter(&start);
-    let names = column_names(&start, delimiter);
-    read_lines(path, start, source, delimiter, |row| {
-        visit(row.and_then(|(line, row)| {
-            let field = |(name, bytes): (&String, &[u8])| {
-                Ok((name.clone(), Value::String(cell(line, bytes)?)))
-            };
-            Ok((line, names.iter().zip(row).map(field).collect::<Result<_, BadRecord>>()?))
+    for_each_row(path, source, columns, |row| {
+        visit(row.and_then(|row| {
+            let field = |(name, cell): (&String, &[u8])| Ok((name.clone(), row.text(cell)?));
+            Ok((row.line, row.cells().map(field).collect::<Result<_, BadRecord>>()?))
         }))
     })
 }
 
-fn cell(line: u64, bytes: &[u8]) -> Result<String, BadRecord> {
-    String::from_utf8(bytes.into()).map_err(|_| BadRecord::new("line", line, "not UTF-8"))
+/// A row of data.
+struct Row<'a> {
+    /// Where it begins.
+    line: u64,
+    names: &'a [String],
+    cells: &'a ByteRecord,
 }
 
-/// Calls `visit` with each row after the header, and its line. `source` continues `start`.
-fn read_lines(
-    path: &Path,
-    start: Vec<u8>,
-    source: impl Read,
-    delimiter: u8,
-    mut visit: impl FnMut(Result<(u64, &ByteRecord), BadRecord>) -> Result<(), DataError>,
-) -> Result<(), DataError> {
-    let delimiter = if is_tsv_of_one_column(path, &start) { b'\t' } else { delimiter };
-    let has_quoting = delimiter != b'\t' || !has_literal_quotes(&start);
-    let left = Rc::new(Cell::new(MAX_ROW_BYTES));
-    let mut source: Box<dyn Read> = Box::new(Cursor::new(start).chain(source));
-    if has_quoting {
-        source = Box::new(Guarded::new(source, QuoteGuard::new(delimiter)));
+impl Row<'_> {
+    /// The cell of each column that has a name. Those that a short row lacks are empty.
+    fn cells(&self) -> impl Iterator<Item = (&String, &[u8])> {
+        let cells = self.cells.iter().chain(std::iter::repeat(&[][..]));
+        self.names.iter().zip(cells).filter(|(name, _)| !name.is_empty())
     }
-    let source = BoundedReader { source, left: left.clone() };
-    let mut reader =
-        ReaderBuilder::new().delimiter(delimiter).quoting(has_quoting).from_reader(source);
-    let mut row = ByteRecord::new();
+
+    fn text(&self, cell: &[u8]) -> Result<String, BadRecord> {
+        let invalid = |_| BadRecord::new("line", self.line, format!("not UTF-8; {SAVE_AS_UTF8}"));
+        String::from_utf8(cell.into()).map_err(invalid)
+    }
+
+    /// Rejects a row of this many `lines` whose cells cannot be assigned to the columns.
+    fn check(self, lines: u64, delimiter: u8) -> Result<Self, BadRecord> {
+        let len = self.cells.len();
+        let columns = self.names.len();
+        // Two stray quotes make one cell of all rows between them.
+        let last = self.cells.iter().next_back().unwrap_or_default();
+        let has_rows = || last.split(|&it| it == b'\n').all(|line| line.contains(&delimiter));
+        let is_joined = len < columns && (lines > MAX_SKIPPED_LINES || lines > 2 && has_rows());
+        if !is_joined && self.cells.iter().skip(columns).all(|it| it.trim_ascii().is_empty()) {
+            return Ok(self);
+        }
+        let reason = format!(
+            "{len} values in {columns} columns; a field that contains the delimiter needs quotes"
+        );
+        let loses_rest = is_joined || lines > MAX_SKIPPED_LINES;
+        Err(BadRecord { loses_rest, ..BadRecord::new("line", self.line, reason) })
+    }
+}
+
+/// Calls `visit` with each row of data in the table that has these `columns`.
+fn for_each_row(
+    path: &Path,
+    mut source: impl Read,
+    columns: &Columns,
+    mut visit: impl FnMut(Result<Row<'_>, BadRecord>) -> Result<(), DataError>,
+) -> Result<(), DataError> {
+    let fail = |reason| DataError::Input { path: path.to_path_buf(), reason };
+    let start = read_start(path, &mut source, START_BYTES)?;
+    let header = Header::find(&start, Some(columns));
+    let mut header = header.map_err(|likely| fail(likely.describe_missing(Some(columns))))?;
+    let is_twice = |name: &&String| header.names.iter().filter(|it| it == name).count() > 1;
+    if let Some(name) = header.names.iter().filter(|it| columns.include(it)).find(is_twice) {
+        return Err(fail(format!("its header has the column {name:?} twice; rename one")));
+    }
+    let has_quoting = header.has_quoting(&start, (start.len() as u64) < START_BYTES);
+    let source = BufReader::new(start[header.offset..].chain(source));
+    let lines = Lines::new(source, &header, has_quoting);
+    let mut reader = dialect(header.delimiter, has_quoting).from_reader(lines);
+    let mut cells = ByteRecord::new();
     loop {
-        left.set(MAX_ROW_BYTES);
-        let begins = reader.position().line();
-        let line = |position: Option<&Position>| position.map_or(begins, Position::line);
-        match reader.read_byte_record(&mut row) {
+        let read = reader.read_byte_record(&mut cells);
+        let (line, lines) = reader.get_mut().end_row();
+        match read.map_err(csv::Error::into_kind) {
             Ok(false) => return Ok(()),
-            Ok(true) => visit(Ok((line(row.position()), &row)))?,
-            Err(error) => match error.into_kind() {
-                ErrorKind::Io(_) if left.get() == 0 => {
-                    let reason = format!(
-                        "a row of more than {MAX_ROW_BYTES} bytes begins here: a quote is missing"
-                    );
-                    let bad = BadRecord::new("line", begins, reason);
-                    return visit(Err(BadRecord { loses_rest: true, ..bad }));
-                }
-                ErrorKind::Io(error) => return end_at_damage(path, begins, error, visit),
-                ErrorKind::UnequalLengths { pos, expected_len, len } => {
-                    let reason = format!(
-                        "{len} values in {expected_len} columns; a field that contains the \
-                         delimiter needs quotes"
-                    );
-                    let bad = BadRecord::new("line", line(pos.as_ref()), reason);
-                    let loses_rest = reader.position().line() - begins > MAX_SKIPPED_LINES;
-                    visit(Err(BadRecord { loses_rest, ..bad }))?;
-                }
-                other => {
-                    let reason = format!("not a row: {other:?}");
-                    visit(Err(BadRecord::new("line", begins, reason)))?;
-                }
-            },
+            Ok(true) if line == header.line || !is_data(&cells, &mut header) => {}
+            Ok(true) => {
+                let row = Row { line, names: &header.names, cells: &cells };
+                visit(row.check(lines, header.delimiter))?;
+            }
+            Err(ErrorKind::Io(error)) => return end_at_damage(path, line, error, visit),
+            Err(other) => return Err(fail(format!("line {line} is not a row: {other:?}"))),
         }
     }
 }
 
-/// If the header has no delimiter, only the file name indicates that commas are part of the text.
-fn is_tsv_of_one_column(path: &Path, start: &[u8]) -> bool {
-    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-    let mut first_line = start.iter().take_while(|byte| !b"\r\n".contains(byte));
-    name.split('.').skip(1).any(|extension| matches!(extension, "tsv" | "tab"))
-        && !first_line.any(|byte| DELIMITERS.contains(byte))
-}
-
-/// Whether every quote in `start` is doubled, opens a value at its start, or closes one at its end.
-fn quotes_enclose_values(start: &[u8]) -> bool {
-    let is_edge = |byte: Option<&u8>| byte.is_none_or(|byte| b"\t\r\n\"".contains(byte));
-    let quotes = (0..start.len()).filter(|&at| start[at] == b'"');
-    let may_be_closed = quotes.clone().count() % 2 == 0 || start.len() as u64 >= START_BYTES;
-    may_be_closed
-        && quotes.enumerate().all(|(number, at)| {
-            is_edge(if number % 2 == 0 { start[..at].last() } else { start.get(at + 1) })
-        })
-}
-
-/// Whether quotes are literal in a TSV file that begins with `start`: lines are whole rows, and
-/// values contain quotes that no quoting writer would emit. Otherwise a quotation that opens in one
-/// row would swallow the next.
-fn has_literal_quotes(start: &[u8]) -> bool {
-    let text = String::from_utf8_lossy(start);
-    let whole =
-        if start.len() as u64 >= START_BYTES { text.rfind('\n').unwrap_or(0) } else { text.len() };
-    let lines = || text[..whole].lines().filter(|line| !line.is_empty());
-    let columns = lines().next().map(|line| line.split('\t').count());
-    let is_literal = |value: &str| match value.strip_prefix('"').and_then(|v| v.strip_suffix('"')) {
-        Some(quoted) => quoted.replace("\"\"", "").contains('"'),
-        None => value.contains('"'),
-    };
-    let (rows, others): (Vec<_>, Vec<_>) =
-        lines().partition(|line| Some(line.split('\t').count()) == columns);
-    // Lines that are not rows continue a quoted value. With one column, every line looks like a
-    // row.
-    if (!others.is_empty() || columns == Some(1)) && quotes_enclose_values(start) {
+/// Whether a row is neither empty nor a copy of a title or of the `header`, as concatenated files
+/// have them. The header takes the order of its copy.
+fn is_data(cells: &ByteRecord, header: &mut Header) -> bool {
+    let filled = || cells.iter().map(name).filter(|cell| !cell.is_empty());
+    if cells.as_slice().trim_ascii().is_empty() {
         return false;
     }
-    // Tolerate a few corrupt lines.
-    rows.iter().filter(|row| row.split('\t').any(is_literal)).count() > others.len()
+    if header.titles.iter().any(|title| filled().eq(title.iter().map(|it| &it[..]))) {
+        return false;
+    }
+    let own = |cell: &str| header.names.iter().find(|name| name.eq_ignore_ascii_case(cell));
+    let Some(found) = filled().map(|cell| own(&cell)).collect::<Option<Vec<_>>>() else {
+        return true;
+    };
+    if !header.names.iter().all(|name| name.is_empty() || found.contains(&name)) {
+        return true;
+    }
+    let names = cells.iter().map(|cell| own(&name(cell)).cloned().unwrap_or_default());
+    header.names = names.collect();
+    false
 }
 
-/// Fails when a row is so long that a quote must be missing. Otherwise the rest of the file would
-/// be in memory.
-struct BoundedReader<R> {
+/// Hands the parser one line at a time, and so knows where each row begins.
+struct Lines<R> {
     source: R,
-    /// Bytes that may still be read for this row.
-    left: Rc<Cell<u64>>,
+    /// The current line.
+    text: Cursor<Vec<u8>>,
+    number: u64,
+    /// The first line of the current row.
+    first: Option<u64>,
+    row_bytes: u64,
+    guard: Option<QuoteGuard>,
+    padding: Option<Padding>,
 }
 
-impl<R: Read> Read for BoundedReader<R> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if self.left.get() == 0 {
-            return Err(io::ErrorKind::InvalidData.into());
+impl<R: BufRead> Lines<R> {
+    /// `source` begins with the `header`.
+    fn new(source: R, header: &Header, has_quoting: bool) -> Self {
+        let &Header { delimiter, line, has_padding, .. } = header;
+        Self {
+            source,
+            text: Cursor::default(),
+            number: line - 1,
+            first: None,
+            row_bytes: 0,
+            guard: has_quoting.then(|| QuoteGuard::new(delimiter)),
+            padding: has_padding.then(|| Padding::new(delimiter)),
         }
-        let got = self.source.read(out)?;
-        self.left.set(self.left.get().saturating_sub(got as u64));
-        Ok(got)
+    }
+
+    /// The first line of the row that the parser has just read, and its number of lines.
+    fn end_row(&mut self) -> (u64, u64) {
+        self.row_bytes = 0;
+        let first = self.first.take().unwrap_or(self.number);
+        (first, self.number + 1 - first)
+    }
+
+    fn next_line(&mut self) -> io::Result<()> {
+        let damage = |reason| Err(io::Error::other(Damage(reason)));
+        self.text.set_position(0);
+        self.number += 1;
+        let line = self.text.get_mut();
+        line.clear();
+        self.source.by_ref().take(MAX_ROW_BYTES + 1 - self.row_bytes).read_until(b'\n', line)?;
+        // The parser skips empty lines between rows.
+        if self.first.is_some() || line != b"\n" {
+            self.first.get_or_insert(self.number);
+            self.row_bytes += line.len() as u64;
+        }
+        if self.row_bytes > MAX_ROW_BYTES {
+            let row = format!("a row of more than {MAX_ROW_BYTES} bytes");
+            return damage(format!("{row} begins here: a quote is missing"));
+        }
+        if let Some(padding) = &mut self.padding {
+            padding.remove(line);
+        }
+        match self.guard.as_mut().map(|guard| guard.check(line)) {
+            Some(Err((_, reason))) => damage(format!("{reason}, and the rest is lost")),
+            _ => Ok(()),
+        }
     }
 }
 
-/// Candidate delimiters. The first that yields the requested column is used.
-const DELIMITERS: [u8; 4] = *b",\t;|";
+impl<R: BufRead> Read for Lines<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.text.fill_buf()?.is_empty() {
+            self.next_line()?;
+        }
+        self.text.read(out)
+    }
+}
+
 /// The longest row. It is kept in memory.
 const MAX_ROW_BYTES: u64 = 64 << 20;
 /// A malformed row with more lines is probably many rows between two stray quotes.
@@ -223,13 +236,9 @@ mod tests {
 
     /// The texts, and the lines that cannot be read.
     fn read_all(bytes: &[u8]) -> (Vec<String>, Vec<u64>) {
-        read_file("x.csv", bytes)
-    }
-
-    fn read_file(name: &str, bytes: &[u8]) -> (Vec<String>, Vec<u64>) {
         let mut texts = vec![String::new()];
         let mut bad = Vec::new();
-        read(Path::new(name), bytes, "text", &mut |item| {
+        read(Path::new("x"), bytes, "text", &mut |item| {
             match item {
                 Ok(Item::Text(text)) => texts.last_mut().unwrap().push_str(&text),
                 Ok(Item::Tokens(_)) => unreachable!(),
@@ -246,7 +255,7 @@ mod tests {
     #[test]
     fn every_separator_and_quotes_are_read() {
         for separator in [",", ";", "\t", "|"] {
-            let table = "id,text\r\n1,\"a \"\"b\"\",\n\nc\"\r\n2,d\n3,\n".replace(',', separator);
+            let table = "id,text\n1,\"a \"\"b\"\",\n\nc\"\n2,d\n3,\n".replace(',', separator);
             let (texts, bad) = read_all(table.as_bytes());
             assert_eq!(texts, [&format!("a \"b\"{separator}\n\nc"), "d", ""], "{separator:?}");
             assert!(bad.is_empty(), "{bad:?}");
@@ -264,30 +273,22 @@ mod tests {
     }
 
     #[test]
-    fn single_column_tsv_keeps_commas_and_quotes() {
-        let texts = |bytes| read_file("x.TSV.gz", bytes).0;
+    fn single_column_keeps_commas_and_quotes() {
+        let texts = |bytes| read_all(bytes).0;
         assert_eq!(texts(b"text\n\"Come\na\n"), ["\"Come", "a"]);
         assert_eq!(
             texts(b"text\n\"Come\n\"No,\" he said\na, b\n"),
             ["\"Come", "\"No,\" he said", "a, b"]
         );
-        assert_eq!(texts(b"text\r\n\"a\n\"\"b\"\"\"\r\nc, d\r\n"), ["a\n\"b\"", "c, d"]);
+        assert_eq!(texts(b"text\n\"a\n\"\"b\"\"\"\nc, d\n"), ["a\n\"b\"", "c, d"]);
     }
 
     #[test]
     fn malformed_rows_are_reported() {
         let (texts, bad) = read_all(b"id,text\n1,a\n2,b, c\n3,caf\xe9\n4,d\n5\n");
-        assert_eq!((&texts.concat()[..], &bad[..]), ("ad", &[3, 4, 6][..]));
-        // Some bytes of the row were read with the one before.
+        assert_eq!((&texts.concat()[..], &bad[..]), ("ad", &[3, 4][..]));
         let long = "word ".repeat(MAX_ROW_BYTES as usize / 5 + 10_000);
         let (texts, bad) = read_all(format!("text\na\n\"{long}\nb\n").as_bytes());
         assert!(texts == ["a"] && bad == [3], "{} texts, {bad:?}", texts.len());
-    }
-
-    #[test]
-    fn missing_column_suggests_the_nearest_name() {
-        let error = find_column(b"id;Text;url\n1;a;b", "text").unwrap_err().to_string();
-        assert!(error.contains("\"id\", \"Text\"") && error.contains("mean \"Text\"?"), "{error}");
-        assert!(find_column(b"", "text").is_err());
     }
 }

@@ -1,14 +1,15 @@
-//! Detects a file's format from its contents, or from its name if they are ambiguous.
+//! Detects a file's format from its contents. Its name counts only if they identify none.
 
 use std::io::Read;
 use std::path::Path;
 
 use super::bin::{TokenFormat, headerless_fault};
-use super::csv_file::find_column;
-use super::fields::{are_chats, json_field_names};
+use super::encoding::SAVE_AS_UTF8;
+use super::fields::JsonSample;
 use super::megatron_index::MEGATRON_MAGIC;
 use super::own_files::{is_report, secret_in};
-use super::{Compression, FileKind, NamedSplit, ReadOptions, decompress, encoding, json};
+use super::table_header::Header;
+use super::{Compression, FileKind, NamedSplit, ReadOptions, decompress, encoding};
 use crate::DataError;
 
 /// The detected file type.
@@ -66,16 +67,10 @@ pub fn detect(path: &Path, read_options: &ReadOptions<'_>) -> Result<Detected, D
             if let Some(secret) = secret_in(path, &inner) {
                 return Ok(Detected::Secret(secret));
             }
-            return Ok(detect_contents(&inner, &ending, packed, read_options));
+            return detect_contents(path, &inner, packed, read_options);
         }
     }
-    // A text may begin with these letters, too.
-    if start.starts_with(b"PAR1") && (ending.name != "txt" || start.contains(&0))
-        || ending.name == "parquet"
-    {
-        return Ok(Detected::Data(FileKind::Parquet, Compression::Plain));
-    }
-    Ok(detect_contents(&start, &ending, Compression::Plain, read_options))
+    detect_contents(path, &start, Compression::Plain, read_options)
 }
 
 /// Detects token files, and explains why a `.bin` is not one.
@@ -126,121 +121,95 @@ fn read_start(path: &Path, compression: Compression) -> Result<Vec<u8>, DataErro
 
 /// Detects the type of the uncompressed contents that begin with `start`.
 fn detect_contents(
+    path: &Path,
     start: &[u8],
-    ending: &FileEnding,
     compression: Compression,
     read_options: &ReadOptions<'_>,
-) -> Detected {
+) -> Result<Detected, DataError> {
+    let ending = FileEnding::new(path);
     if let Some((_, what)) = KNOWN.iter().find(|(magic, _)| start.starts_with(magic)) {
-        return Detected::Other((*what).into());
+        return Ok(Detected::Other((*what).into()));
     }
-    if start.get(257..262) == Some(b"ustar") {
-        return Detected::Other("a tar archive; unpack it first".into());
+    if start.get(257..262) == Some(b"ustar") && start.contains(&0) {
+        return Ok(Detected::Other("a tar archive; unpack it first".into()));
     }
-    let packed = compression != Compression::Plain;
-    if packed && (start.starts_with(b"PAR1") || ending.name == "bin") {
-        return Detected::Other("compressed as a whole; unpack it first".into());
+    // A text may begin with these letters, too.
+    let is_parquet = start.starts_with(b"PAR1") && start.contains(&0);
+    if compression != Compression::Plain && (is_parquet || ending.name == "bin") {
+        return Ok(Detected::Other("compressed as a whole; unpack it first".into()));
+    }
+    let data = |kind| Ok(Detected::Data(kind, compression));
+    if is_parquet {
+        return data(FileKind::Parquet);
     }
     let text = decode_start(start);
-    let records = find_field(&text, read_options.field());
-    let kind = match &ending.name[..] {
-        "jsonl" | "ndjson" => FileKind::Json,
-        "json" => match records {
-            Records::Absent(_) if are_chats(&json_field_names(&text[..]), read_options.named) => {
-                FileKind::Json
-            }
-            Records::Absent(reason) => return Detected::WithoutText(format!("JSON: {reason}")),
-            Records::Present | Records::Unknown => FileKind::Json,
-        },
-        "csv" | "tsv" | "tab" | "psv" => match find_column(&text, read_options.field()) {
-            Ok(_) => FileKind::Csv,
-            Err(missing)
-                if are_chats(&missing.known.iter().cloned().collect(), read_options.named) =>
-            {
-                FileKind::Csv
-            }
-            Err(reason) => return Detected::WithoutText(format!("a table: {reason}")),
-        },
-        _ if records == Records::Present => FileKind::Json,
-        "txt" => FileKind::Txt,
-        _ => match std::str::from_utf8(&text) {
-            // The start may end within a character.
-            Err(e) if e.error_len().is_some() => {
-                return Detected::Other(describe_bytes(&text).into());
-            }
-            _ if text.contains(&0) => return Detected::Other(describe_bytes(&text).into()),
-            _ => FileKind::Txt,
-        },
+    let named = read_options.named;
+    let json = if ending.name == "json" || has_json_object(&text) {
+        let source = encoding::decode(decompress::open(path, compression)?);
+        source.map(|it| JsonSample::new(it, read_options.field())).unwrap_or_default()
+    } else {
+        JsonSample::default()
     };
-    Detected::Data(kind, compression)
+    let are_records = json.objects > json.others;
+    if are_records && json.has_columns(named) {
+        return data(FileKind::Json);
+    }
+    if Header::is_evident(&text, named) {
+        return data(FileKind::Csv);
+    }
+    let without_text = format!("JSON: {}", json.fault.as_deref().unwrap_or_default());
+    let not_text = format!("not text; if it is, {SAVE_AS_UTF8}");
+    let is_wide = text.iter().take(4).any(|&byte| byte == 0);
+    Ok(match &ending.name[..] {
+        "parquet" if compression == Compression::Plain => return data(FileKind::Parquet),
+        "jsonl" | "ndjson" | "json" | "csv" | "tsv" | "tab" | "psv" if is_wide => {
+            Detected::Damaged(not_text)
+        }
+        "jsonl" | "ndjson" => return data(FileKind::Json),
+        "json" if json.has_columns(named) || json.fault.is_none() => return data(FileKind::Json),
+        // One object is usually a config file.
+        "json" if json.objects < 2 && named.is_none() => Detected::Other(without_text),
+        "json" => Detected::WithoutText(without_text),
+        _ if are_records && json.objects > 1 => Detected::WithoutText(without_text),
+        "csv" | "tsv" | "tab" | "psv" => match Header::find(&text, named) {
+            Ok(_) => return data(FileKind::Csv),
+            Err(likely) => Detected::WithoutText(likely.describe_missing(named)),
+        },
+        name if (name.is_empty() || !ending.is_prose()) && is_binary(&text) => {
+            Detected::Other(not_text)
+        }
+        // Text in another encoding is an error when it is read, since skipping it would lose it.
+        _ => return data(FileKind::Txt),
+    })
 }
 
-/// The start as UTF-8, if a byte order mark identifies the encoding.
+/// Whether one of the first lines begins a JSON object, or a list of them.
+fn has_json_object(text: &[u8]) -> bool {
+    let mut rest = text;
+    (0..FIRST_LINES).any(|_| {
+        let line = rest.trim_ascii_start();
+        rest = line.splitn(2, |&byte| byte == b'\n').nth(1).unwrap_or_default();
+        let object = line.strip_prefix(b"[").unwrap_or(line).trim_ascii_start();
+        object.strip_prefix(b"{").is_some_and(|it| it.trim_ascii_start().starts_with(b"\""))
+    })
+}
+
+/// Whether `start` is not text in any encoding of single bytes. A text may have a stray NUL.
+fn is_binary(start: &[u8]) -> bool {
+    // The start may end within a character.
+    let is_utf8 = std::str::from_utf8(start).err().is_none_or(|e| e.error_len().is_none());
+    let is_control = |byte: &&u8| **byte < 0x20 && !b"\t\n\x0c\x1b".contains(byte);
+    (!is_utf8 || start.contains(&0))
+        && start.iter().filter(is_control).count() > 1 + start.len() / 1024
+}
+
+/// The start as text.
 fn decode_start(start: &[u8]) -> Vec<u8> {
     let mut text = Vec::new();
     let source = Box::new(std::io::Cursor::new(start.to_vec()));
-    // Reading from memory does not fail.
+    // The start may end within a character.
     let _ = encoding::decode(source).and_then(|mut source| source.read_to_end(&mut text));
     text
-}
-
-/// Whether the first records have the field.
-#[derive(PartialEq, Eq)]
-enum Records {
-    Present,
-    /// Why the first record has no text.
-    Absent(String),
-    /// The first record is longer than the start, or there is none.
-    Unknown,
-}
-
-fn find_field(text: &[u8], field: &str) -> Records {
-    let inner = text.trim_ascii_start();
-    let inner = inner.strip_prefix(b"[").unwrap_or(inner).trim_ascii_start();
-    if inner.is_empty() || inner == b"]" {
-        return Records::Unknown;
-    }
-    if !inner.starts_with(b"{") {
-        // An array of strings, or a text that begins with a bracket.
-        let strings = inner.starts_with(b"\"") && text.trim_ascii_start().starts_with(b"[");
-        return if strings { Records::Unknown } else { Records::Absent("not records".into()) };
-    }
-    let mut is_present = false;
-    let mut bad = Vec::new();
-    let _ = json::read(Path::new(""), text, field, &mut |item| match item {
-        Ok(_) => {
-            is_present = true;
-            // One record is enough.
-            Err(DataError::Stopped)
-        }
-        Err(record) => {
-            bad.push(record.reason);
-            Ok(())
-        }
-    });
-    let name = format!("{field:?}");
-    // Only the last record can be truncated here.
-    let is_whole = bad.len() > 1 || (text.len() as u64) < START_BYTES / 2;
-    match bad.into_iter().next() {
-        _ if is_present => Records::Present,
-        Some(reason) if is_whole => Records::Absent(reason),
-        _ if text.windows(name.len()).any(|part| part == name.as_bytes()) => Records::Present,
-        _ => Records::Unknown,
-    }
-}
-
-/// Describes bytes that are not UTF-8 text.
-fn describe_bytes(bytes: &[u8]) -> &'static str {
-    let nuls = bytes.iter().filter(|&&b| b == 0).count();
-    let in_odd = bytes.iter().skip(1).step_by(2).filter(|&&b| b == 0).count();
-    let is_control = |b: &u8| *b < 0x20 && !b"\t\n\r\x0c\x1b".contains(b);
-    if nuls * 4 > bytes.len() && (in_odd == nuls || in_odd == 0) {
-        "text in UTF-16; convert it with iconv -f UTF-16LE -t UTF-8 (or UTF-16BE)"
-    } else if !bytes.iter().any(is_control) {
-        "text, but not in UTF-8; convert it, for instance with iconv -f LATIN1 -t UTF-8"
-    } else {
-        "not text"
-    }
 }
 
 /// The format implied by a file's extension.
@@ -263,10 +232,27 @@ impl FileEnding {
         let is_number = ending.bytes().all(|b| b.is_ascii_digit());
         Self { name: if is_number { String::new() } else { ending.into() }, compression }
     }
+
+    /// Whether it is that of prose, such as documentation, or there is none.
+    pub fn is_prose(&self) -> bool {
+        ["", "txt", "text", "md", "markdown", "rst", "tex", "html"].contains(&&self.name[..])
+    }
+
+    /// Whether it is that of source code.
+    pub fn is_source(&self) -> bool {
+        SOURCE_ENDINGS.split(' ').any(|ending| ending == self.name)
+    }
 }
 
 /// The number of bytes used for detection.
 const START_BYTES: u64 = 64 << 10;
+
+/// Records may follow a title or a comment.
+const FIRST_LINES: usize = 3;
+const SOURCE_ENDINGS: &str = "py pyi pyx ipynb rs go c h cc cpp cxx hh hpp hxx cu cuh cs java kt \
+    kts scala groovy gradle swift m mm js mjs cjs jsx ts tsx vue svelte css scss php rb pl pm lua \
+    r jl sh bash zsh fish ps1 bat sql hs ml mli fs ex exs erl clj lisp scm elm dart zig nim d v \
+    sv vhd sol asm s f f90 f95 pas ada adb vb tcl lean proto tf cmake nix glsl wgsl";
 
 /// Magic numbers of files often found among data, with a remedy for each.
 const KNOWN: [(&[u8], &str); 18] = [
@@ -321,7 +307,8 @@ mod tests {
             }
         }
         check("a.txt", b"caf\xe9", FileKind::Txt);
-        check("blob", b"PAR1..", FileKind::Parquet);
+        check("a.md", b"caf\xe9", FileKind::Txt);
+        check("blob", b"PAR1\0.", FileKind::Parquet);
         check("a.csv", b"id,text\n1,a\n", FileKind::Csv);
         check("a.TSV", b"\xef\xbb\xbftext\turl\na\tb\n", FileKind::Csv);
         check("x.bin", &20_240_520_u32.to_le_bytes(), FileKind::Bin(TokenFormat::LlmC));
@@ -345,8 +332,7 @@ mod tests {
         check("large.json", &many, "no field \"text\"; it has \"body\"");
         check("a.csv", b"id,body\n1,a\n", "no column \"text\"; it has \"id\", \"body\"");
         check("model.bin", b"\0\0\x01", "token file");
-        check("a", b"caf\xe9 au lait", "not in UTF-8");
-        check("a", b"a\0b\0c\0", "UTF-16");
+        check("a", b"a\0b\0c\0", "save it as UTF-8");
         check("a", b"\x01\x02\xff\0\0abc", "not text");
         check("a.txt.gz", b"<html>not found</html>", "gzip");
         check("a.jsonl.zst", b"{}", "zstd");

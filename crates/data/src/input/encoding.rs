@@ -1,105 +1,90 @@
-//! Normalizes text to UTF-8 without a byte order mark, transcoding UTF-16 if necessary.
+//! Turns the bytes of a file into UTF-8 with line feeds, however it was saved.
 
-use std::io;
-use std::io::{Cursor, Read};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-/// Decodes `source` to UTF-8 according to its byte order mark, which is stripped. Without one, the
-/// bytes pass through unchanged.
-pub fn decode(mut source: Box<dyn Read + Send>) -> io::Result<Box<dyn Read + Send>> {
+use encoding_rs_io::DecodeReaderBytesBuilder;
+
+use super::guards::{Guard, Guarded};
+
+/// The remedy for every encoding that is not read. Which one a file has cannot be known.
+pub const SAVE_AS_UTF8: &str = "save it as UTF-8, or as UTF-16 with a byte order mark";
+
+/// The text of `source`, in which CRLF and a lone CR have become LF. Bytes that are not UTF-8 are
+/// passed on, so that the reader can say where they are.
+pub fn decode(source: Box<dyn Read + Send>) -> io::Result<Box<dyn Read + Send>> {
+    Ok(Box::new(LineFeeds { source: transcode(source)?, is_after_cr: false }))
+}
+
+/// The text of a small file that a person wrote, such as a config file. It keeps its line ends.
+pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
+    let mut text = Vec::new();
+    transcode(Box::new(Cursor::new(bytes.to_vec())))?.read_to_end(&mut text)?;
+    let valid = text.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let valid = valid.split('\0').next().unwrap_or_default();
+    if valid.len() == text.len() {
+        return Ok(valid.to_owned());
+    }
+    let line = valid.split('\n').count();
+    let reason = format!("line {line} is not UTF-8 text; {SAVE_AS_UTF8}");
+    Err(io::Error::new(io::ErrorKind::InvalidData, reason))
+}
+
+/// Follows a byte order mark, and removes it.
+fn transcode(mut source: Box<dyn Read + Send>) -> io::Result<Box<dyn Read + Send>> {
     let mut start = Vec::new();
-    source.by_ref().take(3).read_to_end(&mut start)?;
-    let mark = match start[..] {
-        [0xef, 0xbb, 0xbf] => 3,
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => 2,
-        _ => 0,
-    };
-    let rest = Cursor::new(start[mark..].to_vec()).chain(source);
-    Ok(match (mark, start.first()) {
-        (2, Some(0xff)) => Box::new(Utf16::new(rest, u16::from_le_bytes)),
-        (2, _) => Box::new(Utf16::new(rest, u16::from_be_bytes)),
-        _ => Box::new(rest),
-    })
+    source.by_ref().take(2).read_to_end(&mut start)?;
+    let is_utf16 = matches!(start[..], [0xff, 0xfe] | [0xfe, 0xff]);
+    let text = DecodeReaderBytesBuilder::new()
+        .utf8_passthru(true)
+        .strip_bom(true)
+        .build(Cursor::new(start).chain(source));
+    if is_utf16 {
+        // Into a large buffer, the decoder writes only whole characters.
+        return Ok(Box::new(BufReader::new(Guarded::new(text, ReplacementGuard))));
+    }
+    Ok(Box::new(text))
 }
 
-/// Converts UTF-16 to UTF-8. An unpaired surrogate becomes U+FFFD.
-struct Utf16<R> {
+/// Rejects the character that the decoder silently puts in place of invalid UTF-16.
+struct ReplacementGuard;
+
+impl Guard for ReplacementGuard {
+    fn check(&mut self, bytes: &[u8]) -> Result<(), (usize, &'static str)> {
+        let reason = "invalid UTF-16 is here, or U+FFFD, which only a file in UTF-8 may contain";
+        let at = String::from_utf8_lossy(bytes).find(char::REPLACEMENT_CHARACTER);
+        at.map_or(Ok(()), |at| Err((at, reason)))
+    }
+}
+
+/// Converts line ends to LF.
+struct LineFeeds<R> {
     source: R,
-    unit: fn([u8; 2]) -> u16,
-    /// Bytes that were read, but not converted yet: an incomplete character.
-    rest: Vec<u8>,
-    text: Cursor<Vec<u8>>,
+    /// Whether the last byte was a CR, so that an LF would belong to the same line end.
+    is_after_cr: bool,
 }
 
-impl<R: Read> Utf16<R> {
-    fn new(source: R, unit: fn([u8; 2]) -> u16) -> Self {
-        Self { source, unit, rest: Vec::new(), text: Cursor::default() }
-    }
-
-    /// Converts the next part. Returns false at the end.
-    fn convert_next(&mut self) -> io::Result<bool> {
-        let mut bytes = std::mem::take(&mut self.rest);
-        let got = self.source.by_ref().take(PART_BYTES).read_to_end(&mut bytes)?;
-        let ended = (got as u64) < PART_BYTES;
-        let mut units: Vec<u16> =
-            bytes.chunks_exact(2).map(|pair| (self.unit)([pair[0], pair[1]])).collect();
-        if ended {
-            // A trailing byte is an incomplete code unit.
-            if bytes.len() % 2 == 1 {
-                units.push(0xdc00);
-            }
-        } else {
-            if units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit)) {
-                units.pop();
-            }
-            self.rest = bytes.split_off(2 * units.len());
-        }
-        let text: String =
-            char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect();
-        self.text = Cursor::new(text.into_bytes());
-        Ok(!ended || !self.text.get_ref().is_empty())
-    }
-}
-
-impl<R: Read> Read for Utf16<R> {
+impl<R: Read> Read for LineFeeds<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         loop {
-            let got = self.text.read(out)?;
-            if got > 0 || out.is_empty() || !self.convert_next()? {
-                return Ok(got);
+            let got = self.source.read(out)?;
+            let mut from = 0;
+            let mut to = 0;
+            while from < got {
+                from += usize::from(self.is_after_cr && out[from] == b'\n');
+                let len = (&out[from..got]).skip_until(b'\r')?;
+                if from != to {
+                    out.copy_within(from..from + len, to);
+                }
+                from += len;
+                to += len;
+                self.is_after_cr = len > 0 && out[to - 1] == b'\r';
+                if self.is_after_cr {
+                    out[to - 1] = b'\n';
+                }
+            }
+            if to > 0 || got == 0 {
+                return Ok(to);
             }
         }
-    }
-}
-
-/// Bytes that are converted together.
-const PART_BYTES: u64 = 64 << 10;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn decoded(bytes: Vec<u8>) -> String {
-        let mut text = String::new();
-        decode(Box::new(Cursor::new(bytes))).unwrap().read_to_string(&mut text).unwrap();
-        text
-    }
-
-    #[test]
-    fn byte_order_marks_select_the_encoding_and_are_stripped() {
-        // A chunk boundary falls within a surrogate pair.
-        let text = format!("a{}", "é\u{1f600}日".repeat(20_000));
-        let units: Vec<u16> = text.encode_utf16().collect();
-        let little = units.iter().flat_map(|unit| unit.to_le_bytes());
-        assert!(decoded([0xff, 0xfe].into_iter().chain(little).collect()) == text);
-        let big = units.iter().flat_map(|unit| unit.to_be_bytes());
-        assert!(decoded([0xfe, 0xff].into_iter().chain(big).collect()) == text);
-        assert!(decoded([b"\xef\xbb\xbf", text.as_bytes()].concat()) == text);
-        assert!(decoded(text.clone().into_bytes()) == text);
-        for short in ["", "a", "ab", "abc"] {
-            assert_eq!(decoded(short.into()), short);
-        }
-        assert_eq!(decoded(b"\xef\xbb\xbf".to_vec()), "");
-        assert_eq!(decoded(b"\xff\xfe".to_vec()), "");
-        assert_eq!(decoded(b"\xff\xfea\0\0\xd8b\0c".to_vec()), "a\u{fffd}b\u{fffd}");
     }
 }

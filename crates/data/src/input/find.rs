@@ -7,8 +7,12 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::bin::{TokenFormat, indexed_file};
+use rayon::prelude::*;
+
+use super::bin::indexed_file;
+use super::companions::{FoundFile, mark_companions};
 use super::detect::{Detected, FileEnding, detect};
+use super::links::{check_link, is_hub_repository};
 use super::own_files::{own_directory, reason_to_skip};
 use super::{DEFAULT_FIELD, FileKind, Input, ReadOptions};
 use crate::DataError;
@@ -52,6 +56,7 @@ pub fn find_inputs(
         read_options,
         found: FoundInputs::default(),
         without_text: None,
+        roots: paths.iter().filter_map(|path| fs::canonicalize(path).ok()).collect(),
         files: HashSet::new(),
         dirs: HashSet::new(),
     };
@@ -99,6 +104,8 @@ struct Finder<'a> {
     /// The first file of a directory that has records, but not the field or column, and what it
     /// has.
     without_text: Option<(PathBuf, String)>,
+    /// The canonical paths that the user has named.
+    roots: HashSet<PathBuf>,
     /// Files and directories that were found, by canonical path.
     files: HashSet<PathBuf>,
     dirs: HashSet<PathBuf>,
@@ -112,7 +119,7 @@ impl Finder<'_> {
     fn add_named_file(&mut self, path: &Path, name: String) -> Result<(), DataError> {
         let fail = |reason| DataError::Input { path: path.to_path_buf(), reason };
         let metadata = fs::metadata(path).map_err(DataError::read(path))?;
-        if self.is_known(path, &name)? {
+        if self.is_known(fs::canonicalize(path).map_err(DataError::read(path))?, &name) {
             return Ok(());
         }
         // A shell glob also matches the empty parts of a table.
@@ -149,8 +156,17 @@ impl Finder<'_> {
             let reason = format!("{what}, not data; name the files or the directory of the text");
             return Err(DataError::Input { path: path.to_path_buf(), reason });
         }
-        self.add_dir(path, name)?;
-        self.pass_over_companions(inputs, passed_over);
+        let mut listed = Vec::new();
+        self.list_dir(path, name, &mut listed)?;
+        let detected: Vec<_> =
+            listed.par_iter().map(|it| detect(&it.path, self.read_options)).collect();
+        let found = |(Listed { path, name, bytes }, detected): (_, Result<_, _>)| {
+            detected.map(|detected| FoundFile { path, name, bytes, detected })
+        };
+        let mut files =
+            listed.into_iter().zip(detected).map(found).collect::<Result<Vec<_>, _>>()?;
+        mark_companions(&mut files)?;
+        files.into_iter().try_for_each(|file| self.add_file(file))?;
         let is_new = |p: &PassedOver| p.reason != AGAIN;
         let passed_over = &self.found.passed_over[passed_over..];
         if self.found.inputs.len() == inputs && passed_over.iter().all(is_new) {
@@ -160,126 +176,92 @@ impl Finder<'_> {
         Ok(())
     }
 
-    fn add_dir(&mut self, dir: &Path, name: &str) -> Result<(), DataError> {
-        let full = fs::canonicalize(dir).map_err(DataError::read(dir))?;
-        if !self.dirs.insert(full) {
+    /// Appends the files of `dir` that may be data to `listed`.
+    fn list_dir(
+        &mut self,
+        dir: &Path,
+        name: &str,
+        listed: &mut Vec<Listed>,
+    ) -> Result<(), DataError> {
+        let full_dir = fs::canonicalize(dir).map_err(DataError::read(dir))?;
+        if !self.dirs.insert(full_dir.clone()) {
             self.pass_over(format!("{name}/"), AGAIN, Importance::Incidental);
             return Ok(());
         }
         let entries: io::Result<Vec<_>> =
             fs::read_dir(dir).map_err(DataError::read(dir))?.collect();
         let mut entries = entries.map_err(DataError::read(dir))?;
-        entries.sort_by_key(fs::DirEntry::file_name);
-        // In a Hugging Face cache, the snapshots are named symlinks to the blobs.
-        let has_snapshots = dir.join("snapshots").is_dir() && dir.join("blobs").is_dir();
+        entries.sort_by_cached_key(fs::DirEntry::file_name);
+        // Its snapshots are named symlinks to its blobs.
+        let has_snapshots = is_hub_repository(dir);
         for entry in entries {
             let path = entry.path();
             let own_name = entry.file_name();
+            let mut full = full_dir.join(&own_name);
             let own_name = own_name.to_string_lossy();
             let name = format!("{name}/{own_name}");
-            let is_cache = has_snapshots && own_name != "snapshots";
-            // A dangling symlink has no metadata.
-            let metadata = fs::metadata(&path);
-            if is_incidental(&own_name) || is_cache {
+            if is_incidental(&own_name) || has_snapshots && own_name != "snapshots" {
                 self.pass_over(name, "a hidden, temporary or system file", Importance::Incidental);
-            } else if metadata.as_ref().is_ok_and(fs::Metadata::is_dir) {
-                match reason_to_skip(&path) {
-                    Some(reason) => self.pass_over(name + "/", reason, Importance::Incidental),
-                    None => self.add_dir(&path, &name)?,
-                }
-            } else {
-                self.add_file(&path, name, &metadata.map_err(|e| unreadable(&path, e))?)?;
+                continue;
+            }
+            let metadata = fs::metadata(&path).map_err(|e| unreadable(&path, e))?;
+            if let Some(reason) = metadata.is_dir().then(|| reason_to_skip(&path)).flatten() {
+                self.pass_over(name + "/", reason, Importance::Incidental);
+                continue;
+            }
+            if entry.file_type().map_err(DataError::read(&path))?.is_symlink() {
+                full = fs::canonicalize(&path).map_err(DataError::read(&path))?;
+                check_link(&path, &full, &self.roots)?;
+            }
+            if metadata.is_dir() {
+                self.list_dir(&path, &name, listed)?;
+            } else if !metadata.is_file() {
+                self.pass_over(name, "not a file", Importance::Incidental);
+            } else if metadata.len() == 0 {
+                self.pass_over(name, EMPTY, Importance::Incidental);
+            } else if indexed_file(&path).is_none() && !self.is_known(full, &name) {
+                listed.push(Listed { path, name, bytes: metadata.len() });
             }
         }
         Ok(())
     }
 
     /// Adds a file of a directory.
-    fn add_file(
-        &mut self,
-        path: &Path,
-        name: String,
-        metadata: &fs::Metadata,
-    ) -> Result<(), DataError> {
-        if !metadata.is_file() {
-            self.pass_over(name, "not a file", Importance::Incidental);
-        } else if metadata.len() == 0 {
-            self.pass_over(name, EMPTY, Importance::Incidental);
-        } else if indexed_file(path).is_none() && !self.is_known(path, &name)? {
-            match detect(path, self.read_options)? {
-                Detected::Data(kind, compression) => {
-                    self.found.inputs.push(Input::new(path, name, kind, compression));
-                }
-                Detected::Other(reason) => self.pass_over(name, reason, Importance::Content),
-                Detected::Secret(secret) => {
-                    self.pass_over(name, format!("it contains {secret}"), Importance::Incidental);
-                }
-                Detected::Report => self.pass_over(name, REPORT, Importance::Incidental),
-                Detected::WithoutText(reason) => {
-                    self.without_text.get_or_insert((path.to_path_buf(), reason.clone()));
-                    self.pass_over(name, reason, Importance::Content);
-                }
-                Detected::Damaged(reason) => {
-                    return Err(DataError::Input { path: path.to_path_buf(), reason });
-                }
+    fn add_file(&mut self, file: FoundFile) -> Result<(), DataError> {
+        let FoundFile { path, name, detected, .. } = file;
+        match detected {
+            Detected::Data(kind, compression) => {
+                self.found.inputs.push(Input::new(&path, name, kind, compression));
             }
+            Detected::Other(reason) => self.pass_over(name, reason, Importance::Content),
+            Detected::Secret(secret) => {
+                self.pass_over(name, format!("it contains {secret}"), Importance::Incidental);
+            }
+            Detected::Report => self.pass_over(name, REPORT, Importance::Incidental),
+            Detected::WithoutText(reason) => {
+                self.without_text.get_or_insert((path, reason.clone()));
+                self.pass_over(name, reason, Importance::Content);
+            }
+            Detected::Damaged(reason) => return Err(DataError::Input { path, reason }),
         }
         Ok(())
     }
 
-    /// Whether the file was already found, perhaps through a link. Then it is skipped.
-    fn is_known(&mut self, path: &Path, name: &str) -> Result<bool, DataError> {
-        let is_new = self.files.insert(fs::canonicalize(path).map_err(DataError::read(path))?);
+    /// Whether the file with the canonical path `full` was already found. Then it is skipped.
+    fn is_known(&mut self, full: PathBuf, name: &str) -> bool {
+        let is_new = self.files.insert(full);
         if !is_new {
             self.pass_over(name.to_owned(), AGAIN, Importance::Incidental);
         }
-        Ok(!is_new)
+        !is_new
     }
+}
 
-    /// Skips the companion files among a directory's inputs, which start at `first`: a README next
-    /// to data of another kind, or scripts next to tables. Unreadable files, from
-    /// `first_passed_over` on, also count as data here; otherwise the README would become the
-    /// dataset.
-    fn pass_over_companions(&mut self, first: usize, first_passed_over: usize) {
-        let passed_over = &self.found.passed_over[first_passed_over..];
-        let is_beside_others = passed_over.iter().any(|p| p.importance == Importance::Content);
-        let inputs = self.found.inputs.split_off(first);
-        let ending = |input: &Input| FileEnding::new(&input.path).name;
-        let data: HashSet<_> = inputs
-            .iter()
-            .filter(|i| !describes_others(&i.path))
-            .map(|i| (i.kind, ending(i)))
-            .collect();
-        let has_records = data.iter().any(|(kind, _)| *kind != FileKind::Txt);
-        let is_nanogpt = data.iter().any(|it| it.0 == FileKind::Bin(TokenFormat::Headerless));
-        for input in inputs {
-            let is_text = input.kind == FileKind::Txt;
-            let reason = if is_text && is_nanogpt {
-                // Its input.txt also has the text of val.bin.
-                Some("perhaps the source of the token files; name it explicitly to include it")
-            } else if is_text && describes_others(&input.path) {
-                let alone = if data.is_empty() {
-                    !is_beside_others
-                } else {
-                    // A .txt file is assumed to be data.
-
-                    let ending = ending(&input);
-                    ending == "txt" || data.contains(&(input.kind, ending))
-                };
-                (!alone)
-                    .then_some("metadata of the dataset; name the file explicitly to include it")
-            } else {
-                let is_companion = is_text && has_records && !PROSE.contains(&&ending(&input)[..]);
-                is_companion.then_some(
-                    "a script or config file next to data; name it explicitly to include it",
-                )
-            };
-            match reason {
-                Some(reason) => self.pass_over(input.name, reason, Importance::Content),
-                None => self.found.inputs.push(input),
-            }
-        }
-    }
+/// A file of a directory, before it is opened.
+struct Listed {
+    path: PathBuf,
+    name: String,
+    bytes: u64,
 }
 
 /// The error for a directory entry that cannot be opened.
@@ -312,31 +294,11 @@ fn is_incidental(name: &str) -> bool {
         "lost+found",
         "nohup.out",
     ];
-    begins.iter().any(|begin| lower.starts_with(begin))
+    let is_source = || !name.starts_with('.') && FileEnding::new(Path::new(name)).is_source();
+    begins.iter().any(|begin| lower.starts_with(begin)) && !is_source()
         || ends.iter().any(|end| lower.ends_with(end))
         || names.contains(&&lower[..])
         || lower.starts_with("slurm-") && lower.ends_with(".out")
-}
-
-/// Whether files of this name usually describe their neighbours.
-fn describes_others(path: &Path) -> bool {
-    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-    let stem = name.split('.').next().unwrap_or_default();
-    let names = [
-        "license",
-        "licence",
-        "copying",
-        "notice",
-        "changelog",
-        "citation",
-        "authors",
-        "contributing",
-        "md5sums",
-        "sha256sums",
-        "checksums",
-        "requirements",
-    ];
-    stem.starts_with("readme") || names.contains(&stem)
 }
 
 /// Whether [`prepare`](crate::prepare()) created the directory.
@@ -361,8 +323,6 @@ const EMPTY: &str = "empty";
 const REPORT: &str = "a report on a run or a model";
 const AGAIN: &str = "there already";
 const NO_FILE: &str = "not a file; inputs are read more than once, so write it to a file first";
-/// Extensions of prose files, such as documentation.
-const PROSE: [&str; 8] = ["", "txt", "text", "md", "markdown", "rst", "tex", "html"];
 /// The maximum number of files listed in an error.
 const MAX_LISTED: usize = 10;
 
@@ -382,7 +342,7 @@ mod tests {
             let path = root.join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             let is_table = file.contains("json");
-            fs::write(path, if is_table { "{\"text\": \"a\"}" } else { "text" }).unwrap();
+            fs::write(path, if is_table { "{\"text\": \"a\"}" } else { "a" }).unwrap();
         }
         names(&find_inputs(&[root], &ReadOptions::default()).unwrap())
     }
@@ -427,12 +387,13 @@ mod tests {
         symlink("..", root.join("b/loop")).unwrap();
         symlink("../far", root.join("far")).unwrap();
         symlink("a.txt", root.join("z.txt")).unwrap();
-        let paths = [root.clone(), root.join("a.txt"), root.join("b"), root.clone()];
+        let far = root.join("far");
+        let paths = [root.clone(), root.join("a.txt"), root.join("b"), root.clone(), far.clone()];
         let (inputs, passed_over) = names(&find_inputs(&paths, &ReadOptions::default()).unwrap());
         assert_eq!(inputs, ["a.txt", "b/c.txt", "far/d.txt"]);
-        assert_eq!(passed_over, ["b/loop/", "z.txt", "a.txt", "b/", ""]);
+        assert_eq!(passed_over, ["b/loop/", "z.txt", "a.txt", "b/", "", "far/"]);
         symlink("nowhere", root.join("gone.txt")).unwrap();
-        let error = find_inputs(&[root], &ReadOptions::default()).unwrap_err().to_string();
+        let error = find_inputs(&[root, far], &ReadOptions::default()).unwrap_err().to_string();
         assert!(error.contains("gone.txt: a link to nowhere"), "{error}");
     }
 
@@ -454,7 +415,7 @@ mod tests {
         let error = find("text").unwrap_err().to_string();
         assert!(error.contains("README.txt") && error.contains("it has \"body\""), "{error}");
         // Next to real text, the file may not be data, unless its field was requested.
-        fs::write(root.join("b.txt"), "text").unwrap();
+        fs::write(root.join("b.txt"), "a longer text than the record").unwrap();
         assert_eq!(find("text").unwrap(), ["README.txt", "b.txt"]);
         let error = find("bdy").unwrap_err().to_string();
         assert!(error.contains("a.json") && error.contains("did you mean \"body\"?"), "{error}");

@@ -15,7 +15,7 @@ use super::{MAX_NAME_CHARS, Missing};
 
 /// Why a record has no text.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FieldError {
+pub(crate) enum FieldError {
     #[error(transparent)]
     Missing(Missing),
     #[error("field {0:?}: {1}")]
@@ -48,7 +48,7 @@ pub(super) fn extract_field(record: &str, field: &str) -> Result<String, FieldEr
 }
 
 /// A whole record.
-pub(super) fn parse_record<T: DeserializeOwned>(record: &str) -> Result<T, FieldError> {
+pub(crate) fn parse_record<T: DeserializeOwned>(record: &str) -> Result<T, FieldError> {
     let parsed = serde_json::from_str(record).or_else(|_| serde_json::from_str(&repair(record)));
     parsed.map_err(|e| describe(&e, ""))
 }

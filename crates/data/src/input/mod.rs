@@ -1,30 +1,35 @@
 //! Input files of any format: discovered in a deterministic order, and read document by document.
 
-mod bin;
-mod chat_record;
+pub(crate) mod bin;
+pub(crate) mod chat_record;
 mod chats;
 mod columns;
+mod companions;
 mod csv_file;
-mod decompress;
+pub(crate) mod decompress;
 mod detect;
 mod encoding;
 mod fields;
 mod find;
-mod guards;
-mod json;
-mod json_field;
+pub(crate) mod guards;
+pub(crate) mod json;
+pub(crate) mod json_field;
 mod json_member;
+mod links;
 mod megatron_index;
 mod notes;
-mod null_padding;
+pub(crate) mod null_padding;
 mod own_files;
 mod packed_pages;
-mod parquet_decoder;
-mod parquet_file;
+pub(crate) mod parquet_decoder;
+pub(crate) mod parquet_file;
+mod parquet_json;
 mod recorded;
-mod row_limit;
+pub(crate) mod row_limit;
 mod split_names;
+mod table_header;
 mod text_check;
+pub(crate) mod tidy;
 mod token_check;
 
 use std::io;
@@ -37,6 +42,8 @@ pub use chats::MIN_CHAT_SEQ_LEN;
 pub use columns::Columns;
 pub(super) use columns::choose_columns;
 pub(super) use decompress::is_damage;
+pub(super) use encoding::SAVE_AS_UTF8;
+pub use encoding::decode_text;
 #[cfg(test)]
 pub(super) use find::Importance;
 pub use find::is_prepared;
@@ -47,13 +54,14 @@ use neuroshard_base::crypto::{Domain, hash_file};
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::nearest::nearest;
 pub(super) use notes::RecordNotes;
+use parquet_decoder::Query;
 pub use parquet_file::PARQUET_WORKER;
 pub(super) use recorded::find_recorded;
 use row_limit::RowLimit;
 pub(super) use row_limit::limit_rows;
 pub use split_names::NamedSplit;
 pub(super) use split_names::assign_splits;
-pub(super) use text_check::check_formatted_text;
+pub(super) use text_check::check_rendered_chats;
 pub(super) use token_check::check_foreign_tokens;
 
 use super::preparation::text::Pieces;
@@ -151,7 +159,7 @@ pub(super) struct BadRecord {
 
 impl BadRecord {
     /// A bad record that does not affect the rest of the file.
-    fn new(row: &'static str, number: u64, reason: impl Into<String>) -> Self {
+    pub(crate) fn new(row: &'static str, number: u64, reason: impl Into<String>) -> Self {
         Self {
             row,
             number,
@@ -274,12 +282,14 @@ impl Input {
             }
             FileKind::Json => json::read(&self.path, open_text()?, field, visit),
             FileKind::Csv => csv_file::read(&self.path, open_text()?, field, visit),
-            FileKind::Parquet => parquet_file::read(&self.path, field, visit),
+            FileKind::Parquet => {
+                parquet_file::read(&self.path, &Query::Parsed(Columns::Text(field.into())), visit)
+            }
             FileKind::Bin(format) => bin::read(&self.path, format, read_options.tokens, visit),
         }
     }
 
-    /// The contents, decompressed and in UTF-8.
+    /// The contents, decompressed, in UTF-8 and with line feeds.
     fn open_text(&self) -> Result<Box<dyn Read>, DataError> {
         let source = decompress::open(&self.path, self.compression)?;
         let text = encoding::decode(source).map_err(DataError::read(&self.path))?;
@@ -298,7 +308,7 @@ pub(super) fn max_records(file_bytes: u64) -> u64 {
 }
 
 /// Visits one bad record for the rest of a corrupt file. Other errors are returned.
-fn end_at_damage<T>(
+pub(crate) fn end_at_damage<T>(
     path: &Path,
     line: u64,
     error: io::Error,
@@ -312,7 +322,11 @@ fn end_at_damage<T>(
 }
 
 /// Reads the first bytes of a stream, stopping at corruption, which later reads report.
-fn read_start(path: &Path, source: &mut impl Read, bytes: u64) -> Result<Vec<u8>, DataError> {
+pub(crate) fn read_start(
+    path: &Path,
+    source: &mut impl Read,
+    bytes: u64,
+) -> Result<Vec<u8>, DataError> {
     let mut start = Vec::new();
     match source.by_ref().take(bytes).read_to_end(&mut start) {
         Err(e) if !is_damage(&e) => Err(DataError::read(path)(e)),
@@ -322,7 +336,7 @@ fn read_start(path: &Path, source: &mut impl Read, bytes: u64) -> Result<Vec<u8>
 
 /// A JSON field or table column that does not exist. The message lists those that do.
 #[derive(Debug, thiserror::Error)]
-struct Missing {
+pub(crate) struct Missing {
     what: &'static str,
     name: String,
     known: Vec<String>,
@@ -363,7 +377,7 @@ const MAX_REASON_CHARS: usize = 1000;
 const DEFAULT_FIELD: &str = "text";
 
 /// Calls `visit` with the items of a document that is in memory.
-fn visit_document(path: &Path, text: String, visit: Visit<'_>) -> Result<(), DataError> {
+pub(crate) fn visit_document(path: &Path, text: String, visit: Visit<'_>) -> Result<(), DataError> {
     if text.len() <= Pieces::<&[u8]>::BYTES {
         if !text.is_empty() {
             visit(Ok(Item::Text(text)))?;

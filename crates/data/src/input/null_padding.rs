@@ -10,7 +10,7 @@ use crate::chat::json::JsonExt;
 
 /// Removes the nulls from the schemas of the tools, and from each call those that its tool does not
 /// declare. Returns a warning if a call still has one that the schema does not ask for.
-pub(super) fn remove_null_padding(chat: &mut Chat) -> Option<&'static str> {
+pub(crate) fn remove_null_padding(chat: &mut Chat) -> Option<&'static str> {
     chat.tools.iter_mut().for_each(remove_from_schema);
     let mut has_doubtful_null = false;
     for call in chat.messages.iter_mut().flat_map(|message| &mut message.tool_calls) {

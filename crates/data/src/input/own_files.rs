@@ -46,8 +46,8 @@ fn has_key(dir: &Path) -> bool {
 /// The secret in the file `path`, whose contents begin with `start`.
 pub(super) fn secret_in(path: &Path, start: &[u8]) -> Option<&'static str> {
     // A link may have any name.
-    let target = fs::canonicalize(path).unwrap_or_default();
     let is_named = |prefix: &str| {
+        let target = fs::canonicalize(path).unwrap_or_default();
         let mut names = [path, &target].into_iter().filter_map(Path::file_name);
         names.any(|name| name.to_string_lossy().starts_with(prefix))
     };
@@ -68,7 +68,7 @@ pub(super) fn secret_in(path: &Path, start: &[u8]) -> Option<&'static str> {
         Some("a customer's API key")
     } else if start.len() == PRIVACY_SECRET_BYTES && is_named("privacy-secret") {
         Some("the secret of a private run")
-    } else if is_named("rendezvous") && text.starts_with('{') && text.contains("\"token\":") {
+    } else if text.starts_with('{') && text.contains("\"token\":") && is_named("rendezvous") {
         Some("the secret with which the ranks of a job meet")
     } else {
         None

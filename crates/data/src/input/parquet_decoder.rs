@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
 use super::packed_pages::PackedPages;
+use super::parquet_json::{is_json, parse_json_values};
 use super::{Columns, Missing, max_records};
 use crate::chat::json::JsonExt;
 
@@ -34,6 +35,9 @@ pub enum Query {
     Texts(String),
     /// The chat columns of each row, as a JSON object.
     Chats(Columns),
+    /// One of these two, in which values of the logical type JSON are parsed, and the columns of
+    /// chats may have any case. Recipes of version 3 need the other two as they are.
+    Parsed(Columns),
 }
 
 /// Why decoding ended early.
@@ -65,8 +69,40 @@ pub fn decode<E>(file: File, query: &Query, emit: Emit<'_, E>) -> Result<(), Dec
             .iter()
             .try_for_each(|column| emit(column.name().into()).map_err(DecodeError::Emit)),
         Query::Texts(column) => decode_texts(&file.into(), &metadata, column, emit),
-        Query::Chats(columns) => decode_chats(&file.into(), &metadata, columns, emit),
+        Query::Chats(columns) => {
+            let is_wanted = |name: &str| columns.include(name);
+            decode_rows(&file.into(), &metadata, &is_wanted, &mut |row| {
+                emit(row.to_string().into())
+            })
+        }
+        Query::Parsed(columns) => decode_parsed(&file.into(), &metadata, columns, emit),
     }
+}
+
+fn decode_parsed<E>(
+    file: &Arc<File>,
+    metadata: &ParquetMetaData,
+    columns: &Columns,
+    emit: Emit<'_, E>,
+) -> Result<(), DecodeError<E>> {
+    let schema = metadata.file_metadata().schema();
+    let Columns::Text(field) = columns else {
+        let is_wanted = |name: &str| columns.include_in_any_case(name);
+        return decode_rows(file, metadata, &is_wanted, &mut |mut row| {
+            parse_json_values(&mut row, schema);
+            emit(row.to_string().into())
+        });
+    };
+    let is_wanted = |name: &str| columns.include(name);
+    if !top_level_columns(metadata).iter().any(|it| is_wanted(it.name()) && is_json(it)) {
+        return decode_texts(file, metadata, field, emit);
+    }
+    decode_rows(file, metadata, &is_wanted, &mut |mut row| {
+        parse_json_values(&mut row, schema);
+        let nested = || field.split('.').fold(&row, |value, name| &value[name]);
+        let value = row.get(field).unwrap_or_else(nested);
+        emit(if value.is_null() { Vec::new() } else { value.to_text().into() })
+    })
 }
 
 /// Applies [`max_records`] before any row is decoded.
@@ -137,22 +173,21 @@ fn decode_texts<E>(
     Ok(())
 }
 
-fn decode_chats<E>(
+/// Calls `emit` with an object of the wanted top-level columns of each row.
+fn decode_rows<E>(
     file: &Arc<File>,
     metadata: &ParquetMetaData,
-    columns: &Columns,
-    emit: Emit<'_, E>,
+    is_wanted: &dyn Fn(&str) -> bool,
+    emit: &mut dyn FnMut(Json) -> Result<(), E>,
 ) -> Result<(), DecodeError<E>> {
-    let fields = top_level_columns(metadata).iter().filter(|field| columns.include(field.name()));
+    let fields = top_level_columns(metadata).iter().filter(|field| is_wanted(field.name()));
     let projection = SchemaType::group_type_builder(metadata.file_metadata().schema().name());
     let projection = projection.with_fields(fields.cloned().collect()).build()?;
     for metadata in metadata.row_groups() {
         let group = RowGroup { file, metadata };
         let mut rows = catch_panic(|| group.get_row_iter(Some(projection.clone())))?;
         while let Some(row) = catch_panic(|| rows.next().transpose())? {
-            let chat = catch_panic(|| Ok(to_json(&Field::Group(row))))?;
-            let json = serde_json::to_vec(&chat).map_err(|e| ParquetError::External(e.into()))?;
-            emit(json).map_err(DecodeError::Emit)?;
+            emit(catch_panic(|| Ok(to_json(&Field::Group(row))))?).map_err(DecodeError::Emit)?;
         }
     }
     Ok(())
@@ -210,17 +245,14 @@ fn page_reader(
     rows: usize,
 ) -> Result<Box<dyn PageReader>, ParquetError> {
     let pages: Box<dyn PageReader> = match column.compression() {
-        Compression::UNCOMPRESSED | Compression::SNAPPY => {
-            Box::new(SerializedPageReader::new(file.clone(), column, rows, None)?)
-        }
         Compression::ZSTD(_) | Compression::GZIP(_) => {
             Box::new(PackedPages::new(file.clone(), column, rows)?)
         }
-        codec => {
-            return Err(ParquetError::NYI(format!(
-                "compressed with {codec}; write it again with snappy, gzip, zstd or none"
-            )));
+        Compression::LZO => {
+            let reason = "compressed with LZO; write it again with another codec, such as zstd";
+            return Err(ParquetError::NYI(reason.into()));
         }
+        _ => Box::new(SerializedPageReader::new(file.clone(), column, rows, None)?),
     };
     Ok(pages)
 }

@@ -16,14 +16,13 @@ use serde_json::Value;
 
 use super::json::MAX_RECORD_BYTES;
 use super::parquet_decoder::{DecodeError, Query, decode};
-use super::{BadRecord, Columns, Visit, visit_document};
+use super::{BadRecord, Visit, visit_document};
 use crate::DataError;
 use crate::worker::{self, Worker, WorkerRole};
 
-/// Reads the texts of `column`. A null is an empty text.
-pub(super) fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError> {
-    let query = Query::Texts(column.into());
-    for_each_record(path, &query, |row, bytes| match String::from_utf8(bytes) {
+/// Reads the texts that `query` asks for. A null is an empty text.
+pub(crate) fn read(path: &Path, query: &Query, visit: Visit<'_>) -> Result<(), DataError> {
+    for_each_record(path, query, |row, bytes| match String::from_utf8(bytes) {
         Ok(text) => visit_document(path, text, visit),
         Err(error) => {
             let at = error.utf8_error().valid_up_to();
@@ -43,13 +42,13 @@ pub(super) fn column_names(path: &Path) -> Result<BTreeSet<String>, DataError> {
     Ok(names)
 }
 
-/// Calls `visit` with the number of each row, and an object of its chat columns.
-pub(super) fn read_chats(
+/// Calls `visit` with the number of each row, and an object of the columns that `query` asks for.
+pub(crate) fn read_chats(
     path: &Path,
-    columns: &Columns,
+    query: &Query,
     mut visit: impl FnMut(Result<(u64, Value), BadRecord>) -> Result<(), DataError>,
 ) -> Result<(), DataError> {
-    for_each_record(path, &Query::Chats(columns.clone()), |row, json| {
+    for_each_record(path, query, |row, json| {
         let chat = if json.len() as u64 > MAX_RECORD_BYTES {
             Err(format!("longer than {MAX_RECORD_BYTES} bytes as JSON; split the chat"))
         } else {

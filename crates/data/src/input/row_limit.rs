@@ -30,7 +30,7 @@ pub(crate) fn limit_rows(
 }
 
 /// Stops a reader after the last record that is wanted.
-pub(super) struct RowLimit {
+pub(crate) struct RowLimit {
     left: u64,
 }
 

@@ -1,86 +1,48 @@
-//! Warns about plain text that was already formatted for a model, by a chat template or with its
-//! first and last tokens.
+//! Refuses plain text that a chat template has already rendered.
 
+use super::detect::FileEnding;
 use super::{FileKind, Input, Item, ReadOptions};
-use crate::{ChatTemplate, DataError, Options, Tokenizer};
+use crate::{ChatTemplate, DataError, Tokenizer};
 
-/// The warnings about the first documents of the first `inputs`. `template` is the model's.
-pub(crate) fn check_formatted_text(
+/// Fails if most of the first documents of the first `inputs` are rendered chats. The `template` is
+/// that of the model whose `tokenizer` is given.
+pub(crate) fn check_rendered_chats(
     inputs: &[Input],
-    options: &Options,
-    tokenizer: &Tokenizer,
+    tokenizer: Option<&Tokenizer>,
     template: Option<&ChatTemplate>,
-) -> Vec<String> {
-    let mut sample = Sample::default();
-    let texts = inputs.iter().filter(|input| !matches!(input.kind, FileKind::Bin(_)));
-    for input in texts.take(SAMPLE_FILES) {
-        sample.read(input, tokenizer, template);
-    }
-    // Any large text quotes such tokens now and then.
-    let is_common = |count: u64| count > 0 && 10 * count >= sample.documents;
-    let mut warnings = Vec::new();
-    if is_common(sample.chats) && options.text.columns.is_none() {
-        warnings.push(
-            "the text looks like chats that a template has already rendered. As plain text they \
-             get no loss mask, so the model also learns to write the questions; give them as \
-             \"messages\" or with --chat-columns, or confirm with --field text"
-                .to_owned(),
-        );
-    }
-    let ends = [
-        (sample.with_first_token, "begin", tokenizer.bos().first().copied()),
-        (sample.with_last_token, "end", Some(tokenizer.end_of_text())),
-    ];
-    for (count, verb, token) in ends {
-        if is_common(count) && count > 1 && !options.split_special_tokens {
-            let token = token.and_then(|token| tokenizer.token_text(token)).unwrap_or_default();
-            warnings.push(format!(
-                "documents already {verb} with {token}, and get a second one; remove it from the \
-                 text"
-            ));
-        }
-    }
-    warnings
-}
-
-/// Counts of documents.
-#[derive(Default)]
-struct Sample {
-    documents: u64,
-    chats: u64,
-    with_first_token: u64,
-    with_last_token: u64,
-}
-
-impl Sample {
-    fn read(&mut self, input: &Input, tokenizer: &Tokenizer, template: Option<&ChatTemplate>) {
-        let text_of = |token: &u32| tokenizer.token_text(*token);
-        let first = tokenizer.bos().first().and_then(text_of);
-        let last = text_of(&tokenizer.end_of_text());
+) -> Result<(), DataError> {
+    let is_text = |input: &&Input| !matches!(input.kind, FileKind::Bin(_)) && !input.has_chats();
+    let mut documents = 0;
+    let mut chats = Vec::new();
+    for input in inputs.iter().filter(is_text).take(SAMPLE_FILES) {
+        // A program may quote any format.
+        let is_source = FileEnding::new(&input.path).is_source();
         let mut pieces = 0;
-        let mut previous: Option<String> = None;
-        // Errors were reported when the whole file was read.
+        let mut is_first_piece = true;
+        // Errors are reported when the whole file is read.
         let _ = input.read(ReadOptions::default(), &mut |item| {
-            if let Ok(Item::Text(text)) = item {
-                if previous.is_none() {
-                    self.documents += 1;
-                    self.chats += u64::from(has_turns(&text, tokenizer, template));
-                    let begins = first.as_ref().is_some_and(|it| text.starts_with(it));
-                    self.with_first_token += u64::from(begins);
+            if let (Ok(Item::Text(text)), true) = (&item, is_first_piece) {
+                documents += 1;
+                if !is_source && has_turns(text, tokenizer.zip(template)) {
+                    chats.push(input);
                 }
-                previous = Some(text);
-            } else if let Some((text, last)) = previous.take().zip(last.as_ref()) {
-                self.with_last_token += u64::from(text.trim_end().ends_with(last));
             }
+            is_first_piece = !matches!(item, Ok(Item::Text(_)));
             pieces += 1;
-            if pieces < SAMPLE_PIECES { Ok(()) } else { Err(DataError::Stopped) }
+            let has_more = pieces < SAMPLE_PIECES && input.kind != FileKind::Txt;
+            if has_more { Ok(()) } else { Err(DataError::Stopped) }
         });
     }
+    let Some(input) = chats.first().filter(|_| 2 * chats.len() > documents) else { return Ok(()) };
+    let reason = "looks like chats that a template has already rendered. As plain text they get no \
+                  loss mask, so the model would also learn to write the questions; give them as \
+                  \"messages\" or with --chat-columns, or confirm with --field text";
+    Err(DataError::Input { path: input.path.clone(), reason: reason.into() })
 }
 
 /// Whether `text` has the turns of a chat, in the model's own format or in a common one.
-fn has_turns(text: &str, tokenizer: &Tokenizer, template: Option<&ChatTemplate>) -> bool {
-    let is_own = |template: &ChatTemplate| {
+fn has_turns(text: &str, model: Option<(&Tokenizer, &ChatTemplate)>) -> bool {
+    let is_own = |(tokenizer, template): (&Tokenizer, &ChatTemplate)| {
         let added = tokenizer.special_tokens().find(text, &[], &|_| true);
         added.into_iter().any(|(token, range)| {
             let delimits_text =
@@ -88,7 +50,7 @@ fn has_turns(text: &str, tokenizer: &Tokenizer, template: Option<&ChatTemplate>)
             !delimits_text && template.is_role_marker(text[range].trim())
         })
     };
-    TURN_MARKERS.iter().any(|marker| text.contains(marker)) || template.is_some_and(is_own)
+    TURN_MARKERS.iter().any(|marker| text.contains(marker)) || model.is_some_and(is_own)
 }
 
 /// What precedes an answer in ChatML, Llama 3, Llama 2 and Mistral, Gemma, Zephyr and Phi, Alpaca

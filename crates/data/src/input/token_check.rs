@@ -1,26 +1,26 @@
-//! Warns about token files written by a different tokenizer, or that hold no tokens at all.
+//! Refuses token files written by a different tokenizer, or that hold no tokens at all.
 
 use std::collections::HashSet;
 
 use super::{FileKind, Input, Item, ReadOptions};
 use crate::{DataError, Tokenizer};
 
-/// A warning if the first tokens of a token file are not those that `tokenizer` gives for their
+/// Fails if the first tokens of a token file are not those that `tokenizer` gives for their
 /// text. IDs within the vocabulary prove little: any small numbers are.
 pub fn check_foreign_tokens(
     inputs: &[Input],
     options: ReadOptions<'_>,
     tokenizer: &Tokenizer,
-) -> Option<String> {
+) -> Result<(), DataError> {
     let files = inputs.iter().filter(|input| matches!(input.kind, FileKind::Bin(_)));
     let mut foreign = files.filter_map(|it| Some((it, foreign_text(it, options, tokenizer)?)));
-    let (input, text) = foreign.next()?;
-    Some(format!(
-        "{}: this tokenizer would not produce these tokens, so they are probably another \
-         tokenizer's, or not tokens at all; check the tokenizer\n  they decode to {:?}",
-        input.name,
+    let Some((input, text)) = foreign.next() else { return Ok(()) };
+    let reason = format!(
+        "this tokenizer would not produce these tokens, so they are another tokenizer's, or not \
+         tokens at all; name the tokenizer that wrote them\n  they decode to {:?}",
         text.chars().take(60).collect::<String>()
-    ))
+    );
+    Err(DataError::Input { path: input.path.clone(), reason })
 }
 
 /// The text of the file's first tokens, if encoding it gives different tokens.

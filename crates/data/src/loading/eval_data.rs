@@ -127,7 +127,8 @@ impl<'a> EvalData<'a> {
         let has_template = template.is_some();
         let warning =
             choose_columns(&mut inputs, &Options { text, ..Options::default() }, has_template)?;
-        warn(warning.into_iter().chain(check_foreign_tokens(&inputs, options, tokenizer)));
+        warn(warning);
+        check_foreign_tokens(&inputs, options, tokenizer)?;
         let template = template.filter(|_| inputs.iter().any(Input::has_chats));
         let of_chats = template.map(|it| tokenizer.clone().with_template(it)).transpose()?;
         // No chat is truncated.

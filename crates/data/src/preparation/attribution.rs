@@ -7,7 +7,7 @@ use neuroshard_base::bounded_toml;
 use neuroshard_base::files::read_bounded;
 use serde::{Deserialize, Serialize};
 
-use crate::{DataError, list_names};
+use crate::{DataError, decode_text, list_names};
 
 /// A licence and a source that the creator of a dataset has stated, and the inputs that have them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ pub(crate) fn read_attributions(
 ) -> Result<Vec<Attribution>, DataError> {
     let fail = |reason| DataError::Input { path: path.to_path_buf(), reason };
     let bytes = read_bounded(path, MAX_FILE_BYTES).map_err(DataError::read(path))?;
-    let text = String::from_utf8(bytes).map_err(|e| fail(format!("not UTF-8: {e}")))?;
+    let text = decode_text(&bytes).map_err(DataError::read(path))?;
     let mut by_name: BTreeMap<String, Stated> =
         bounded_toml::from_str(&text).map_err(|e| fail(e.to_string()))?;
     let fallback = by_name.remove("*").unwrap_or_default();

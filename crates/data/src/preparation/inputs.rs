@@ -13,7 +13,7 @@ use super::prepare::{PrepareProgress, PrepareStage, ProgressFn};
 use super::tokenizers::{given_tokenizer, max_seq_len, template_hash, with_template};
 use crate::input::{
     FileKind, FoundInputs, Input, NamedSplit, PassedOver, ReadOptions, assign_splits,
-    choose_columns, find_inputs, find_recorded,
+    check_foreign_tokens, check_rendered_chats, choose_columns, find_inputs, find_recorded,
 };
 use crate::{
     ChatTemplate, DataError, InputEntry, InputList, Manifest, Options, Recipe, RecipeContents,
@@ -39,8 +39,6 @@ pub struct Preparation {
 pub(super) struct Findings {
     pub passed_over: Vec<PassedOver>,
     pub warnings: Vec<String>,
-    /// The template of the tokenizer's model, even if the inputs are plain text.
-    pub template: Option<ChatTemplate>,
 }
 
 impl Preparation {
@@ -65,6 +63,13 @@ impl Preparation {
         if let Some(first) = inputs.iter().find(|input| input.has_chats()) {
             tokenizer = tokenizer.map(|it| with_template(it, options, first)).transpose()?;
         }
+        if options.text.columns.is_none() {
+            let template = attached.or(beside.ok().flatten());
+            check_rendered_chats(&inputs, tokenizer.as_ref(), template.as_ref())?;
+        }
+        if let Some(given) = &tokenizer {
+            check_foreign_tokens(&inputs, ReadOptions::new(&options.text, Some(given)), given)?;
+        }
         let list = list_inputs(&inputs, progress)?;
         let sizes = inputs.iter().zip(list.entries()).map(|(it, of)| (&it.name[..], of.file.bytes));
         let attribute = |path| read_attributions(path, &Vec::from_iter(sizes));
@@ -86,8 +91,7 @@ impl Preparation {
                 ..options.clone()
             },
         });
-        let template = attached.or(beside.ok().flatten());
-        let findings = Findings { passed_over, warnings, template };
+        let findings = Findings { passed_over, warnings };
         Ok(Self { recipe, list, inputs, tokenizer, key, findings })
     }
 
@@ -135,7 +139,7 @@ impl Preparation {
         if tokenizer.as_ref().and_then(template_hash) != recipe.template {
             return Err(other("chat template"));
         }
-        let findings = Findings { passed_over: Vec::new(), warnings: Vec::new(), template: None };
+        let findings = Findings { passed_over: Vec::new(), warnings: Vec::new() };
         Ok(Self {
             recipe: recipe.clone(),
             list: list.clone(),

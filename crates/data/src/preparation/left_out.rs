@@ -48,9 +48,7 @@ impl LeftOut {
     pub(crate) fn check(&self, max: MaxBadRecords, records: u64) -> Result<(), DataError> {
         let bad = self.bad();
         let is_allowed = match max {
-            MaxBadRecords::Few => {
-                self.bad_texts + self.lost_parts == 0 && bad <= (records / 100).max(10)
-            }
+            MaxBadRecords::Few => self.bad_texts + self.lost_parts == 0 && bad <= records / 100,
             MaxBadRecords::Count(count) => bad <= count,
             MaxBadRecords::PerMillion(part) => {
                 let is_few = u128::from(bad) * 1_000_000 <= u128::from(records) * u128::from(part);
@@ -132,7 +130,7 @@ pub fn list_names(names: impl IntoIterator<Item: fmt::Display>) -> String {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MaxBadRecords {
-    /// 1% or ten records, whichever is more, but never a whole file or the rest of one.
+    /// 1% of the records, but never a whole file or the rest of one.
     #[default]
     Few,
     /// This many. An unreadable or truncated file counts as one.
@@ -191,7 +189,7 @@ mod tests {
         let check = |max, bad_records, bad_texts, records| {
             LeftOut { bad_records, bad_texts, ..LeftOut::default() }.check(max, records).is_ok()
         };
-        assert!(check(MaxBadRecords::Few, 10, 0, 20) && !check(MaxBadRecords::Few, 11, 0, 20));
+        assert!(check(MaxBadRecords::Few, 1, 0, 100) && !check(MaxBadRecords::Few, 1, 0, 99));
         assert!(check(MaxBadRecords::Few, 20, 0, 2000) && !check(MaxBadRecords::Few, 21, 0, 2000));
         assert!(!check(MaxBadRecords::Few, 0, 1, 2000));
         assert!(

@@ -4,10 +4,7 @@ use super::inputs::Preparation;
 use super::left_out::LeftOut;
 use super::prepare::{PrepareProgress, PrepareStage, ProgressFn};
 use super::scan::{Scan, ScannedInput, scan_inputs};
-use crate::input::{
-    ChatEncoder, Input, MIN_CHAT_SEQ_LEN, ReadOptions, RecordNotes, check_foreign_tokens,
-    check_formatted_text,
-};
+use crate::input::{ChatEncoder, Input, MIN_CHAT_SEQ_LEN, ReadOptions, RecordNotes};
 use crate::storage::report::LEFT_OUT;
 use crate::{DataError, FilterEntry, Manifest, Report, Tokenizer};
 
@@ -100,8 +97,7 @@ impl Preparation {
         manifest: &Manifest,
         tokenizer: &Tokenizer,
     ) -> Report {
-        let Survey { inputs, left_out, notes, .. } = survey;
-        let options = &self.recipe.options;
+        let Survey { left_out, notes, .. } = survey;
         // The manifest only counts the unreadable records, and this lists them.
         let mut others = manifest.clone();
         others.filters.retain(|filter| filter.name != FilterEntry::UNREADABLE);
@@ -118,10 +114,6 @@ impl Preparation {
         warnings.extend(tokenizer.warnings());
         if manifest.is_masked() {
             warnings.extend(notes.chat_warnings());
-        } else {
-            let template = self.findings.template.as_ref();
-            warnings.extend(check_foreign_tokens(&inputs, self.read_options(), tokenizer));
-            warnings.extend(check_formatted_text(&inputs, options, tokenizer, template));
         }
         Report { unused_fields: notes.unused_fields, first_chat: notes.first_chat, ..report }
     }

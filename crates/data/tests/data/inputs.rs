@@ -164,6 +164,9 @@ fn every_input_format_gives_the_same_shards() {
         ("e.parquet", Compression::SNAPPY, WriterVersion::PARQUET_1_0),
         ("f.parquet", Compression::SNAPPY, WriterVersion::PARQUET_2_0),
         ("g.parquet", Compression::GZIP(Default::default()), WriterVersion::PARQUET_2_0),
+        ("h.parquet", Compression::LZ4_RAW, WriterVersion::PARQUET_2_0),
+        ("i.parquet", Compression::LZ4, WriterVersion::PARQUET_1_0),
+        ("j.parquet", Compression::BROTLI(Default::default()), WriterVersion::PARQUET_1_0),
     ];
     for (name, compression, version) in forms {
         table(&base.path(name), &documents, compression, version);

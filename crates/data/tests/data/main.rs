@@ -6,4 +6,5 @@ mod input_lists;
 mod inputs;
 mod integrity;
 mod recipes;
+mod saved_files;
 mod tokenizers;
