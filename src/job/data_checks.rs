@@ -35,11 +35,8 @@ impl JobInputs {
         }
         check_vocab(vocab, &dataset)?;
         Corpus::expect_one_template(dataset.corpora())?;
-        if !dataset.sources().is_empty() {
-            let lists =
-                dataset.corpora().map(|it| InputList::load(it.dir(), &it.manifest().recipe));
-            InputList::check_mixture(&lists.collect::<Result<Vec<_>, _>>()?)?;
-        }
+        let lists = dataset.corpora().map(|it| InputList::load(it.dir(), &it.manifest().recipe));
+        InputList::check_mixture(&lists.collect::<Result<Vec<_>, _>>()?)?;
         if self.config.privacy.is_on() {
             self.check_privacy(&dataset)?;
         }

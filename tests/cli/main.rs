@@ -61,6 +61,7 @@ mod plan;
 mod prefix_cache;
 mod prepare;
 mod privacy;
+mod private_names;
 mod process;
 #[allow(dead_code, reason = "the federation's tests use the rest")]
 #[path = "../support/program.rs"]

@@ -111,14 +111,19 @@ impl ExportAudit {
     }
 }
 
-/// Whether the `claimed` name is the auditor's `own`, or the real path of their directory.
+/// Whether the `claimed` name is the auditor's `own`, or the real path of their directory, or the
+/// name of that in the working directory, where loaders look for it.
 fn is_same_base(claimed: &BaseModelName, own: &BaseModelName) -> bool {
     let path = own.base_model_name_or_path.as_ref().filter(|_| own.revision.is_none());
     let real_path = path.and_then(|it| fs::canonicalize(it).ok()?.to_str().map(str::to_owned));
     let real =
         real_path.map(|it| BaseModelName { base_model_name_or_path: Some(it), revision: None });
     let is_fixed = path.is_none_or(|it| is_fixed_path(it.as_ref()));
-    (claimed == own && is_fixed) || Some(claimed) == real.as_ref()
+    let name = claimed.base_model_name_or_path.as_ref().filter(|_| claimed.revision.is_none());
+    let is_here = name.filter(|it| !it.contains('/')).zip(path).is_some_and(|(name, path)| {
+        is_fixed_path(name.as_ref()) && fs::canonicalize(name).ok() == fs::canonicalize(path).ok()
+    });
+    (claimed == own && is_fixed) || Some(claimed) == real.as_ref() || is_here
 }
 
 const LOADED_MODEL: &str = "the model that loaders make of it";

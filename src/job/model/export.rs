@@ -136,7 +136,8 @@ impl Model {
                  original model; use --format hf"
             );
         }
-        let base = named_base.map_or_else(|| self.base_name(), Ok)?;
+        let base =
+            named_base.map_or_else(|| self.base_name().map(BaseModelName::without_path), Ok)?;
         let saved = match (&self.pretrained, &self.base) {
             (Some(weights), _) => weights.saved_modules(),
             (None, Some(base)) => base.saved_modules()?,

@@ -97,8 +97,8 @@ impl HfFiles {
         let is_local = matches!(location, HfLocation::Local(_));
         let on_hub =
             if is_local { HubName::from_path(pinned.as_ref()) } else { HubName::parse(&pinned) };
-        let base = if is_local && Path::new(&name).is_dir() {
-            HfLocation::open(name.as_ref())
+        let base = if let Some(base) = is_local.then(|| find_base(dir, &name)).flatten() {
+            HfLocation::open(&base)
         } else if let Some(name) = on_hub {
             HfLocation::on_hub(&name)
         } else {
@@ -276,6 +276,19 @@ pub(crate) fn split_at_plus(name: &Path) -> Option<(&Path, &Path)> {
     // With one unknown part, the error names that part.
     let known_parts = |&(base, adapter): &_| u8::from(is_known(base)) + u8::from(is_known(adapter));
     splits.filter(|parts| known_parts(parts) > 0).max_by_key(known_parts)
+}
+
+/// The directory that the `adapter` calls its base: from the working directory, as for PEFT. An
+/// export has only its last part, so it may also be beside the adapter or a directory above that.
+fn find_base(adapter: &Path, name: &str) -> Option<PathBuf> {
+    let path = Path::new(name);
+    if path.is_dir() {
+        return Some(path.to_owned());
+    }
+    let adapter =
+        adapter.canonicalize().ok().filter(|_| path.file_name() == Some(name.as_ref()))?;
+    let mut candidates = adapter.ancestors().skip(1).map(|dir| dir.join(name));
+    candidates.find(|dir| dir.join(CONFIG_FILE).is_file())
 }
 
 fn unknown_base(adapter: &str, base: &str) -> Diagnostic {

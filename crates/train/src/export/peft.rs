@@ -70,6 +70,17 @@ impl BaseModelName {
     /// The attachment with which a checkpoint of unchanged Hugging Face weights names its source.
     pub const FILE: &str = "pretrained_source.json";
 
+    /// What an export may say: of a directory, only its own name.
+    #[must_use]
+    pub fn without_path(mut self) -> Self {
+        if let Some(name) = &mut self.base_model_name_or_path
+            && let Some(path) = Some(Path::new(name)).filter(|path| path.is_absolute())
+        {
+            *name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        }
+        self
+    }
+
     /// Reads it from the adapter in `dir`.
     pub fn from_adapter(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(ADAPTER_CONFIG);

@@ -7,6 +7,8 @@ use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, History, SequenceOpening};
 use neuroshard_protocol::{BlobRef, DataSource};
+use neuroshard_train::checkpoint::Attachment;
+use neuroshard_train::train::provenance::TrainingTexts;
 
 use super::initial_model::InitialModel;
 use super::job::FederatedJob;
@@ -133,6 +135,25 @@ pub(super) fn check_tokens_are_provable(genesis: &Genesis, loader: &Loader) -> R
         return Err(Error::invalid("data", reason));
     }
     Ok(())
+}
+
+/// What the model may have read: the texts of its initial model's `files`, and each shared dataset.
+pub(crate) fn training_texts(
+    genesis: &Genesis,
+    history: &History,
+    files: &[Attachment],
+) -> Result<TrainingTexts, Error> {
+    let mut texts = TrainingTexts::from_attachments(files)?;
+    let mut dirs = Vec::from_iter(history.bundles()?.into_iter().map(|id| history.bundle_dir(id)));
+    dirs.sort();
+    for dir in dirs.iter().chain(&genesis.data.dir) {
+        // Other bundles hold the initial model, and the weights do not depend on a damaged one.
+        let Ok(manifest) = Manifest::load(dir) else { continue };
+        let mut lists = data::InputLists::default();
+        _ = lists.add_from(dir, &manifest.recipe);
+        texts.add(data::DatasetIdentity::new(&manifest), &lists);
+    }
+    Ok(texts)
 }
 
 /// Checks what depends on all datasets of a mixture together.

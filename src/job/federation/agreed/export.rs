@@ -79,8 +79,11 @@ impl<'a> StreamedModel<'a> {
         let origin =
             FederationOrigin { is_from_site: true, chain, ..origin_of(genesis, rounds, mixture) };
         let origin = ModelOrigin::Federation(Box::new(origin));
-        let lineage = lineage_of(&model_files(genesis, history)?, history.volunteer_totals()?)?;
-        Ok(ExportManifest::new(ExportFormat::default(), genesis.numerics.profile, origin, lineage))
+        let files = model_files(genesis, history)?;
+        let lineage = lineage_of(&files, history.volunteer_totals()?)?;
+        let profile = genesis.numerics.profile;
+        let manifest = ExportManifest::new(ExportFormat::default(), profile, origin, lineage);
+        Ok(manifest.with_texts(super::training_texts(genesis, history, &files)?))
     }
 
     /// Creates the directory `out`. Any adapter is merged into the weights.

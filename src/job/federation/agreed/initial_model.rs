@@ -13,7 +13,7 @@ use neuroshard_protocol::BlobRef;
 use neuroshard_train::checkpoint::Attachment;
 use neuroshard_train::export::{BaseModelName, KeptFile, SOURCE_ADAPTER};
 use neuroshard_train::model::{self, Dims, MergeLoss, TokenSet};
-use neuroshard_train::train::provenance::Lineage;
+use neuroshard_train::train::provenance::{Lineage, TrainingTexts};
 use neuroshard_train::train::{self, PrivacyStatement};
 
 use super::datasets::with_local_data;
@@ -228,7 +228,11 @@ impl InitialModel {
 
     fn files(&self) -> Result<Vec<Attachment>, Error> {
         match &self.source {
-            Source::Model(model) => Ok(model.checkpoint.attachments()?),
+            Source::Model(model) => {
+                let mut files = model.checkpoint.attachments()?;
+                TrainingTexts::from_checkpoint(&model.checkpoint)?.attach(&mut files);
+                Ok(files)
+            }
             Source::Snapshot(_, files, _) => Ok(files.clone()),
         }
     }

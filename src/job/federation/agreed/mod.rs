@@ -18,7 +18,7 @@ pub(crate) use chain::seat_name;
 pub use chain::verify_chain;
 pub(crate) use datasets::{
     add_dataset, check_dataset_is_named, check_local_copy, check_mixture, missing_dataset,
-    set_dataset, with_local_data,
+    set_dataset, training_texts, with_local_data,
 };
 pub(crate) use export::StreamedModel;
 pub(crate) use initial_model::{FrozenWeights, InitialModel, model_files};

@@ -122,6 +122,7 @@ impl AgreedModel {
         self.kept = model_files(&self.genesis, history)?;
         lineage_of(&self.kept, history.volunteer_totals()?)?.attach(&mut self.kept);
         let origin = origin_of(&self.genesis, outer.next(), mixture);
+        super::training_texts(&self.genesis, history, &self.kept)?.attach(&mut self.kept);
         let bytes = serde_json::to_vec(&origin).unwrap_or_default();
         self.kept.retain(|file| file.name != FederationOrigin::FILE);
         self.kept.push(Attachment { name: FederationOrigin::FILE.into(), bytes });

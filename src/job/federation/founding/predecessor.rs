@@ -200,7 +200,9 @@ impl Predecessor {
         let weights = history.load(&setup, round..round)?;
         let frozen = plan.dims.lora.map(|_| history.frozen_weights(&setup)).transpose()?;
         let frozen = frozen.map(|base| FrozenWeights(base, plan.precision));
-        let files = model_files(&self.genesis, &history)?;
+        let mut files = model_files(&self.genesis, &history)?;
+        crate::job::federation::agreed::training_texts(&self.genesis, &history, &files)?
+            .attach(&mut files);
         Ok(InitialModel::from_snapshot(weights, frozen, files, self.dataset_dir()?))
     }
 

@@ -115,7 +115,7 @@ fn export_saved(saved: &SavedCheckpoint, options: &ExportOptions, out: &Path) ->
                 base: &|name, values| base.read(name, values),
                 saved: base.saved_modules()?,
             };
-            export_adapter(saved, &dims, &base.name_for(saved)?, &weights, path)
+            export_adapter(saved, &dims, &base.name_for(saved)?.without_path(), &weights, path)
         }
         None => export_checkpoint(saved, dims, options, &mut fill, path),
     })?;

@@ -14,7 +14,7 @@ use super::{ExportLocation, ModelOrigin};
 use crate::checkpoint::{Attachment, SavedCheckpoint};
 use crate::train::Error;
 
-/// Datasets without the names of their files, and those of their lists that are still known.
+/// Datasets without the names of their files or corpora, and those of their lists that are still known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TrainingTexts {
@@ -79,6 +79,13 @@ impl TrainingTexts {
         let location = ExportLocation::new(dir);
         let Ok(manifest) = location.read_manifest() else { return Self::default() };
         let lists = location.read_input_lists(&manifest).unwrap_or_default();
+        if manifest.input_lists.is_some_and(|it| it.size_bytes != lists.bytes().len() as u64) {
+            let path = location.input_lists_path();
+            tracing::warn!(
+                "{} is missing or damaged, so the model's text is unknown",
+                path.display()
+            );
+        }
         let own = match &manifest.origin {
             ModelOrigin::Run(run) => &run.datasets[..],
             _ => &[],
@@ -93,9 +100,9 @@ impl TrainingTexts {
     /// Adds a `dataset`, unless it has that. `lists` may have its inputs.
     pub fn add(&mut self, dataset: DatasetIdentity, lists: &InputLists) {
         self.lists.copy_from(lists, &dataset.recipe);
-        let dataset = dataset.without_names();
-        let is_same = |it: &DatasetIdentity| it.hash == dataset.hash && it.recipe == dataset.recipe;
-        if !self.datasets.iter().any(is_same) {
+        let recipe = dataset.recipe.anonymous();
+        let dataset = DatasetIdentity { recipe, ..dataset.without_names() };
+        if !self.datasets.iter().any(|it| is_same(it, &dataset)) {
             self.datasets.push(dataset);
         }
     }
@@ -152,6 +159,11 @@ impl TrainingTexts {
             files.push(Attachment { name: part_name(part), bytes: bytes.to_vec() });
         }
     }
+}
+
+/// Whether two datasets have the same tokens from the same files.
+pub(super) fn is_same(first: &DatasetIdentity, second: &DatasetIdentity) -> bool {
+    first.hash == second.hash && first.recipe.inputs == second.recipe.inputs
 }
 
 fn part_name(part: usize) -> String {

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
+use super::texts::is_same;
 use super::{ConvictedWork, Lineage, RunOrigin, TrainingTexts, public_name};
 use crate::checkpoint::ARITHMETIC;
 use crate::export::{DEFAULT_FILE_BYTES, Error, ExportDtype};
@@ -238,7 +239,7 @@ impl ExportManifest {
     #[must_use]
     pub fn with_texts(self, TrainingTexts { mut datasets, lists }: TrainingTexts) -> Self {
         if let ModelOrigin::Run(run) = &self.origin {
-            datasets.retain(|dataset| !run.datasets.contains(dataset));
+            datasets.retain(|dataset| !run.datasets.iter().any(|own| is_same(own, dataset)));
         }
         Self { earlier_datasets: datasets, lists, ..self }
     }
