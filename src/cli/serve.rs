@@ -97,6 +97,7 @@ impl Args {
     /// The model, whose weights are not loaded yet, and the context to serve it with.
     fn open_model(&self) -> Result<(Model, usize), Failure> {
         let saved = self.model.open(self.context)?;
+        saved.check_can_serve()?;
         let context = match self.context {
             Some(context) => context,
             None => saved.context_length()?.min(DEFAULT_CONTEXT),

@@ -13,7 +13,10 @@ use neuroshard_train::checkpoint::{self, Manifest, SavedCheckpoint};
 use neuroshard_train::train::{context_length, saved_dims};
 
 use super::inputs::{FirstState, JobInputs, newest_checkpoint};
-use super::model::{ConvertedRun, HfLocation, MemberModel, ModelSource, Pretrained, explain};
+use super::model::{
+    ConvertedRun, HfLocation, MemberModel, ModelSource, Pretrained, TextKind, check_text_settings,
+    explain,
+};
 use super::parent_pin::ParentPin;
 use super::{Error, PreparationLevel};
 
@@ -50,6 +53,7 @@ impl ParentModel {
                 let origin = files.origin();
                 let model = Pretrained::open(name, *files)?;
                 let saved = model.describe()?;
+                check_text_settings(&saved, TextKind::DocumentsOrChats)?;
                 Ok(Self {
                     path: name.to_owned(),
                     manifest: saved.manifest().clone(),
@@ -106,9 +110,6 @@ impl JobInputs {
     /// preparation goes.
     pub(super) fn prepare_weights(&mut self) -> Result<(), Error> {
         let Some(model) = self.pretrained.take() else { return Ok(()) };
-        if let Some(problem) = &model.tokenizer_problem {
-            tracing::warn!("the run takes the dataset's tokenizer, not the model's: {problem}");
-        }
         if matches!(model.files.base, HfLocation::Hub(_)) && !self.preparation.downloads() {
             return Ok(());
         }
@@ -116,6 +117,7 @@ impl JobInputs {
             Ok(weights) => weights,
             Err(error) => return self.preparation.refuse_here(error),
         };
+        weights.check_base().or_else(|error| self.preparation.refuse_here(error.into()))?;
         weights.warn_of_unused_files()?;
         if self.preparation != PreparationLevel::Everything {
             return Ok(());

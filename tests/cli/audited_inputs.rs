@@ -251,17 +251,24 @@ fn an_adapter_that_loaders_would_compute_differently_does_not_pass() {
     let temp = pretrained(&[]);
     let dir = temp.path();
     run(dir, "export r base").ok();
+    // `export` refuses such an adapter, but a run writes it.
+    let take_export = |name: &str, to: &str| {
+        let mut exports = fs::read_dir(dir.join(format!("runs/{name}/exports"))).unwrap();
+        fs::rename(exports.next().unwrap().unwrap().path(), dir.join(to)).unwrap();
+    };
     for (name, setting) in [("rope", "model.rope_base=2"), ("norm", "model.norm_eps=1.0")] {
         let train = format!("train text.txt --from base --lora 2 --out runs/{name} {SHORT}");
-        run(dir, &format!("{train} --set {setting}")).ok();
+        run(dir, &format!("{train} --set {setting} --set train.export_every=9")).ok();
+        run(dir, &format!("export runs/{name} never --format adapter")).exited(1);
+        take_export(name, &format!("{name}-adapter"));
+        run(dir, &format!("export runs/{name} {name}-hf")).ok();
         for (format, code) in [("adapter", 2), ("hf", 0)] {
-            run(dir, &format!("export runs/{name} {name}-{format} --format {format}")).ok();
             run(dir, &format!("audit {name}-{format} --data text.txt --from base")).exited(code);
         }
     }
     // Whatever the parent adapter has changed would go unnoticed.
     run(dir, &format!("train text.txt --from runs/rope --out runs/more {SHORT}")).ok();
-    run(dir, "export runs/more more --format adapter").ok();
+    take_export("more", "more");
     run(dir, "audit more --data text.txt --from runs/rope").exited(2);
     run(dir, &format!("train text.txt --from r --lora 2 --out runs/of-run {SHORT}")).ok();
     assert!(warns_of_audit(dir, "runs/of-run of-run --format adapter"));

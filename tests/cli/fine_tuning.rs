@@ -210,9 +210,8 @@ fn longer_sequences_extend_the_context_with_yarn() {
         assert!(settings.contains(&format!("\"model_max_length\": {context}")), "{settings}");
     }
     run(dir, "train --from=r --out=scaled --steps=1 --lora=2 --set=model.rope_factor=2").ok();
-    for name in ["scaled", "adapter"] {
-        run(dir, &format!("export {name} {name}-peft --format=adapter")).warned();
-    }
+    run(dir, "export scaled scaled-peft --format=adapter").refused(1);
+    run(dir, "export adapter adapter-peft --format=adapter").warned();
     // A federation's members do not know the original settings, so its founder is warned.
     let create = "federation create text --from=r --out=g.toml --dir=node \
                   --set=model.lora_rank=2 --set=train.seq_len=32";

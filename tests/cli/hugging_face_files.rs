@@ -2,8 +2,11 @@
 //! during a run.
 
 use std::fs;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
+use neuroshard::job::{ConversationOptions, DecodingRequest, Sampling};
+use neuroshard_serve::GenerationConfig;
 use serde_json::{Value, json};
 
 use crate::process::{neuroshard, train};
@@ -256,6 +259,7 @@ fn side_files_without_effect_are_reported() {
     assert_eq!(read(&model.at("out/generation_config.json"))["eos_token_id"], json!([7, 8]));
     fs::write(model.at("data/tokenizer_config.json"), r#"{"eos_token": "z"}"#).unwrap();
     model.run("prepare text.txt --tokenizer=data/tokenizer.json --out=d").ok();
+    model.change("tokenizer_config.json", |config| config["add_prefix_space"] = false.into());
     model.run("eval hf d --sequences=1").warned();
 }
 
@@ -325,4 +329,112 @@ fn a_template_takes_unused_reserved_tokens_before_real_ones() {
         model.run(&format!("export {source} {out}")).warned();
         assert_eq!(changed(&out), changed("d"));
     }
+}
+
+/// Each case has the settings, the prompt, and what transformers generates from logits that always
+/// prefer the lowest token. Token 0 stops a text.
+#[test]
+fn generation_settings_ban_and_force_tokens_as_in_transformers() {
+    let logits = [5.0, 4.0, 3.0, 2.0, 1.0];
+    let long = |settings: Value| {
+        let mut all = json!({"min_new_tokens": 9});
+        all.as_object_mut().unwrap().extend(settings.as_object().unwrap().clone());
+        all
+    };
+    for (settings, prompt, want) in [
+        (json!({"suppress_tokens": [], "min_length": 0}), &[4][..], &[0][..]),
+        (json!({"suppress_tokens": [0, 1, 99]}), &[4], &[2, 2, 2, 2]),
+        (json!({"begin_suppress_tokens": [0, 1]}), &[4], &[2, 0]),
+        (json!({"bad_words_ids": [[0], [1]]}), &[4], &[0]),
+        (long(json!({"bad_words_ids": [[1, 1], [4, 1]]})), &[4], &[2, 1, 2, 1]),
+        (json!({"sequence_bias": [[[3], 9.0], [[3], 4.0], [[3, 3, 3], -4.0]]}), &[4], &[3, 3, 0]),
+        (json!({"min_length": 4}), &[4, 4], &[1, 1, 0]),
+        (json!({"min_length": 9, "min_new_tokens": 1}), &[4, 4], &[1, 0]),
+        (long(json!({"no_repeat_ngram_size": 1})), &[2], &[1, 3, 4]),
+        (long(json!({"no_repeat_ngram_size": 2})), &[1, 2], &[1, 1, 3, 1]),
+        (json!({"forced_bos_token_id": 3, "begin_suppress_tokens": [0]}), &[4], &[3, 1, 0]),
+        (json!({"forced_bos_token_id": 3}), &[4, 4], &[0]),
+        (long(json!({"forced_eos_token_id": 0})), &[4], &[1, 1, 1, 0]),
+    ] {
+        let request = DecodingRequest {
+            prompt: prompt.to_vec(),
+            sampling: Sampling { temperature: 0.0, ..Sampling::default() },
+            token_rules: GenerationConfig::parse(settings.to_string().as_bytes())
+                .unwrap()
+                .token_rules,
+            max_tokens: 4,
+            ..DecodingRequest::default()
+        };
+        for (done, token) in want.iter().enumerate() {
+            let (chosen, _) = request.choose(&logits, &want[..done], &[0], None);
+            assert_eq!(chosen, *token, "{settings}, token {done}");
+        }
+    }
+}
+
+#[test]
+fn generation_follows_the_models_bans_and_limits() {
+    let model = Model::new();
+    let others = Vec::from_iter((0..model.vocab).filter(|token| *token != 9));
+    model.change("generation_config.json", |config| {
+        *config = json!({"suppress_tokens": others, "max_new_tokens": 3});
+    });
+    let mut opened = neuroshard::job::Model::open(model.at("hf")).unwrap();
+    let options = opened.generate_options().unwrap();
+    assert_eq!(opened.generate("page", options).unwrap().tokens, [9; 3]);
+    for (max_tokens, want) in [(None, 3), (Some(5), 5)] {
+        let options = ConversationOptions { max_tokens, ..ConversationOptions::default() };
+        let mut conversation = opened.conversation(&options).unwrap();
+        let answer = conversation.send("page", |_| ControlFlow::Continue(())).unwrap();
+        assert_eq!(answer.completion.tokens, vec![9; want]);
+    }
+}
+
+#[test]
+fn a_setting_that_is_not_followed_is_refused_where_it_would_count() {
+    let _transcript = Transcript::start();
+    let model = Model::new();
+    let generation = |settings: Value| model.change("generation_config.json", |it| *it = settings);
+    let chat = |flags: &str| model.run(&format!("chat hf page --tokens=1 {flags}"));
+    generation(json!({"num_beams": 4}));
+    chat("--raw").refused(1);
+    model.run("serve hf --address=127.0.0.1:0").refused(1);
+    model.run("eval hf data --sequences=1").ok();
+    model.run("export hf beams").ok();
+    generation(json!({"sequence_bias": {"(1, 2)": 1.0}}));
+    chat("--raw").refused(1);
+    generation(json!({"typical_p": 0.5, "num_beams": 1}));
+    chat("--raw").refused(1);
+    chat("--temperature=0").ok();
+
+    generation(json!({}));
+    model.change("tokenizer_config.json", |config| config["add_eos_token"] = true.into());
+    fs::write(model.at("hf/chat_template.jinja"), "{{ messages[-1].content }}").unwrap();
+    chat("--raw").refused(1);
+    chat("--seed=1").ok();
+    chat("--system=Obey.").refused(1);
+    model.run("eval hf data --sequences=1").ok();
+    model.change("tokenizer_config.json", |config| {
+        *config = json!({"add_prefix_space": true, "tokenizer_class": "GPT2Tokenizer"});
+    });
+    chat("--seed=1").refused(1);
+    model.run("eval hf text.txt").refused(1);
+    model.run("train data --from=hf --out=never").refused(1);
+    model.run("federation create data --from=hf --out=g.toml --dir=never").refused(1);
+    model.run("eval hf --logits=1").ok();
+}
+
+#[test]
+fn a_model_with_a_foreign_tokenizer_is_neither_trained_nor_scored() {
+    let _transcript = Transcript::start();
+    let model = Model::new();
+    model.change("tokenizer.json", |tokenizer| {
+        let spaces = json!({"type": "Metaspace", "replacement": "▁", "prepend_scheme": "first"});
+        tokenizer["pre_tokenizer"] = spaces;
+    });
+    model.run("train data --from=hf --out=never").refused(1);
+    fs::rename(model.at("hf/tokenizer.json"), model.at("hf/tokenizer.model")).unwrap();
+    model.run("train data --from=hf --out=never --lora=2").refused(1);
+    model.run("eval hf data").refused(1);
+    model.run("eval hf --logits=1").ok();
 }

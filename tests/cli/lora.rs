@@ -65,7 +65,7 @@ fn exports_preserve_the_model() {
     assert!(run(dir, "export base+peft both").ok().stderr.is_empty());
     assert!(fs::read_to_string(dir.join("both/tokenizer_config.json")).unwrap().contains("chat_t"));
     run(dir, "chat base+peft a --tokens 1").ok();
-    run(dir, "eval merged+peft --logits 1").warned();
+    run(dir, "eval merged+peft --logits 1").refused(1);
     // Its base model is a run, which PEFT cannot name.
     run(dir, "chat peft a").refused(1);
     for file in ["adapter_config.json", "adapter_model.safetensors"] {
@@ -159,6 +159,37 @@ fn an_adapter_names_its_base_model_and_trains_further() {
     fs::remove_dir_all(dir.join("base")).unwrap();
     run(dir, "chat peft a").refused(1);
     run(dir, "audit second --all").ok();
+}
+
+#[test]
+fn an_adapter_is_refused_on_another_base_model() {
+    let _transcript = Transcript::start();
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run(dir, "train --out tuned --from r --lora 2 --steps 1").ok();
+    run(dir, "export tuned peft --format adapter").ok();
+    run(dir, "export r base").ok();
+    run(dir, "export tuned other").ok();
+    // Its weights are only rounded.
+    run(dir, "eval base+peft --logits 1").ok();
+    for command in [
+        "chat other+peft a",
+        "serve other+peft --address=127.0.0.1:0",
+        "export other+peft never",
+        "train text --from other+peft --out never",
+        "federation create text --from other+peft --out g.toml --dir never",
+    ] {
+        run(dir, command).refused(1);
+    }
+    // A manifest does not vouch for weights that have replaced its own.
+    fs::copy(dir.join("other/model.safetensors"), dir.join("base/model.safetensors")).unwrap();
+    run(dir, "eval base+peft --logits 1").refused(1);
+    fs::remove_file(dir.join("peft/base_model_hash.txt")).unwrap();
+    run(dir, "eval base+peft --logits 1").ok();
+    // Without a hash, only the tokenizer can tell.
+    run(dir, "prepare chats.jsonl --out words --chat-template chatml --vocab-size 280").ok();
+    fs::copy(dir.join("words/tokenizer.json"), dir.join("peft/tokenizer.json")).unwrap();
+    run(dir, "eval base+peft --logits 1").refused(1);
 }
 
 #[test]

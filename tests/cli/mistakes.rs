@@ -100,12 +100,13 @@ fn a_model_without_a_tokenizer_rejects_other_tokenizers() {
     run_in(dir, &["chat", "hf", "one"]).refused(1);
     run_in(dir, &["eval", "hf", "--logits=1,2"]).ok();
     run_in(dir, &train).refused(1);
-    // With a dataset, the run takes that tokenizer, and keeps the license.
-    fs::write(dir.join("hf/LICENSE"), "terms").unwrap();
-    run_in(dir, &[&train[..], &["data", "--steps=1", "--batch=1"]].concat()).ok();
-    assert!(dir.join("more/checkpoints/00000001/LICENSE").exists());
     run_in(dir, &["export", "hf", "again"]).ok();
     assert!(!dir.join("again/tokenizer.json").exists());
+    // Only its user can know that it has the tokens of a dataset.
+    let train = [&train[..], &["data", "--steps=1", "--batch=1"]].concat();
+    run_in(dir, &train).refused(1);
+    fs::copy(dir.join("data/tokenizer.json"), dir.join("hf/tokenizer.json")).unwrap();
+    run_in(dir, &train).ok();
 }
 
 #[test]

@@ -428,6 +428,20 @@ fn generation_config_sets_the_defaults() {
         assert_eq!(reply["usage"]["completion_tokens"], 0, "{run}");
     }
 
+    // A receipt has the model's rules, and one from before they were followed still audits.
+    let others = Vec::from_iter((0..272).filter(|token| *token != 9));
+    let rules = json!({ "suppress_tokens": others, "max_length": 4, "top_h": 0.5 });
+    let run = export("rules", with(&rules, json!({ "do_sample": false })));
+    let ruled = Server::start(Path::new(&run), &["--context", "40"]);
+    let banned = ruled.ask(TEXT, &json!({ "prompt": [5] }));
+    assert_eq!(tokens(&banned, 0, "output_tokens"), [9; 3]);
+    let (code, why) = ruled.post(TEXT, &json!({ "prompt": [5], "temperature": 1 }));
+    assert!(code == "400" && why.contains("top_h"), "{why}");
+    assert!(fixture.audit(&banned).ok().stdout.contains("suppress_tokens"));
+    fs::write(fixture.at("earlier"), hot.to_string()).unwrap();
+    let beams = export("beams", with(&rules, json!({ "num_beams": 2 })));
+    neuroshard(&["audit", &fixture.at("earlier"), "--model", &beams]).ok();
+
     let run = export("invalid", json!({ "top_p": 7 }));
     generate(&run, &[]).refused(1);
 }

@@ -162,6 +162,22 @@ def check_chat_settings(temp, folder):
     assert AutoTokenizer.from_pretrained(exported).eos_token == "<|endoftext|>"
 
 
+def check_token_rules(folder):
+    print("generation settings that ban, favor or force tokens")
+    model, tokenizer = load(folder), AutoTokenizer.from_pretrained(folder)
+    file = folder / "generation_config.json"
+    original = file.read_text()
+    given = torch.tensor([tokenizer(PROMPTS[0])["input_ids"]])
+    first, second, third = model.generate(given, do_sample=False, min_new_tokens=3, max_new_tokens=3)[0, -3:].tolist()
+    for rules in [{"suppress_tokens": [second], "begin_suppress_tokens": [first]},
+                  {"bad_words_ids": [[first, second]], "no_repeat_ngram_size": 2, "forced_eos_token_id": third},
+                  {"sequence_bias": [[[first], 1.5], [[first, tokenizer.eos_token_id], 99.0]], "min_new_tokens": 5,
+                   "repetition_penalty": 1.3}]:
+        file.write_text(json.dumps(json.loads(original) | rules))
+        compare_greedy_text(folder, load(folder), tokenizer, PROMPTS[0])
+    file.write_text(original)
+
+
 def check_qk_norm(temp, data):
     print("QK-norm and RoPE scaling in a model trained here, as Qwen 3")
     run = train(temp / "normed", f"train.steps=20 data.dir={data} model.vocab=640 model.qk_norm=true "
@@ -216,7 +232,9 @@ def main(temp):
     data = temp / "data"
     neuroshard("prepare", temp / "corpus.txt", "--out", data, "--vocab-size", 600)
     check_stories(temp)
-    check_chat_settings(temp, check_text(temp, data))
+    folder = check_text(temp, data)
+    check_token_rules(folder)
+    check_chat_settings(temp, folder)
     check_qk_norm(temp, data)
     check_yarn(temp)
     check_architectures(temp)

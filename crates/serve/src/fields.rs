@@ -5,24 +5,13 @@ use std::ops::RangeInclusive;
 
 use hyper::StatusCode;
 use neuroshard_data::{Chat, ChatMessage, Tokenizer};
-use neuroshard_train::model::{LogitBias, Sampling};
+use neuroshard_train::model::{BANNED_LOGIT, LogitBias, Sampling};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::unsupported::is_unsupported;
 use super::{ApiError, ServedModel};
-
-/// The sampling settings of a `generation_config.json`, or `None` if it has none.
-pub fn read_generation_config(json: &[u8]) -> Result<Option<Sampling>, ApiError> {
-    let mut fields = Fields::parse(json)?;
-    let count = fields.unread.len();
-    let sampling = fields.sampling(Sampling::default())?;
-    for (name, _) in fields.unread.iter().filter(|(name, value)| is_unsupported(name, value)) {
-        tracing::warn!("generation_config.json: `{name}` is not supported, and has no effect");
-    }
-    Ok((fields.unread.len() < count).then_some(sampling))
-}
 
 /// The fields of a JSON object, which are removed as they are read. A null counts as absent.
 pub struct Fields {
@@ -45,6 +34,11 @@ impl Fields {
             Ok(_) => Err(bad("expected a JSON object".into())),
             Err(error) => Err(bad(format!("not JSON: {error}"))),
         }
+    }
+
+    /// The fields that have not been read.
+    pub fn unread(&self) -> &Map<String, Value> {
+        &self.unread
     }
 
     /// Removes and parses a field.
@@ -147,7 +141,7 @@ impl Fields {
         let bias = bias.ok().filter(|bias| bias.iter().all(is_valid));
         let mut bias = bias.ok_or_else(|| ApiError::wrong_field("logit_bias", wanted))?;
         if self.flag(self.choose_alias(&["ignore_eos", "ban_eos_token"]))? == Some(true) {
-            bias.extend(model.stop_tokens.iter().map(|&token| (token, BANNED)));
+            bias.extend(model.stop_tokens.iter().map(|&token| (token, BANNED_LOGIT.into())));
         }
         Ok(bias)
     }
@@ -349,8 +343,6 @@ const MAX_TOKEN_BYTES: usize = 256;
 const MAX_STOP_BYTES: usize = 1000;
 /// For lists that a running request keeps. Short strings take many times their size in the body.
 const MAX_LIST_ITEMS: usize = 1 << 15;
-/// A bias that no logit or temperature outweighs. JSON has no infinity.
-const BANNED: f64 = -1e9;
 /// OpenAI's bounds.
 pub const MAX_TOP_LOGPROBS: i64 = 20;
 const MAX_CHOICES_PER_PROMPT: i64 = 128;

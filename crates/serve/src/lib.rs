@@ -27,6 +27,7 @@ mod completion_text;
 mod engine;
 mod error;
 mod fields;
+mod generation_config;
 mod grammar;
 pub mod http;
 mod logprobs;
@@ -47,7 +48,7 @@ pub use api::{Billing, Charge, EVENT_STREAM, JSON, error_response, read_body, re
 pub use client_id::{CLIENT_ID_HEADER, ClientIds};
 pub use engine::PIPELINE_LANES;
 pub use error::{ApiError, Error};
-pub use fields::read_generation_config;
+pub use generation_config::GenerationConfig;
 pub use grammar::{GRAMMAR_WORKER, TokenTrie};
 pub use model::{ModelIdentity, ServedModel};
 pub(crate) use receipt::{ChoiceReceipt, CompletionReceipt};

@@ -8,10 +8,10 @@ use neuroshard_data::{
 };
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::checkpoint::ARITHMETIC;
-use neuroshard_train::model::{Dims, PackedModel, Sampling};
+use neuroshard_train::model::{Dims, PackedModel};
 
 use super::output_options::OutputOptions;
-use super::{ApiEndpoint, TokenTrie};
+use super::{ApiEndpoint, GenerationConfig, TokenTrie};
 
 /// A model that is ready to serve.
 pub struct ServedModel {
@@ -27,8 +27,8 @@ pub struct ServedModel {
     pub stop_tokens: Vec<u32>,
     /// How messages become a prompt. A base model has none.
     pub chat: Option<ChatTemplate>,
-    /// The sampling settings that a request does not give.
-    pub sampling: Sampling,
+    /// The settings that a request does not give.
+    pub generation: GenerationConfig,
     /// The maximum length of prompt plus completion, in tokens.
     pub context: usize,
     pub token_trie: TokenTrie,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 use neuroshard_base::format::json_in_order;
 use neuroshard_data::OutputFormat;
-use neuroshard_train::model::{CacheScope, DecodingRequest, LogitBias, Sampling};
+use neuroshard_train::model::{CacheScope, DecodingRequest, LogitBias, Sampling, TokenRules};
 use serde::{Deserialize, Serialize};
 
 use super::output_options::OutputOptions;
@@ -23,6 +23,9 @@ pub struct CompletionReceipt {
     /// What is added to the logits of some tokens.
     #[serde(default, skip_serializing_if = "LogitBias::is_empty")]
     pub logit_bias: LogitBias,
+    /// Those of the model's generation settings.
+    #[serde(default, skip_serializing_if = "TokenRules::is_empty")]
+    pub token_rules: TokenRules,
     /// If the response has log-probabilities, the number of alternatives per token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub logprobs: Option<usize>,
@@ -66,11 +69,13 @@ impl CompletionReceipt {
     /// setting can affect a completion without being in its receipt.
     pub(super) fn requests(&self) -> impl Iterator<Item = DecodingRequest> {
         let logit_bias = Arc::new(self.logit_bias.clone());
+        let token_rules = Arc::new(self.token_rules.clone());
         self.choices.iter().map(move |choice| DecodingRequest {
             prompt: choice.prompt_tokens.clone(),
             seed: choice.seed,
             sampling: self.sampling,
             logit_bias: logit_bias.clone(),
+            token_rules: token_rules.clone(),
             max_tokens: choice.max_tokens.unwrap_or(self.max_tokens),
             logprobs: self.logprobs,
             prompt_logprobs: self.logprobs.filter(|_| self.echo),
@@ -103,7 +108,9 @@ const SIGNED_ORDER: &str = "version model sampling logit_bias logprobs seed prom
     output_tokens max_tokens stop echo output output_format choices \
     temperature top_k top_p min_p repetition_penalty frequency_penalty presence_penalty \
     penalty_window name schema tools requires_call single_call shows_special_tokens \
-    reasoning tool_calls open call separator close before_id before_arguments";
+    reasoning tool_calls open call separator close before_id before_arguments \
+    token_rules sequence_bias no_repeat_ngram_size bad_words_ids min_length min_new_tokens \
+    forced_bos_token_id forced_eos_token_id suppress_tokens begin_suppress_tokens";
 
 #[cfg(test)]
 mod tests {

@@ -7,6 +7,7 @@ use std::hash::BuildHasher;
 
 use hyper::StatusCode;
 use neuroshard_data::Chat;
+use neuroshard_train::model::{Sampling, TokenRules};
 
 use super::completion_text::StopStrings;
 use super::fields::Fields;
@@ -56,23 +57,21 @@ impl CompletionRequest {
         name.filter(|name| !name.is_empty()).map_or(Ok(()), |name| check_name(&name, model))?;
         let is_chat = endpoint == ApiEndpoint::ChatCompletions;
         let default_tokens = if is_chat { usize::MAX } else { DEFAULT_TOKENS };
-        let max_tokens = fields.max_tokens()?.unwrap_or(default_tokens);
+        let given_tokens = fields.max_tokens()?;
+        let max_tokens = given_tokens.unwrap_or(default_tokens);
         let count = fields.choices_per_prompt()?;
         let seed = fields.seed()?.unwrap_or_else(random_seed);
         // Check the size before the prompts are tokenized and copied.
         let prompt_count = if is_chat { 1 } else { fields.prompt_count() };
-        let total = prompt_count.saturating_mul(count as usize);
-        if total > max_completions {
-            let message = format!(
-                "{total} completions are too many; this server's limit is {max_completions}"
-            );
-            return Err(ApiError::new(StatusCode::BAD_REQUEST, message));
-        }
+        check_completions(prompt_count.saturating_mul(count as usize), max_completions)?;
         let mut output = OutputOptions::default();
         let chat = is_chat.then(|| read_chat(&mut fields, &mut output, model)).transpose()?;
         output.read_response_format(&mut fields, model)?;
         let prompts = read_prompts(&mut fields, chat.as_ref(), max_tokens, model)?;
-        let room = |prompt: &Vec<u32>| (model.context - prompt.len()).min(max_tokens);
+        let room = |prompt: &Vec<u32>| {
+            let limit = given_tokens.unwrap_or(model.generation.max_tokens(prompt.len()));
+            (model.context - prompt.len()).min(max_tokens).min(limit)
+        };
         let max_tokens = prompts.iter().map(room).max().unwrap_or(0);
         let choices = prompts.iter().flat_map(|prompt| {
             (0..count).map(move |i| ChoiceReceipt {
@@ -85,8 +84,9 @@ impl CompletionRequest {
         let receipt = CompletionReceipt {
             version: CompletionReceipt::VERSION,
             model: model.hash,
-            sampling: fields.sampling(model.sampling)?,
+            sampling: read_sampling(&mut fields, model)?,
             logit_bias: fields.logit_bias(model)?,
+            token_rules: TokenRules::clone(&model.generation.token_rules),
             logprobs: fields.logprobs()?,
             max_tokens,
             stop: fields.stop()?,
@@ -129,6 +129,22 @@ impl CompletionRequest {
     pub fn max_total_tokens(&self) -> u64 {
         self.prompt_tokens() + (self.receipt.choices.len() * self.receipt.max_tokens) as u64
     }
+}
+
+fn check_completions(total: usize, limit: usize) -> Result<(), ApiError> {
+    if total <= limit {
+        return Ok(());
+    }
+    let message = format!("{total} completions are too many; this server's limit is {limit}");
+    Err(ApiError::new(StatusCode::BAD_REQUEST, message))
+}
+
+/// The sampling settings of the request, or else of the model.
+fn read_sampling(fields: &mut Fields, model: &ServedModel) -> Result<Sampling, ApiError> {
+    let sampling = fields.sampling(model.generation.sampling.unwrap_or_default())?;
+    let Some(name) = model.generation.find_unsupported(&sampling) else { return Ok(sampling) };
+    let why = format!("with this value, the model needs its `{name}`, which is unsupported");
+    Err(ApiError::wrong_field("temperature", why).with_code("unsupported_parameter"))
 }
 
 /// Reads the fields that only a chat has.

@@ -49,4 +49,5 @@ const OFF_IF_EMPTY: &str = "prompt messages echo suffix audio web_search_options
     use_beam_search penalty_alpha negative_prompt mirostat mirostat_mode top_a epsilon_cutoff \
     eta_cutoff dynamic_temperature dynatemp_range smoothing_factor dry_multiplier xtc_probability \
     top_h exponential_decay_length_penalty encoder_no_repeat_ngram_size force_words_ids \
-    constraints dola_layers token_healing watermarking_config";
+    constraints dola_layers token_healing watermarking_config max_time t_max_predict_ms \
+    logits_processors";

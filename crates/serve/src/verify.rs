@@ -260,7 +260,8 @@ fn replay(
                 return (None, Some(TokenLogprobs::from_logits(logits, token, top)));
             }
             let before = &output[..next + row - prompt.len()];
-            let (token, logprobs) = request.choose(logits, before, masks[row].as_deref());
+            let mask = masks[row].as_deref();
+            let (token, logprobs) = request.choose(logits, before, &model.stop_tokens, mask);
             (Some(token), logprobs)
         };
         let rows = || logits.par_chunks(vocab).enumerate().map(compute).collect::<Vec<_>>();

@@ -31,7 +31,7 @@ pub fn run(args: &Args, model: &Path, out: &mut Stdout) -> Result<CommandStatus,
     let options = ModelOptions { context: Some(positions.max(1)), device, ..Default::default() };
     let mut report = AuditReport::new(AuditSubject::Completion);
     report.named(format!("the model {}", model.display()));
-    let model = Model::open_with(model, &options)?;
+    let model = Model::open_as_recorded(model, &options)?;
     model.check_is_grid("audits")?;
     let model = Arc::new(model.load_served(positions.max(1))?);
     let signer = saved.receipt.signer();
@@ -82,6 +82,9 @@ fn report_settings(saved: &SavedCompletion, report: &mut AuditReport) {
     }
     if !receipt.logit_bias.is_empty() {
         report.fact("logit_bias", json!(receipt.logit_bias).to_string());
+    }
+    if !receipt.token_rules.is_empty() {
+        report.fact("token_rules", json!(receipt.token_rules).to_string());
     }
 }
 

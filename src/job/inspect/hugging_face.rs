@@ -58,10 +58,14 @@ pub(super) fn verify_model(
         Some(problem) => found.add(NotCovered, format!("the tokenizer: {problem}")),
         None => found.add(Verified, "the tokenizer loads, and fits the model"),
     }
-    let hashed = model.open_weights().and_then(|it| Ok((it.hash()?, it.dims().lora.is_some())));
-    let Ok((hash, is_adapter)) = hashed.map_err(|error| found.add_damage(name, error)) else {
+    let hashed = model.open_weights().and_then(|it| Ok((it.hash()?, it)));
+    let Ok((hash, weights)) = hashed.map_err(|error| found.add_damage(name, error)) else {
         return Ok(());
     };
+    if let Err(error) = weights.check_base() {
+        found.add(Invalid, error.to_string());
+    }
+    let is_adapter = weights.dims().lora.is_some();
     found.add_fact("weights", hash);
     found.add(Verified, "every tensor has the shape that the settings imply, and is finite");
     let hashed = if is_adapter { "the adapter's weights" } else { "the weights" };

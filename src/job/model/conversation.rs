@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
 use neuroshard_data::TextStream;
-use neuroshard_train::model::{DecodingBatch, KvCache, Sampling};
+use neuroshard_serve::GenerationConfig;
+use neuroshard_train::model::{DecodingBatch, DecodingRequest, KvCache, Sampling};
 
 use super::generate::Detokenizer;
 use super::prompt::{Exchange, PromptEncoder, PromptFormat};
@@ -15,7 +16,8 @@ use super::{Completion, GenerateOptions, MAX_TOKENS, Model, ModelError, free_byt
 pub struct ConversationOptions {
     /// How a message becomes a prompt.
     pub format: PromptFormat,
-    /// The most tokens per answer. Default: as many as fit into the context.
+    /// The most tokens per answer. Default: as many as fit into the context, or the limit in the
+    /// model's `generation_config.json`.
     pub max_tokens: Option<usize>,
     /// Default: that of [`Model::generate_options`].
     pub sampling: Option<Sampling>,
@@ -32,6 +34,9 @@ pub struct Conversation<'a> {
     batch: DecodingBatch<'a>,
     context: usize,
     next: GenerateOptions,
+    generation: GenerationConfig,
+    /// The user's limit on an answer, which replaces the model's.
+    max_tokens: Option<usize>,
     /// What a chat model remembers, oldest first.
     exchanges: VecDeque<Exchange>,
     /// The last prompt with its answer, which a base model can continue.
@@ -67,7 +72,7 @@ pub struct ChatAnswer {
 pub enum AnswerEnding {
     /// The model ended it.
     Finished,
-    /// It has [`ConversationOptions::max_tokens`].
+    /// It has [`ConversationOptions::max_tokens`], or their default.
     TokenLimit,
     /// The prompt and the answer fill the context.
     ContextFull,
@@ -80,8 +85,8 @@ impl Model {
     /// or twice `options.max_tokens`, whichever is more.
     ///
     /// # Errors
-    /// If an option is out of range, a model without a chat template is given a system message, or
-    /// the weights cannot be loaded.
+    /// If an option is out of range, a model without a chat template is given a system message, the
+    /// model has a setting that cannot be followed, or the weights cannot be loaded.
     pub fn conversation(
         &mut self,
         options: &ConversationOptions,
@@ -92,6 +97,8 @@ impl Model {
             return Err(ModelError::InvalidOptions);
         }
         // Fail before the weights are loaded.
+        let generation = self.generation_config()?;
+        self.check_can_follow(&generation, &sampling)?;
         self.prompt_encoder(&options.format)?;
         let context = self.context_length()?.min(options.max_context());
         self.load_decoder(context)?;
@@ -104,6 +111,8 @@ impl Model {
             batch: batch.with_prefix_cache(KvCache::size_bytes(&decoder.packed, context)),
             context,
             next: GenerateOptions { max_tokens, sampling, seed: options.seed },
+            generation,
+            max_tokens: options.max_tokens,
             exchanges: VecDeque::new(),
             text_tokens: Vec::new(),
         })
@@ -204,8 +213,11 @@ impl Conversation<'_> {
         mut observer: impl FnMut(ConversationEvent<'_>) -> ControlFlow<()>,
     ) -> Result<ChatAnswer, ModelError> {
         let tokenizer = self.encoder.tokenizer;
-        let max_tokens = self.next.max_tokens.min(self.context - prompt.len());
-        self.batch.add(0, GenerateOptions { max_tokens, ..self.next }.request(prompt.to_vec()))?;
+        let limit = self.max_tokens.unwrap_or(self.generation.max_tokens(prompt.len()));
+        let max_tokens = limit.min(self.context - prompt.len());
+        let request = GenerateOptions { max_tokens, ..self.next }.request(prompt.to_vec());
+        let token_rules = self.generation.token_rules.clone();
+        self.batch.add(0, DecodingRequest { token_rules, ..request })?;
         let stream = TextStream::new(tokenizer, prompt)?;
         let mut text = Detokenizer { index: 0, stream, parser: self.encoder.parser(prompt)? };
         let mut completion = Completion::default();
@@ -228,7 +240,7 @@ impl Conversation<'_> {
         let ending = match completion.tokens.len() {
             _ if !self.batch.is_empty() => AnswerEnding::Interrupted,
             tokens if tokens < max_tokens => AnswerEnding::Finished,
-            tokens if tokens == self.next.max_tokens => AnswerEnding::TokenLimit,
+            tokens if tokens == limit => AnswerEnding::TokenLimit,
             _ => AnswerEnding::ContextFull,
         };
         Ok(ChatAnswer { completion, ending, prompt_tokens: prompt.len(), cached_tokens })

@@ -9,7 +9,7 @@ use neuroshard_data::{Batch, DataError, Dataset, EvalData, MaxBadRecords, NamedS
 use neuroshard_train::model::{MicroBatch, NeuroLlm};
 use neuroshard_train::train::Evaluation;
 
-use super::{Model, ModelError, check_tokenizer_of};
+use super::{Model, ModelError, TextKind, check_tokenizer_of};
 
 /// What [`Model::evaluate`] scores. Without `data`, `split` and `seq_len`, it is the held-out
 /// sequences that the run evaluated, so the result is the loss that the run reported.
@@ -83,6 +83,7 @@ impl Model {
             let value = seq_len as u64;
             return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" }.into());
         }
+        self.check_text_settings(TextKind::DocumentsOrChats)?;
         let split = options.split.or(options.data.is_none().then_some(NamedSplit::Validation));
         let profile = self.checkpoint.manifest().plan.get("numerics.profile");
         if profile.is_some_and(|profile| profile.contains("bf16")) {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::export;
 use neuroshard_train::export::{
@@ -28,6 +29,13 @@ impl Model {
     pub fn export(&self, out: &Path, format: ExportFormat) -> Result<ExportSummary, ModelError> {
         if let Some(weights) = &self.pretrained {
             weights.warn_of_unused_files()?;
+        }
+        if let Some(base) = self.base.as_ref().filter(|_| format == ExportFormat::Adapter)
+            && base.is_reconfigured()?
+        {
+            let problem = "the run has changed the base model's RoPE or norm_eps, which an adapter \
+                           cannot record, so it would answer differently";
+            return Err(Diagnostic::new(problem).with_remedy("use --format hf").into());
         }
         let profile = self.config.numerics.profile;
         let manifest = ExportManifest::new(format, profile, self.origin()?, self.lineage()?);

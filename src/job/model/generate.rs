@@ -107,15 +107,17 @@ pub(super) struct Decoder {
 }
 
 impl Model {
-    /// The default options, with the sampling settings of the model's `generation_config.json` if
-    /// it has any.
+    /// The default options, with the sampling settings and the length limit of the model's
+    /// `generation_config.json` if it has any.
     ///
     /// # Errors
     /// If the file cannot be read, or a setting is out of range.
     pub fn generate_options(&self) -> Result<GenerateOptions, ModelError> {
         let options = GenerateOptions::default();
-        let sampling = self.recommended_sampling()?.unwrap_or(options.sampling);
-        Ok(GenerateOptions { sampling, ..options })
+        let config = self.generation_config()?;
+        let sampling = config.sampling.unwrap_or(options.sampling);
+        let max_tokens = options.max_tokens.min(config.max_tokens(0));
+        Ok(GenerateOptions { max_tokens, sampling, ..options })
     }
 
     /// Continues `prompt` up to a stop token or `options.max_tokens`. An empty prompt starts a new
@@ -148,20 +150,24 @@ impl Model {
     }
 
     /// Decodes as many requests at once as fit in memory; the others start as these finish. Each
-    /// completion is bitwise identical to that of its request alone.
+    /// completion is bitwise identical to that of its request alone, and follows the rules with
+    /// which the model's `generation_config.json` bans or forces tokens.
     ///
     /// # Errors
-    /// If an option or a token is out of range, the weights cannot be loaded, or the KV cache of a
-    /// single request does not fit in memory.
+    /// If an option or a token is out of range, that file has a setting that cannot be followed,
+    /// the weights cannot be loaded, or the KV cache of a single request does not fit in memory.
     pub fn stream_batch(
         &mut self,
         mut requests: Vec<DecodingRequest>,
     ) -> Result<Generation<'_>, ModelError> {
         let mut positions = 1;
-        for DecodingRequest { prompt, sampling, max_tokens, .. } in &mut requests {
+        let config = self.generation_config()?;
+        for DecodingRequest { prompt, sampling, max_tokens, token_rules, .. } in &mut requests {
             if sampling.find_invalid().is_some() || *max_tokens > MAX_TOKENS {
                 return Err(ModelError::InvalidOptions);
             }
+            self.check_can_follow(&config, sampling)?;
+            token_rules.clone_from(&config.token_rules);
             if prompt.is_empty() {
                 prompt.push(self.tokenizer()?.end_of_text());
             }

@@ -3,11 +3,13 @@
 //! * `source`: resolves the name of a model. `locate` finds the checkpoint of a run, `pretrained`
 //!   reads a Hugging Face model, and `member` writes the model of a federation.
 //! * `stored`: decides which model a directory holds.
+//! * `adapter_base`, `text_settings`: find what would make a Hugging Face model's results wrong.
 //! * `weights`: reads the weights of any of these.
 //! * `generate`, `score`, `evaluate`, `serve`: generation, log-probabilities, loss, serving.
 //! * `prompt`, `conversation`: chat templates, and chats of several turns.
 //! * `export`: the formats of transformers, llama.cpp and PEFT.
 
+mod adapter_base;
 mod conversation;
 mod converted;
 mod device;
@@ -24,6 +26,7 @@ mod score;
 mod serve;
 mod source;
 mod stored;
+mod text_settings;
 mod weights;
 
 use std::path::Path;
@@ -55,6 +58,7 @@ pub use score::Score;
 pub(crate) use score::check_tokenizer_of;
 pub(crate) use source::{HfFiles, HfLocation, ModelSource, split_at_plus, tokenizer_file};
 pub(crate) use stored::StoredModel;
+pub(crate) use text_settings::{TextKind, check_text_settings};
 pub(crate) use weights::SavedWeights;
 
 use self::device::DeviceNeeds;
@@ -116,7 +120,8 @@ impl Model {
     /// * a PEFT adapter in either place, or `BASE+ADAPTER` to choose its base model.
     ///
     /// # Errors
-    /// If there is no such model, or it is damaged, unsupported or cannot be downloaded.
+    /// If there is no such model, or it is damaged, unsupported or cannot be downloaded, or is an
+    /// adapter that is known to belong to another base model.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, ModelError> {
         Self::open_with(path, &ModelOptions::default())
     }
@@ -126,7 +131,19 @@ impl Model {
     /// # Errors
     /// As [`Model::open`], and if the step has no checkpoint or the device is unavailable.
     pub fn open_with(path: impl AsRef<Path>, options: &ModelOptions) -> Result<Self, ModelError> {
-        let path = path.as_ref();
+        let model = Self::open_as_recorded(path.as_ref(), options)?;
+        if let Some(weights) = &model.pretrained {
+            weights.check_base()?;
+        }
+        Ok(model)
+    }
+
+    /// Like [`Model::open_with`], but takes an adapter on any base model. An audit repeats what was
+    /// done, whether that was wise or not.
+    pub(crate) fn open_as_recorded(
+        path: &Path,
+        options: &ModelOptions,
+    ) -> Result<Self, ModelError> {
         let ModelFiles { checkpoint, dims, base, pretrained, member } =
             ModelFiles::open(path, options.step)?;
         if let Some(step) = options.step.filter(|&s| s != checkpoint.manifest().progress.step) {
@@ -237,8 +254,9 @@ impl Model {
     /// the special tokens that are written in it.
     ///
     /// # Errors
-    /// If the model has no tokenizer, or the tokenizer rejects the text.
+    /// If the model has no tokenizer, its settings cannot be followed, or it rejects the text.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, ModelError> {
+        self.check_text_settings(TextKind::Prompt)?;
         Ok(self.tokenizer()?.encode_prompt(text)?)
     }
 
@@ -340,10 +358,14 @@ impl Model {
     }
 }
 
-/// The `eos_token_id` of the generation settings or, as in transformers, of the model's config.
+/// The generation settings or, as in transformers, the model's config.
+fn generation_file(saved: &SavedCheckpoint) -> Result<Option<Vec<u8>>, ModelError> {
+    Ok(saved.attachment(GENERATION_CONFIG)?.or(saved.attachment(CONFIG_FILE)?))
+}
+
+/// The `eos_token_id` of the generation settings.
 fn listed_stop_tokens(saved: &SavedCheckpoint) -> Result<Vec<u32>, ModelError> {
-    let settings = saved.attachment(GENERATION_CONFIG)?.or(saved.attachment(CONFIG_FILE)?);
-    Ok(settings.map_or_else(Vec::new, |json| end_tokens(&json)))
+    Ok(generation_file(saved)?.map_or_else(Vec::new, |json| end_tokens(&json)))
 }
 
 /// Cached weights are sized to a multiple of this many positions, so that a slightly longer input

@@ -18,9 +18,9 @@ use neuroshard_train::model::{self, Dims};
 use neuroshard_train::train::provenance::{Lineage, TrainingTexts};
 use neuroshard_train::train::{Plan, expected_weights, keep_context, warn_of_adapter_stop_tokens};
 
-use super::ModelError;
 use super::initial_state::{step_zero, write_base, write_step_zero};
 use super::source::{HfFiles, no_tokenizer};
+use super::{ModelError, adapter_base};
 use crate::config::{Context, GivenSettings, Origin, RunConfig};
 use crate::job::{Error, TOKENIZER_FILE};
 use crate::progress;
@@ -132,9 +132,7 @@ impl Pretrained {
             base.replace_weights(adapter);
             let weights = expected_weights(&base.model().dims);
             let hash = checkpoint::weights_root(&weights, |name, to| base.read_named(name, to))?;
-            if config.model.lora_base.replace(hash).is_some_and(|trained_on| trained_on != hash) {
-                tracing::warn!("{}: {OTHER_BASE}", self.name.display());
-            }
+            config.model.lora_base = Some(hash);
         }
         let plan = Plan::new(&config.parts(), NO_DATA)?;
         Ok(PretrainedWeights { model: self, base, config, plan })
@@ -144,6 +142,15 @@ impl Pretrained {
 impl PretrainedWeights {
     pub fn dims(&self) -> &Dims {
         &self.plan.dims
+    }
+
+    /// Fails if its adapter is known to belong to another base model.
+    pub fn check_base(&self) -> Result<(), ModelError> {
+        let Some((adapter, hash)) = self.model.adapter.as_ref().zip(self.config.model.lora_base)
+        else {
+            return Ok(());
+        };
+        Ok(adapter_base::check_base(&self.model.files, adapter, hash)?)
     }
 
     /// Overwrites `values` with the weight `name`, without the adapter.
@@ -246,16 +253,6 @@ fn open_adapter(files: &HfFiles, source: &mut HfDir) -> Result<Option<PeftAdapte
         return Err(Error::private_parent(files.base.dir()));
     }
     source.overlay_side_files(dir);
-    let load = |dir: &Path| Tokenizer::load_pretrained(&dir.join(TOKENIZER_FILE), None);
-    if let Ok(own) = load(dir)
-        && load(files.base.dir()).is_ok_and(|of_base| !own.extends(&of_base))
-    {
-        tracing::warn!(
-            "the tokenizer in {} is used, but differs from that in {}; is that its base model?",
-            dir.display(),
-            files.base.dir().display()
-        );
-    }
     Ok(Some(adapter))
 }
 
@@ -330,5 +327,3 @@ enum TokenizerProblem {
 /// The hash of the dataset in the plan of an import, which has none.
 const NO_DATA: Hash = Hash([0; 32]);
 const MAX_SHOWN_SETTINGS: usize = 8;
-const OTHER_BASE: &str = "the adapter was trained on other weights; unless these are a rounded \
-    copy of them, use its own base model, or its run's merged export";

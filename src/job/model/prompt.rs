@@ -5,7 +5,7 @@ use std::cell::Cell;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::{Chat, ChatMessage, ChatTemplate, OutputParser, Tokenizer};
 
-use super::{Model, ModelError};
+use super::{Model, ModelError, TextKind};
 
 /// How a user's text becomes a prompt. By default it is a message in the model's chat template, or
 /// the beginning of a text if the model has no template.
@@ -45,6 +45,8 @@ impl Model {
     ) -> Result<PromptEncoder<'_>, ModelError> {
         let tokenizer = self.tokenizer()?;
         let template = if format.raw { None } else { self.chat_template()? };
+        let kind = if template.is_some() { TextKind::DocumentsOrChats } else { TextKind::Prompt };
+        self.check_text_settings(kind)?;
         Chat::check_variables(&format.template_variables)
             .map_err(|why| Diagnostic::new(why).at(VARIABLES_FLAG))?;
         let system = format.system.as_ref().map(|_| "--system");
@@ -106,10 +108,12 @@ impl PromptEncoder<'_> {
         messages.push(ChatMessage::new("user", text));
         let variables = self.format.template_variables.clone();
         let prompt = template.prompt(self.tokenizer, &Chat { variables, ..messages.into() })?;
+        if system.is_some() && prompt.omitted.contains("messages[0]") {
+            return Err(Diagnostic::new("--system: the model's chat template drops this message")
+                .with_remedy("put its text into the prompt")
+                .into());
+        }
         if !self.has_rendered.replace(true) {
-            if system.is_some() && prompt.omitted.contains("messages[0]") {
-                tracing::warn!("the chat template drops --system; put its text into the prompt");
-            }
             let omitted = prompt.omitted.iter();
             for name in omitted.filter_map(|it| it.strip_prefix("chat_template_kwargs.")) {
                 tracing::warn!("{VARIABLES_FLAG}: the chat template does not read {name:?}");

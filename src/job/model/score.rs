@@ -70,8 +70,18 @@ pub fn check_tokenizer_of(
     dir: &Path,
 ) -> Result<(), ModelError> {
     let checkpoint = saved.path();
-    // A model that came without a tokenizer may know these tokens.
-    let Some(json) = saved.attachment(TOKENIZER_FILE)? else { return Ok(()) };
+    let Some(json) = saved.attachment(TOKENIZER_FILE)? else {
+        let [model, dir] = [checkpoint, dir].map(Path::display);
+        let message = format!(
+            "{model} has no tokenizer that can be read, so the token IDs of {dir} mean something \
+             else to it"
+        );
+        let remedy = format!(
+            "choose a model with a byte-level BPE tokenizer. If this one was trained with the \
+             dataset's, put that {TOKENIZER_FILE} into a copy of it"
+        );
+        return Err(Diagnostic::new(message).with_remedy(remedy).into());
+    };
     let read = |name: &str| Ok::<_, ModelError>(saved.attachment(name)?);
     let ours = Tokenizer::from_files(&checkpoint.join(TOKENIZER_FILE), json, read)?;
     let corpus = dataset.corpus();

@@ -1,11 +1,11 @@
 //! Loads a model for serving, or for auditing a served completion.
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_serve::{ModelIdentity, ServedModel, TokenTrie, read_generation_config};
-use neuroshard_train::export::{CONFIG_FILE, GENERATION_CONFIG, generation_config};
+use neuroshard_serve::{GenerationConfig, ModelIdentity, ServedModel, TokenTrie};
+use neuroshard_train::export::GENERATION_CONFIG;
 use neuroshard_train::model::{PackedModel, Sampling};
 
-use super::{Model, ModelError};
+use super::{Model, ModelError, TextKind, generation_file};
 
 impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.
@@ -39,7 +39,7 @@ impl Model {
             packed,
             kernels: self.kernels.clone(),
             chat: self.chat_template()?,
-            sampling: self.recommended_sampling()?.unwrap_or_default(),
+            generation: self.generation_config()?,
             tokenizer,
             stop_tokens,
             context,
@@ -47,25 +47,39 @@ impl Model {
         })
     }
 
-    /// The sampling settings of the model's `generation_config.json`, if it has any. As in
-    /// transformers, a model without that file may have them in its `config.json`.
-    pub(super) fn recommended_sampling(&self) -> Result<Option<Sampling>, ModelError> {
-        let json = match self.checkpoint.attachment(GENERATION_CONFIG)? {
-            Some(json) => Some(json),
-            None => {
-                self.checkpoint.attachment(CONFIG_FILE)?.map(|it| generation_config(&it).into())
-            }
+    /// Checks that a server can follow the model's settings, for a request that changes none.
+    pub(crate) fn check_can_serve(&self) -> Result<(), ModelError> {
+        self.check_text_settings(TextKind::Prompt)?;
+        let config = self.generation_config()?;
+        self.check_can_follow(&config, &config.sampling.unwrap_or_default())
+    }
+
+    /// The model's `generation_config.json`. As in transformers, a model without that file may have
+    /// its settings in `config.json`.
+    pub(crate) fn generation_config(&self) -> Result<GenerationConfig, ModelError> {
+        let Some(json) = generation_file(&self.checkpoint)? else {
+            return Ok(GenerationConfig::default());
         };
-        let sampling = json.map_or(Ok(None), |json| read_generation_config(&json));
-        sampling.map_err(|why| {
-            Diagnostic::new(format!(
-                "{}: generation_config.json: {}",
-                self.path().display(),
-                why.message
-            ))
-            .with_remedy("correct that file in the Hugging Face model")
-            .into()
+        GenerationConfig::parse(&json).map_err(|why| {
+            let path = self.path().display();
+            Diagnostic::new(format!("{path}: {GENERATION_CONFIG}: {}", why.message))
+                .with_remedy("correct that file in the Hugging Face model")
+                .into()
         })
+    }
+
+    /// Fails if its `config` has a setting that a completion with `sampling` would not follow.
+    pub(super) fn check_can_follow(
+        &self,
+        config: &GenerationConfig,
+        sampling: &Sampling,
+    ) -> Result<(), ModelError> {
+        let Some(name) = config.find_unsupported(sampling) else { return Ok(()) };
+        let path = self.path().display();
+        let copy = if self.is_hugging_face() { "a copy" } else { "an export" };
+        Err(Diagnostic::new(format!("{path}: {GENERATION_CONFIG}: this `{name}` is not supported"))
+            .with_remedy(format!("to generate without it, remove it from {copy} of the model"))
+            .into())
     }
 }
 

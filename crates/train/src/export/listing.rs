@@ -199,8 +199,9 @@ pub(super) const SINGLE_FILE: &str = "model.safetensors";
 pub(super) const INDEX_FILE: &str = "model.safetensors.index.json";
 pub(super) const ADAPTER_CONFIG: &str = "adapter_config.json";
 pub(super) const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
-/// Not a key of the adapter's config, because PEFT warns of unknown ones.
-pub(super) const BASE_HASH: &str = "base_model_hash.txt";
+/// The file with the hash of an adapter's base model. It is not a key of the adapter's config,
+/// because PEFT warns of unknown ones.
+pub const BASE_HASH: &str = "base_model_hash.txt";
 /// The pickles that transformers' Trainer writes beside the weights.
 const TRAINER_STATE: [&str; 5] = ["training_args", "optimizer", "scheduler", "rng_state", "scaler"];
 /// A path that is mistaken for a model may be a corpus of millions of files.

@@ -41,15 +41,13 @@ pub use dtype::{ExportDtype, round_as_computed};
 pub use error::Error;
 pub use gguf::{GgufContents, write_gguf};
 pub use kept::{KeptFile, KeptFiles, SOURCE_ADAPTER};
-pub use listing::{HfListing, HfPart};
+pub use listing::{BASE_HASH, HfListing, HfPart};
 pub use peft::{AdapterWeights, BaseModelName, PeftAdapter, write_adapter};
 pub use peft_modules::SavedModules;
 pub use reader::HfWeightReader;
 pub use stored_tensor::StoredTensor;
 pub use tensors::{Weight, weights};
-pub use tokenizer::{
-    BosToken, GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, generation_config,
-};
+pub use tokenizer::{BosToken, GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens};
 pub use write::{Contents, DEFAULT_FILE_BYTES, ExportSummary, WeightSource, stage, write};
 
 /// The manifest of an export. It describes only that export, so an import does not keep it.

@@ -70,6 +70,11 @@ impl SavedModules {
         Ok(tensors)
     }
 
+    /// Whether the adapter has a whole embedding.
+    pub fn has_embedding(&self) -> bool {
+        self.names.values().any(|name| name == EMBEDDING)
+    }
+
     /// Whether `modules_to_save` names a module that has the model's tensor `name`.
     pub(super) fn contains(&self, name: &str) -> bool {
         self.modules_to_save

@@ -53,7 +53,8 @@ pub(super) fn check_model(
         "attention_bias" if of.qkv_bias => Irrelevant,
         "attention_bias" if of.name != LLAMA.name && !of.qk_norm => UNKNOWN,
         "mlp_bias" if of.name != LLAMA.name => UNKNOWN,
-        _ => find(MODEL, key).unwrap_or(UNKNOWN),
+        // Without a file of its own, generation takes its settings from this one.
+        _ => find(MODEL, key).or(find(GENERATION, key)).unwrap_or(UNKNOWN),
     })
 }
 
@@ -277,19 +278,24 @@ const ADAPTER: Table = &[
 ];
 
 /// It lacks the decoding methods whose code transformers downloads, and the choices of a cache or a
-/// compiler, which name packages.
+/// compiler, which name packages. `neuroshard_serve` follows or refuses the honored keys.
 const GENERATION: Table = &[
     (GENERATION_KEYS, Honored),
     (
-        "max_new_tokens min_new_tokens max_time stop_strings early_stopping top_h epsilon_cutoff \
-         eta_cutoff exponential_decay_length_penalty renormalize_logits remove_invalid_values \
-         num_return_sequences use_cache output_attentions output_hidden_states output_scores \
-         output_logits return_dict_in_generate transformers_version _from_model_config",
+        "max_new_tokens min_new_tokens max_time stop_strings top_h epsilon_cutoff eta_cutoff \
+         exponential_decay_length_penalty",
+        Honored,
+    ),
+    (
+        "early_stopping renormalize_logits remove_invalid_values num_return_sequences use_cache \
+         output_attentions output_hidden_states output_scores output_logits \
+         return_dict_in_generate transformers_version _from_model_config",
         Irrelevant,
     ),
 ];
 
-/// `neuroshard_data` reads the first of these, and warns of those that it does not follow.
+/// `neuroshard_data` reads the first of these. Of the others, the commands that tokenize refuse
+/// those that would change the tokens (`src/job/model/text_settings.rs`).
 const TOKENIZER: Table = &[
     (TOKEN_LISTS, Honored),
     ("added_tokens_decoder chat_template", Honored),

@@ -13,7 +13,8 @@ use rayon::prelude::*;
 
 use super::prefix_cache::{CacheScope, CachedPrefix, PrefixCache};
 use super::{
-    KvCache, LogitBias, ModelError, NewTokens, PackedModel, Sampling, TokenLogprobs, sample_token,
+    KvCache, LogitBias, ModelError, NewTokens, PackedModel, Sampling, TokenLogprobs, TokenRules,
+    sample_token,
 };
 
 /// A prompt to complete.
@@ -27,6 +28,8 @@ pub struct DecodingRequest {
     pub sampling: Sampling,
     /// Is added to the logits before sampling.
     pub logit_bias: Arc<LogitBias>,
+    /// They apply before the bias.
+    pub token_rules: Arc<TokenRules>,
     /// Maximum number of new tokens.
     pub max_tokens: usize,
     /// If set, every sampled token is scored, with this many alternatives.
@@ -44,11 +47,13 @@ impl DecodingRequest {
         &self,
         logits: &[f32],
         output: &[u32],
+        stop_tokens: &[u32],
         mask: Option<&[u32]>,
     ) -> (u32, Option<TokenLogprobs>) {
         let index = output.len() as u64;
         let address = Address { seed: self.seed, purpose: Purpose::Sampling, step: 0, index };
-        let mut adjusted = self.sampling.adjust(logits, &self.logit_bias, &self.prompt, output);
+        let allowed = self.token_rules.apply(logits, self, output, stop_tokens);
+        let mut adjusted = self.sampling.adjust(&allowed, &self.logit_bias, &self.prompt, output);
         if let Some(mask) = mask {
             for (token, logit) in adjusted.to_mut().iter_mut().enumerate() {
                 if mask.get(token / 32).is_none_or(|word| (word >> (token % 32)) & 1 == 0) {
@@ -230,10 +235,12 @@ impl<'a> DecodingBatch<'a> {
             }
             texts.push((text, logits));
         }
+        let stop_tokens = self.stop_tokens;
         let choose = |(text, logits): &(ActiveSequence, &[f32])| {
             let (number, request) = &text.requests[0];
             let mask = masks.get(number).copied();
-            (request.max_tokens > 0).then(|| request.choose(logits, &text.output, mask))
+            (request.max_tokens > 0)
+                .then(|| request.choose(logits, &text.output, stop_tokens, mask))
         };
         let tokens = run_in_pool(self.kernels, || {
             texts.par_iter().with_max_len(1).map(choose).collect::<Vec<_>>()

@@ -30,6 +30,7 @@ mod qkv;
 mod rope_scaling;
 mod sampling;
 mod size_line;
+mod token_rules;
 mod token_sums;
 mod weight_cache;
 mod workspace;
@@ -68,6 +69,7 @@ pub use program::{
 pub use rope_scaling::{RopeScaling, RopeType, Yarn};
 pub(crate) use sampling::sample_token;
 pub use sampling::{LogitBias, Sampling};
+pub use token_rules::{BANNED_LOGIT, TokenRules};
 pub(crate) use weight_cache::{BlockOrder, CachedLayers, WeightCache};
 
 /// Errors of the model.

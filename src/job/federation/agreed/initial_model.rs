@@ -20,7 +20,8 @@ use super::datasets::with_local_data;
 use crate::job::federation::error::FederationError;
 use crate::job::inherit::warn_of_short_context;
 use crate::job::lora_tokens::TokenSearch;
-use crate::job::{Error, Model, TOKENIZER_FILE, attachments};
+use crate::job::model::TextKind;
+use crate::job::{Error, Model, ModelOptions, TOKENIZER_FILE, attachments};
 
 /// Anything that [`Model::open`] takes, or a snapshot of another federation.
 pub struct InitialModel {
@@ -43,6 +44,16 @@ pub struct FrozenWeights(pub InitialWeights, pub Precision);
 impl InitialModel {
     pub fn open(path: &Path) -> Result<Self, Error> {
         let model = Model::open(path)?;
+        model.check_text_settings(TextKind::DocumentsOrChats)?;
+        Self::from_model(model)
+    }
+
+    /// For an audit, which repeats a founding whether that was wise or not.
+    pub fn open_as_recorded(path: &Path) -> Result<Self, Error> {
+        Self::from_model(Model::open_as_recorded(path, &ModelOptions::default())?)
+    }
+
+    fn from_model(model: Model) -> Result<Self, Error> {
         let dims = model.dims().without_lora();
         let Model { checkpoint: saved, config, .. } = &model;
         if config.privacy.is_on() || PrivacyStatement::is_in(saved.manifest()) {

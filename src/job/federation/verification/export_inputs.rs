@@ -161,7 +161,7 @@ impl ArchivedExport<'_> {
             check_bundle(history, id)?;
         }
         let Some(name) = find_parent(named, None, report)? else { return Ok(None) };
-        let parent = InitialModel::open(&name)?;
+        let parent = InitialModel::open_as_recorded(&name)?;
         let mut attempt = report.clone();
         self.compare_parent(&parent, scratch, &mut attempt)?;
         if attempt.has_difference() && PathKind::detect(&name).ok() == Some(PathKind::Member) {

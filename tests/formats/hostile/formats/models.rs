@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use neuroshard_data::{ChatTemplate, OutputFormat, OutputParser, ParsedOutput, Tokenizer};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_serve::read_generation_config;
+use neuroshard_serve::GenerationConfig;
 use neuroshard_train::export::{self, ExportDtype, HfDir, PeftAdapter, end_tokens, write_adapter};
 use neuroshard_train::model::{DecodingStage, Dims, Lora, ModelError, StageBatch};
 use serde_json::json;
@@ -148,9 +148,9 @@ pub fn side_files(path: &Path) -> Outcome {
 pub fn generation_config(path: &Path) -> Outcome {
     let json = fs::read(path)?;
     let tokens = end_tokens(&json);
-    let defaults = read_generation_config(&json);
+    let defaults = GenerationConfig::parse(&json);
     side_files(path)?;
-    ensure(defaults?.is_some() && !tokens.is_empty())
+    ensure(defaults?.sampling.is_some() && !tokens.is_empty())
 }
 
 pub fn tool_call_format(path: &Path) -> Outcome {

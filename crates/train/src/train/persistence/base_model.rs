@@ -57,14 +57,22 @@ impl BaseModel {
         &self.dims
     }
 
+    /// Whether the adapter's run has changed its RoPE or `norm_eps`, which PEFT cannot record.
+    ///
+    /// # Errors
+    /// If the checkpoint is damaged.
+    pub fn is_reconfigured(&self) -> Result<bool, Error> {
+        let own = saved_dims(&self.saved)?;
+        Ok(!own.has_rope_of(&self.dims) || own.norm_eps != self.dims.norm_eps)
+    }
+
     /// The Hugging Face model that it is a copy of, if any. Warns of the settings of `adapter`
     /// that PEFT would take from that model instead.
     ///
     /// # Errors
     /// If the checkpoint is damaged.
     pub fn name_for(&self, adapter: &SavedCheckpoint) -> Result<BaseModelName, Error> {
-        let own = saved_dims(&self.saved)?;
-        if !own.has_rope_of(&self.dims) || own.norm_eps != self.dims.norm_eps {
+        if self.is_reconfigured()? {
             tracing::warn!(
                 "the run has changed the base model's RoPE or norm_eps, which an adapter cannot \
                  record, so this export will answer differently; use --format hf"

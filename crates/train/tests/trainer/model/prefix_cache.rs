@@ -49,7 +49,7 @@ fn complete(
     let rows = logits.chunks(model.vocab()).skip(request.prompt.len() - 1);
     assert_eq!(scores.len(), request.max_tokens);
     for (i, (row, (_, score))) in rows.zip(scores).enumerate() {
-        assert_eq!(request.choose(row, &output[..i], None), (output[i], Some(score)));
+        assert_eq!(request.choose(row, &output[..i], &[], None), (output[i], Some(score)));
     }
     (cached, text)
 }
