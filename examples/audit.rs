@@ -1,4 +1,4 @@
-//! Replays a random segment of a run: `cargo run --release --example audit -- runs/example`.
+//! Replays a run: `cargo run --release --example audit -- runs/example`.
 
 use std::process::ExitCode;
 

@@ -21,7 +21,7 @@
 //! })?;
 //! assert_eq!(outcome.step, 4);
 //!
-//! // Replay a random segment, and compare its final state with the receipt.
+//! // Replay the steps, and compare the states with the receipts.
 //! assert!(Job::audit_run(&dir, RunAuditOptions::default())?.passed());
 //!
 //! let options = GenerateOptions { max_tokens: 8, ..GenerateOptions::default() };

@@ -71,7 +71,7 @@ genesis() {
 start_node() {
   "$NEUROSHARD" join federation.toml --dir "$1" --no-start >/dev/null
   RUST_LOG=neuroshard_node::p2p=debug on "$1" \
-    "$NEUROSHARD" federation start --only node "$1" --dashboard off >>"$1.node.log" 2>&1 &
+    "$NEUROSHARD" federation start --only node "$1" --dashboard off --no-archive >>"$1.node.log" 2>&1 &
 }
 # Each line of its log ends with the time in seconds.
 start_trainer() {

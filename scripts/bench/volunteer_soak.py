@@ -93,7 +93,7 @@ def start_host():
     member = f"--member=host={run('key', 'host')}@127.0.0.1:{port}"
     run("federation", "create", "--out=federation.toml", member, *(f"--set={it}" for it in SETTINGS))
     run("join", "federation.toml", "--dir=host", "--no-start")
-    flags = [f"--listen=127.0.0.1:{port}", "--dashboard=off", "--set=device.threads=1"]
+    flags = [f"--listen=127.0.0.1:{port}", "--dashboard=off", "--no-archive", "--set=device.threads=1"]
     return Process("host", "federation", "start", "host", *flags)
 
 

@@ -55,7 +55,7 @@ for n in $(seq "$invited"); do arguments+=(--member "m$n=$("$NEUROSHARD" key "m$
 "$NEUROSHARD" federation create --out federation.toml "${arguments[@]}" >/dev/null
 for n in $(seq "$invited"); do
   "$NEUROSHARD" join federation.toml --dir "m$n" --no-start >/dev/null 2>&1
-  "$NEUROSHARD" federation start "m$n" --only node --dashboard off >"m$n.log" 2>&1 &
+  "$NEUROSHARD" federation start "m$n" --only node --dashboard off --no-archive >"m$n.log" 2>&1 &
 done
 await m1 "s['phase'] == 'training'"
 address=$("$NEUROSHARD" federation invite m1 --volunteer public --places "$volunteers" --yes 2>/dev/null | tail -1 | awk '{ print $NF }' | tr -d "'")

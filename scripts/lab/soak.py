@@ -168,7 +168,7 @@ class Federation(Soak):
         output(self.program, "federation", "create", "--out", "genesis.toml", *members, *flags(SMALL + settings))
         for name in self.NAMES:
             output(self.program, "join", "genesis.toml", f"--dir=files/{name}", "--no-start")
-            self.spawn(f"node-{name}", "federation", "start", f"files/{name}", "--only=node", "--dashboard=off")
+            self.spawn(f"node-{name}", "federation", "start", f"files/{name}", "--only=node", "--dashboard=off", "--no-archive")
             self.spawn(f"trainer-{name}", "federation", "start", f"files/{name}", "--only=trainer", "--set=device.threads=1")
 
     def trainers(self):

@@ -55,7 +55,7 @@ pub struct RunAudit {
 /// What a [`RunAudit`] replays, and on what.
 #[derive(Clone, Debug, Default)]
 pub struct RunAuditOptions {
-    /// The segments to replay. Default: a random one.
+    /// The segments to replay. Default: all.
     pub segments: Segments,
     /// `section.key=value` for settings that do not affect results, such as `device.kind=cuda`.
     pub overrides: Vec<String>,
@@ -236,6 +236,8 @@ impl RunAudit {
         if all != self.steps() && self.options.segments == Segments::All {
             let skipped = describe_steps(*all.start()..=self.steps().start() - 1);
             report.not_checked(skipped, "there is no checkpoint before them", None);
+        } else if all != self.steps() && self.options.segments == Segments::Random {
+            report.not_checked("the other steps", "this is a spot check", Some("--all"));
         } else if all != self.steps() {
             let all = describe_steps(all);
             report.limit(format!("This is a spot check of {all}. --all replays every step."));

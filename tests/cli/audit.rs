@@ -16,10 +16,11 @@ fn a_third_party_audits_a_run() {
     neuroshard(&args).ok();
     let run = dir.to_str().unwrap();
     let verified = neuroshard(&["verify", run]).shown().stdout;
-    // Without --at, it replays a random segment.
-    neuroshard(&["audit", run]).ok();
+    // A random segment proves nothing about the others.
+    neuroshard(&["audit", run, "--sample=1"]).exited(2);
+    neuroshard(&["audit", run, "--sample=2"]).refused(2);
     neuroshard(&["audit", run, "--at", "15"]).shown();
-    let audited = neuroshard(&["audit", run, "--all", "--ranks", "2", "--json"]).ok().stdout;
+    let audited = neuroshard(&["audit", run, "--ranks", "2", "--json"]).ok().stdout;
     let audited: serde_json::Value = serde_json::from_str(&audited).unwrap();
     assert_eq!((&audited["equal"], &audited["to"]), (&true.into(), &25.into()), "{audited}");
 

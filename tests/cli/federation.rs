@@ -36,6 +36,19 @@ fn an_invalid_member_is_rejected_with_a_remedy() {
 }
 
 #[test]
+fn a_founder_that_joins_keeps_an_archive_that_may_not_fit() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let key = run_in(dir, &["key", "bern"]).ok().stdout;
+    let member = format!("--member=bern={}@10.0.0.1:4919", key.trim());
+    let endless = "--set=train.steps=4000000000";
+    run_in(dir, &["federation", "create", "--out=f.toml", &member, endless]).ok();
+    let joined = run_in(dir, &["join", "f.toml", "--dir=bern", "--no-start"]).ok();
+    assert!(joined.stderr.contains("--no-archive"), "{}", joined.stderr);
+    assert!(dir.join("bern/archive").exists());
+}
+
+#[test]
 fn a_manifest_that_is_too_large_for_a_fraud_proof_is_refused() {
     let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();

@@ -257,7 +257,7 @@ fn a_private_adapter_keeps_its_privacy_statement() {
         &format!("train --out tuned {TUNE} --set privacy.noise=1 --set train.batch_sequences=4"),
     )
     .ok();
-    run(dir, "export r base").ok();
+    run(dir, "export r base --dtype master").ok();
     run(dir, "export tuned peft --format adapter").ok();
     let check = |out: &str| {
         run(dir, &format!("export base+peft {out}")).ok();

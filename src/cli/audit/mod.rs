@@ -22,11 +22,10 @@ pub struct Args {
     /// server. `-` reads a response from standard input. An export may be OWNER/MODEL on the Hub.
     #[arg(value_parser = super::volunteer_dir::path_or_volunteer())]
     pub path: PathBuf,
-    /// Replay the work that contains this step of a run, or this round of a federation. Default: a
-    /// random part.
+    /// Replay the work that contains this step of a run, or this round of a federation.
     #[arg(long, value_name = "STEP|ROUND")]
     pub at: Option<u64>,
-    /// Replay everything.
+    /// Replay everything. That is the default for an export and for a run.
     #[arg(long)]
     pub all: bool,
     /// What you got from a source that you trust: the hash of an export's manifest, a run's `chain`
@@ -55,7 +54,8 @@ pub struct Args {
     #[arg(long, value_name = "MEMBER", help_heading = "For a federation")]
     pub member: Option<String>,
     /// Replay this many random spans. A span is a few consecutive rounds of one member. 0 lists the
-    /// spans, and needs no dataset. Default: 1, or all for an export.
+    /// spans, and needs no dataset. Default: 1, or all for an export. For a run, `--sample 1`
+    /// replays one random segment, and exits with 2 at best.
     #[arg(long, value_name = "N", conflicts_with = "all", help_heading = "For a federation")]
     pub sample: Option<u32>,
     /// The model that should have generated the response.
@@ -103,7 +103,7 @@ fn audit(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let kind = args.kind()?;
     match kind {
         PathKind::Run => {
-            args.allow_only(kind, &["--at", "--all", "--trust", "--ranks"])?;
+            args.allow_only(kind, &["--at", "--all", "--trust", "--ranks", "--sample"])?;
             run::run(args, out)
         }
         PathKind::Member | PathKind::Archive => {

@@ -9,15 +9,22 @@ use crate::cli::{CommandStatus, Failure};
 use crate::job::{PathKind, RunAudit, RunAuditOptions, Segments};
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    if args.all && args.at.is_some() {
-        return Err("--at and --all exclude each other for a run; remove one".into());
-    }
-    let unless_step = if args.all { Segments::All } else { Segments::Random };
+    let segments = match (args.at, args.sample) {
+        (Some(_), _) if args.all => {
+            return Err("--at and --all exclude each other for a run; remove one".into());
+        }
+        (None, None) => Segments::All,
+        (Some(step), None) => Segments::Step(step),
+        (None, Some(1)) => Segments::Random,
+        (_, Some(_)) => {
+            return Err("for a run, --sample is 1 and excludes --at; repeat it for more".into());
+        }
+    };
     let published = args.trust.as_ref().map(|it| it.hash_for(&args.path, PathKind::Run));
     let published = published.transpose()?;
     on_ranks(args, out, |rank, out| {
         let options = RunAuditOptions {
-            segments: args.at.map_or(unless_step, Segments::Step),
+            segments,
             overrides: args.overrides.clone(),
             published,
             rank: rank.clone(),

@@ -74,6 +74,7 @@ fn prepare<'a>(
     let encoder = model.prompt_encoder(&args.format())?;
     let sampling = args.sampling(model)?;
     let context = model.context_length()?;
+    let generation = model.generation_config()?;
     let mut requests = Vec::new();
     let mut outputs = Vec::new();
     for (line, prompt) in (1..).zip(prompts) {
@@ -88,7 +89,7 @@ fn prepare<'a>(
                 let error = ModelError::PromptTooLong(tokens.len(), context);
                 return Err(format!("{place}{error}, or pass --tokens N to go beyond it").into());
             }
-            (None, room) => room.min(DEFAULT_CONTEXT),
+            (None, room) => room.min(DEFAULT_CONTEXT).min(generation.max_tokens(tokens.len())),
         };
         let parser = encoder.parser(&tokens)?;
         for seed in (0..args.samples as u64).map(|sample| args.seed.wrapping_add(sample)) {

@@ -112,6 +112,9 @@ pub struct Args {
     #[arg(long = "continue", value_name = "OLD_DIR", requires = "dir", conflicts_with = "from")]
     #[arg(help_heading = "Advanced")]
     predecessor: Option<PathBuf>,
+    /// With --continue, leave out all but the 10,000 largest balances, if there are more.
+    #[arg(long, requires = "predecessor", help_heading = "Advanced")]
+    drop_small_balances: bool,
     /// A config file in the format of a genesis file, without members. It replaces the built-in
     /// defaults.
     #[arg(long, value_name = "FILE", help_heading = "Advanced")]
@@ -335,6 +338,7 @@ impl Args {
         let founder = self.founder()?;
         let old_dir = self.predecessor.as_ref().map(NodeDir::new);
         let predecessor = old_dir.as_ref().map(Predecessor::open).transpose()?;
+        let predecessor = predecessor.map(|it| it.drop_small_balances(self.drop_small_balances));
         let mut members = Vec::new();
         let mut speeds = Vec::new();
         for text in &self.members {

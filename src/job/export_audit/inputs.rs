@@ -135,7 +135,7 @@ impl<'a> InputSearch<'a> {
             return Ok(());
         };
         let options = ModelOptions { step: Some(step), ..ModelOptions::default() };
-        self.parent = match Model::open_with(&name, &options) {
+        self.parent = match Model::open_as_recorded(&name, &options) {
             Err(ModelError::NoSuchStep(..)) => {
                 let needed = match step {
                     0 => "an export or a Hugging Face model".to_owned(),

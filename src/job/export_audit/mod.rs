@@ -211,7 +211,7 @@ impl ExportAudit {
 
     pub(super) fn open_model(&self, name: &Path) -> Result<Model, Error> {
         let profile = Some(self.manifest.profile);
-        Ok(Model::open_with(name, &ModelOptions { profile, ..ModelOptions::default() })?)
+        Ok(Model::open_as_recorded(name, &ModelOptions { profile, ..ModelOptions::default() })?)
     }
 
     /// Lets `write` export the replayed model, with the claims that have been checked and with its

@@ -146,7 +146,11 @@ impl Lab {
 
     /// Joins with the arguments `join`, and then runs only the node, with the arguments `node`.
     fn start_node(&self, site: Site, join: &str, node: &str) {
-        self.start_command(site, Role::Node, &["sh", "-c", &node_script(join, node)]);
+        // The runs are endless, and some disks are small.
+        let prunes =
+            if join == GENESIS && !node.contains("--archive") { "--no-archive" } else { "" };
+        let script = node_script(join, &format!("{node} {prunes}"));
+        self.start_command(site, Role::Node, &["sh", "-c", &script]);
     }
 
     fn start_command(&self, site: Site, role: Role, words: &[&str]) {

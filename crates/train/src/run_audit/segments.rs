@@ -13,11 +13,11 @@ use crate::{checkpoint, train};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Segments {
     /// A random one among those that are less than a checkpoint interval past a checkpoint.
-    #[default]
     Random,
     /// The one that contains this step, from the nearest checkpoint before it.
     Step(u64),
     /// All of them, from the earliest state that is still available.
+    #[default]
     All,
 }
 

@@ -4,24 +4,35 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_protocol::Amount;
 
-/// The largest of the `balances` (in atoms) that fit into a genesis file. Warns of the others.
-pub(super) fn largest_balances(balances: BTreeMap<PeerId, u64>) -> BTreeMap<PeerId, Amount> {
+/// The `balances` (in atoms) for a genesis file. If it has no room for all, that is an error,
+/// unless the founder says that it `may_drop` the smallest.
+pub(super) fn largest_balances(
+    balances: BTreeMap<PeerId, u64>,
+    may_drop: bool,
+) -> Result<BTreeMap<PeerId, Amount>, Diagnostic> {
     let mut kept = Vec::from_iter(balances);
     kept.sort_by_key(|(_, atoms)| Reverse(*atoms));
-    let dropped = kept.split_off(kept.len().min(MAX_BALANCES));
+    let mut dropped = kept.split_off(kept.len().min(MAX_BALANCES));
+    dropped.retain(|(_, atoms)| *atoms > 0);
     if let Some((_, largest)) = dropped.first() {
-        tracing::warn!(
-            "a genesis file has room for {MAX_BALANCES} balances, so the smallest {} are dropped: \
-             {} NEURO in all, and at most {} each",
+        let loss = format!(
+            "a genesis file has room for {MAX_BALANCES} balances, so the successor cannot have the \
+             smallest {}: {} NEURO in all, and at most {} each",
             dropped.len(),
             Amount(dropped.iter().map(|(_, atoms)| atoms).sum()),
             Amount(*largest)
         );
+        if !may_drop {
+            let remedy = "to found it without them, pass --drop-small-balances";
+            return Err(Diagnostic::new(loss).with_remedy(remedy));
+        }
+        tracing::warn!("{loss}");
     }
-    kept.into_iter().map(|(key, atoms)| (key, Amount(atoms))).collect()
+    Ok(kept.into_iter().map(|(key, atoms)| (key, Amount(atoms))).collect())
 }
 
 /// How the balances of `successor` differ from the `old` ones (in atoms), one line each. `own` is
@@ -100,9 +111,14 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_balances_are_dropped_and_the_rest_fits() {
+    fn the_smallest_balances_are_dropped_only_on_request_and_the_rest_fits() {
         let indices = 0..MAX_BALANCES as u64 + 2;
-        let kept = largest_balances(indices.map(|index| (key(index), u64::MAX - index)).collect());
+        let mut all = BTreeMap::from_iter(indices.map(|index| (key(index), u64::MAX - index)));
+        assert!(largest_balances(all.clone(), false).is_err());
+        let kept = largest_balances(all.clone(), true).unwrap();
+        // An empty account is no loss.
+        all.extend([0, 1].map(|index| (key(index), 0)));
+        assert!(largest_balances(all, false).is_ok());
         assert_eq!(kept.len(), MAX_BALANCES);
         assert!(kept.values().all(|amount| u64::MAX - amount.0 < MAX_BALANCES as u64));
         let genesis = Genesis { balances: kept, ..Genesis::default() };
@@ -112,8 +128,10 @@ mod tests {
     #[test]
     fn a_loss_of_own_funds_is_named() {
         let old = BTreeMap::from([(key(0), 5), (key(1), 5)]);
-        let mut successor =
-            Genesis { balances: largest_balances(old.clone()), ..Genesis::default() };
+        let mut successor = Genesis {
+            balances: largest_balances(old.clone(), false).unwrap(),
+            ..Genesis::default()
+        };
         assert!(balance_differences(&old, &successor, &key(0)).is_empty());
         successor.balances = [(key(1), Amount(10))].into();
         for (own, has_lost) in [(0, true), (1, false)] {

@@ -33,6 +33,7 @@ pub struct Predecessor {
     names: Names,
     /// The last agreed snapshot, and the round before which it was taken.
     snapshot: Option<(u64, RestorePoint)>,
+    may_drop_balances: bool,
 }
 
 impl Predecessor {
@@ -43,7 +44,14 @@ impl Predecessor {
     pub fn open(dir: &NodeDir) -> Result<Self, Error> {
         let LedgerView { genesis, ledger, names, .. } = LedgerView::open(dir)?;
         let snapshot = ledger.restore_points().last_key_value().map(|(round, it)| (*round, *it));
-        Ok(Self { dir: dir.clone(), genesis, ledger, names, snapshot })
+        Ok(Self { dir: dir.clone(), genesis, ledger, names, snapshot, may_drop_balances: false })
+    }
+
+    /// Whether a successor may leave out the smallest balances, if its genesis file has no room for
+    /// all. By default, its founding then fails.
+    #[must_use]
+    pub fn drop_small_balances(self, may_drop_balances: bool) -> Self {
+        Self { may_drop_balances, ..self }
     }
 
     /// The directory of its node.
@@ -236,7 +244,7 @@ impl Predecessor {
         next.data.dir = self.dataset_dir()?;
         next.economy = charter.economy;
         next.economy.round_pay = Amount(rules.scale_work(charter.economy.round_pay.0, size, 0));
-        next.balances = largest_balances(self.ledger.final_balances());
+        next.balances = largest_balances(self.ledger.final_balances(), self.may_drop_balances)?;
         let federation = &mut next.federation;
         federation.seed = (federation.seed + 1) % (1 << 63);
         federation.dataset = None;

@@ -327,13 +327,11 @@ impl NodeConfig {
         }
         let is_given = matches!(self.entry, Some(NodeEntry::Genesis(_)));
         node::check_directory(dir, (!is_given).then(|| genesis.hash()))?;
-        if is_given && is_first_start && !self.archive {
-            // No flag of `join` is about this, and the federation may have another archive.
+        if is_given && is_first_start && !self.archive && !self.no_archive {
+            // An operator can free a disk later, but nobody can bring back a deleted round.
             self.dir.choose_archiving(None, &genesis, &|space| {
-                tracing::warn!(
-                    "{space}, so this member keeps none; see `federation start --archive`"
-                );
-                Ok(Archiving::Off)
+                tracing::warn!("{space}; to keep none, use `federation start --no-archive`");
+                Ok(Archiving::On)
             })?;
         }
         if is_given || self.data.is_some() {
