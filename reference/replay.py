@@ -637,13 +637,12 @@ def pack(*numbers):
 
 
 def load_dataset(directory, expected_hash):
-    """Datasets 3 and 4: reads the tokens, which must be those that the export names."""
+    """Datasets 3 and 4: reads the tokens that the export names, up to the held-out stream."""
     manifest = json.loads((directory / "manifest.json").read_bytes())
-    require("the dataset's version", manifest["version"], [3])
+    require("the dataset's version", manifest["version"], [3, 4])
     require("the dataset's token_bytes (4 is for chats)", manifest["token_bytes"], [2])
-    for source in manifest["recipe"]["inputs"]:
-        require("the split of one of the dataset's files", source["split"], ["train"])
     dataset = SimpleNamespace(**manifest["split"], separator=manifest.get("separator"))
+    untrained = [manifest["split"].get(key, 0) for key in ["validation_tokens", "test_tokens"]]
 
     facts = b"prepared" + bytes.fromhex(manifest["tokenizer"])
     facts += pack(manifest["vocab_size"], manifest["tokens"])
@@ -653,22 +652,28 @@ def load_dataset(directory, expected_hash):
         path = directory / f"shard-{i:06}.tokens"
         shards.append(np.fromfile(path, "<u2", count=shard["tokens"], offset=64))
         facts += pack(len(shards[-1])) + digest("token shard", shards[-1].tobytes())
+    if any(untrained):
+        facts += pack(*untrained)
     if dataset.separator is not None:
         facts += struct.pack("<I", dataset.separator)
     if digest("dataset", facts).hex() != expected_hash:
         raise Different("this is not the dataset that the export names")
-    dataset.tokens = np.concatenate(shards)
+    dataset.tokens = np.concatenate(shards)[: manifest["tokens"] - sum(untrained)]
+    dataset.holds_out_blocks = dataset.heldout_one_in > 0 and untrained[0] == 0
     return dataset
 
 
 def training_sequences(dataset, T):
-    """Datasets 5: where each sequence starts. One block in each group is held out."""
+    """Datasets 5: where each sequence starts."""
     size, one_in = dataset.block_tokens, dataset.heldout_one_in
+    if size == 0:
+        return range(0, len(dataset.tokens) - T, T)
+    # Version 3 has blocks, and may hold out one in each group of them.
     blocks = len(dataset.tokens) // size  # a shorter tail follows them, and is never held out
     held_out = set()
     for group, first in enumerate(range(0, blocks, one_in)):
         place = number_below(min(one_in, blocks), dataset.seed, HELD_OUT, group)
-        if first + place < blocks:
+        if dataset.holds_out_blocks and first + place < blocks:
             held_out.add(first + place)
     starts = []
     for i, tokens in enumerate(tiles(len(dataset.tokens), size)):
@@ -769,7 +774,7 @@ def load_export(directory):
     """Reads the manifest's account of the run (docs/internals/provenance.md), and the weights."""
     require("the export", "a file" if directory.is_file() else "a directory", ["a directory"])
     manifest = json.loads((directory / "provenance.json").read_bytes())
-    require("the manifest's version", manifest["version"], [3])
+    require("the manifest's version", manifest["version"], [3, 4])
     require("the version of the arithmetic", manifest["arithmetic"], [4])
     require("the export's origin", *manifest["origin"], ["run"])
     require("the export's format", *manifest["export"], ["hugging_face"])

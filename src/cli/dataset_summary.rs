@@ -26,13 +26,7 @@ pub fn print(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(), Fa
         manifest.shards.len()
     ))?;
     crate::cli::prepare::show_mask(manifest, dir, out)?;
-    let split = manifest.split;
-    if split.validation_tokens == 0 {
-        out.line(format_args!(
-            "held out     one of {} blocks of {} tokens, seed {}",
-            split.heldout_one_in, split.block_tokens, split.seed
-        ))?;
-    }
+    crate::cli::prepare::show_heldout(manifest, out)?;
     let report = Report::load(dir, manifest);
     super::dataset_report::print(&report, out)?;
     let recipe = &manifest.recipe;

@@ -19,7 +19,7 @@ pub struct Args {
     /// The text to score: a file, a directory or a prepared dataset. Default: the held-out text
     /// that the run scored, which gives the loss that `train` printed.
     data: Option<PathBuf>,
-    /// Score all of one part of the data. Without validation files, a dataset's held-out blocks are
+    /// Score all of one part of the data. Without validation files, a dataset's held-out text is
     /// its validation split.
     #[arg(long, value_name = "train|validation|test", value_parser = parse_split)]
     split: Option<NamedSplit>,

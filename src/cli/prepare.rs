@@ -50,7 +50,7 @@ pub struct Args {
     /// The sequence length to prepare for. Chats are packed into sequences of this length, and
     /// longer ones are truncated. Default: fits all chats but rare outliers, from 256 up to the
     /// model's context or 8192.
-    #[arg(long, value_name = "TOKENS", conflicts_with = "block_tokens")]
+    #[arg(long, value_name = "TOKENS")]
     seq_len: Option<u64>,
     /// Print JSON.
     #[arg(long)]
@@ -85,18 +85,14 @@ struct AdvancedPrepareArgs {
     /// Sign the dataset with the key in this directory or file (see `neuroshard key`).
     #[arg(long, value_name = "KEYFILE")]
     sign: Option<PathBuf>,
-    /// Tokens per block. Whole blocks are held out, and training sequences must be shorter than a
-    /// block. Default: depends on the size of the corpus.
-    #[arg(long, value_name = "TOKENS")]
-    block_tokens: Option<u64>,
-    /// Hold out one in this many blocks for evaluation.
+    /// Hold out about one part in this many for evaluation, or more of a small corpus. 0: none.
     #[arg(long, value_name = "N", default_value_t = Options::default().heldout_one_in)]
     heldout_one_in: u64,
-    /// Seed for choosing the held-out blocks, and for shuffling chats.
+    /// Seed for shuffling chats.
     #[arg(long, value_name = "N", default_value_t = Options::default().seed)]
     seed: u64,
     /// Treat all inputs alike. By default, files and directories named as validation data (such as
-    /// wiki.valid.tokens or dev/) replace the held-out blocks, and those named as test data are
+    /// wiki.valid.tokens or dev/) are the held-out text, and those named as test data are
     /// kept for `eval --split test`.
     #[arg(long)]
     ignore_splits: bool,
@@ -126,7 +122,6 @@ impl Args {
             max_bad_records: advanced.max_bad_records.unwrap_or_default(),
             inputs_info: advanced.inputs_info.clone(),
             sign: advanced.sign.clone(),
-            block_tokens: advanced.block_tokens,
             seq_len: self.seq_len.unwrap_or(0),
             heldout_one_in: advanced.heldout_one_in,
             seed: advanced.seed,
@@ -290,6 +285,21 @@ pub fn show_mask(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<()
         out.line("attention    only within each document")?;
     }
     Ok(())
+}
+
+/// Prints what is held out of the training files.
+pub fn show_heldout(manifest: &Manifest, out: &mut Stdout) -> Result<(), Failure> {
+    let split = manifest.split;
+    let text = match split.validation_tokens {
+        _ if split.has_validation_files() => return Ok(()),
+        _ if !split.has_streams() => format!(
+            "one of {} blocks of {} tokens, seed {}",
+            split.heldout_one_in, split.block_tokens, split.seed
+        ),
+        0 => "nothing".to_owned(),
+        tokens => format!("{tokens} tokens, chosen by their contents"),
+    };
+    out.line(format_args!("held out     {text}"))
 }
 
 /// The command that trains on the dataset.

@@ -319,6 +319,8 @@ fn heldout_lines(outcome: &JobOutcome) -> Result<Vec<ScreenLine>, Failure> {
         };
         let text = format!("{}; {coverage}", loss_with_bits(eval.loss, bits));
         lines.push(result("held-out loss", text));
+    } else if let Some(why) = outcome.dataset.why_no_heldout(outcome.plan.train.seq_len) {
+        lines.push(result("held-out loss", format!("none: {why}")));
     }
     lines.extend(outcome.source_evaluations.iter().map(|it| result("", source_loss(it))));
     Ok(lines)

@@ -177,12 +177,12 @@ impl JobConfig {
         if let Some(steps) = self.steps {
             config.train.steps = last_step("--steps", first, steps)?;
         } else if let Some(tokens) = self.tokens {
-            let steps = tokens.div_ceil(config.train.batch_tokens().max(1));
+            let steps = (tokens as f64 / config.step_tokens()).ceil() as u64;
             config.train.steps = last_step("--tokens", first, steps)?;
         } else if let Some(epochs) = self.epochs
             && let Some(tokens) = config.tokens_for_epochs(epochs)
         {
-            let steps = tokens.div_ceil(config.train.batch_tokens().max(1));
+            let steps = (tokens as f64 / config.step_tokens()).ceil() as u64;
             config.train.steps = last_step("--epochs", first, steps)?;
         }
         Ok(())

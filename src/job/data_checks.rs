@@ -47,14 +47,13 @@ impl JobInputs {
     pub(super) fn check_sequences(&self, plan: &Plan, dataset: &Arc<Dataset>) -> Result<(), Error> {
         let seq_len = plan.train.seq_len;
         open_validation_sets(&self.config.data, dataset, seq_len)?;
-        let trained = dataset.sources().iter().map(|source| &*source.dataset).chain([&**dataset]);
-        let mut unevaluated = trained.filter(|it| it.num_heldout(seq_len).is_ok_and(|n| n == 0));
-        if let Some(corpus) = unevaluated.next().map(Dataset::corpus) {
-            tracing::warn!(
-                "{} gets no held-out loss: its validation files are shorter than one sequence of \
-                 {seq_len} tokens; add text to them, or prepare it with --ignore-splits",
-                corpus.dir().display()
-            );
+        for corpus in dataset.corpora() {
+            // The end of the run says it too, which is enough for a tiny text or a user's choice.
+            let is_unexpected = corpus.manifest().split.validation_tokens > 0
+                || !corpus.manifest().split.has_streams();
+            if let Some(why) = corpus.why_no_heldout(seq_len).filter(|_| is_unexpected) {
+                tracing::warn!("the run measures no held-out loss on {}: {why}", corpus.name());
+            }
         }
         let loader = plan.loader(dataset.clone())?;
         if self.is_new() {

@@ -118,6 +118,7 @@ impl JobInputs {
     /// The second half of [`JobConfig::resolve`]. Whatever can be checked without the weights is
     /// checked before they are downloaded.
     pub fn resolve(mut self, hardware: Hardware) -> Result<ResolvedJob, Error> {
+        self.note_seen_text()?;
         let dataset = self.open_dataset()?.map(Arc::new);
         let dataset_hash = dataset.as_ref().map(|dataset| dataset.hash());
         let derived = self.derive(hardware, dataset.as_deref());
@@ -154,7 +155,7 @@ impl JobInputs {
     }
 
     /// Changes settings in a way that outlasts [`Self::derive`].
-    fn edit_settings(&mut self, edit: impl Fn(&mut RunConfig)) {
+    pub(super) fn edit_settings(&mut self, edit: impl Fn(&mut RunConfig)) {
         edit(&mut self.config);
         if let Some(run) = &mut self.new_run {
             edit(&mut run.given.config);

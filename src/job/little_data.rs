@@ -14,7 +14,10 @@ pub(super) fn warn_of_little_data(explanations: &[Explanation], plan: &Plan, loa
     let data = if manifest.is_masked() { "chats" } else { "text" };
     let heldout = loader.num_heldout();
     let all = heldout + loader.num_train();
-    if manifest.split.validation_tokens == 0 && heldout * 100 >= all * LARGE_HELDOUT_PERCENT {
+    let split = manifest.split;
+    // The only held-out sequence may be a short one.
+    let is_short = split.has_streams() && split.validation_tokens <= plan.train.seq_len as u64;
+    if !split.has_validation_files() && !is_short && heldout * 100 >= all * LARGE_HELDOUT_PERCENT {
         tracing::warn!(
             "about {}% of the {data} ({heldout} of {all} sequences of {} tokens) is held out to \
              measure the loss, and is not trained on; with more {data}, that part is smaller",

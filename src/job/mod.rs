@@ -47,6 +47,7 @@ mod resolve;
 mod resolved;
 mod run_audit;
 mod sample;
+mod seen_text;
 mod self_test;
 mod setup;
 mod speed;

@@ -334,10 +334,16 @@ impl JobConfig {
             ]);
         }
         let mut config = RunConfig::load_over(&name, &own, inherits, file, &overrides)?;
-        config.run.parent = own.run.parent;
+        config.run.parent.clone_from(&own.run.parent);
         let parent = newest.as_ref().and_then(|it| train::Parent::from_settings(&it.plan));
         dir.path().clone_into(&mut config.run.dir);
         self.find_resumed_data(&mut config)?;
+        if config.data.real_share() < 1.0 {
+            // The steps for a `train.tokens` depend on the chats, which may only now be back.
+            let own = RunConfig { data: config.data.clone(), ..own };
+            config.train.steps =
+                RunConfig::load_over(&name, &own, inherits, file, &overrides)?.train.steps;
+        }
         self.check_same_request(dir, config.run.parent.as_deref(), parent)?;
         // The steps of a smaller model in the same run are its own.
         let other_run = parent.filter(|_| config.run.parent.is_some());

@@ -112,7 +112,6 @@ fn every_changed_option_of_a_dataset_is_printed() {
         ("rows", json!(1500), "rows=1500"),
         ("max_bad_records", json!({ "count": 3 }), "max_bad_records.count=3"),
         ("shard_tokens", json!(2048), "shard_tokens=2048"),
-        ("block_tokens", json!(65), "block_tokens=65"),
         ("seq_len", json!(32), "seq_len=32"),
         ("max_seq_len", json!(512), "max_seq_len=512"),
         ("heldout_one_in", json!(2), "heldout_one_in=2"),

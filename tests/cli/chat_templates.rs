@@ -122,7 +122,7 @@ fn prompts_and_documents_have_the_tokens_of_transformers() {
     let tokenizer = golden("tokenizer.json");
     let fixed = ["prepare", "in.jsonl", "--tokenizer", tokenizer.to_str().unwrap()];
     for (key, flags) in [("tokens", &[][..]), ("split", &["--split-special-tokens"])] {
-        run_in(temp.path(), &[&fixed, flags, &["--out", key, "--block-tokens=8"]].concat()).ok();
+        run_in(temp.path(), &[&fixed, flags, &["--out", key, "--seq-len=7"]].concat()).ok();
         let document = |line: &Value| [line[key].as_array().unwrap(), &[json!(1)][..]].concat();
         let want: Value = lines.iter().flat_map(document).collect();
         assert_eq!(json!(tokens_of(&temp.path().join(key))), want);

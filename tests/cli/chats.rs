@@ -98,7 +98,7 @@ fn every_layout_yields_whole_chats_with_loss_only_on_replies() {
         })
     };
     write_records(&dir.join("alpaca.jsonl"), 60, alpaca);
-    prepare(dir, "alpaca.jsonl", &["--field=text", "--block-tokens=9"]).ok();
+    prepare(dir, "alpaca.jsonl", &["--field=text", "--seq-len=8"]).ok();
     assert!(!Manifest::load(&dir.join("out")).unwrap().is_masked());
     prepare(dir, "alpaca.jsonl", &[]).shown();
     let first = "<system\ns>\n<user\nsay 0\n\nx>\n<assistant\n[it is 0>]\n";
@@ -281,7 +281,7 @@ fn a_special_token_without_an_embedding_is_explained() {
     prepare(dir, "text.txt", &[]).ok();
     run_in(dir, &train_args(&["run"], &["data.dir=out", "model.vocab=290", "train.steps=1"])).ok();
     fs::write(dir.join("odd.txt"), "say <|im_end|> now ".repeat(5)).unwrap();
-    let prepare = "prepare odd.txt --tokenizer=model/tokenizer.json --block-tokens=5";
+    let prepare = "prepare odd.txt --tokenizer=model/tokenizer.json --seq-len=4";
     ok(&format!("{prepare} --out=parsed"));
     for data in ["odd.txt", "parsed"] {
         run_in(dir, &["eval", "run", data]).refused(1);
@@ -318,7 +318,7 @@ fn bytes_that_the_vocabulary_lacks_cause_a_warning() {
     fs::write(&path, fs::read_to_string(&path).unwrap().replace(r#""~":"#, r#""~~":"#)).unwrap();
     for word in ["ab ", "a~b "] {
         fs::write(dir.join("words.txt"), word.repeat(5000)).unwrap();
-        prepare(dir, "words.txt", &["--block-tokens=65"]).warned();
+        prepare(dir, "words.txt", &["--seq-len=64"]).warned();
     }
 }
 

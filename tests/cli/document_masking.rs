@@ -90,7 +90,7 @@ fn text_is_masked_on_request_and_the_root_covers_its_boundaries() {
     let dir = temp.path();
     let lines = Vec::from_iter((0..40).map(|i| format!(r#"{{"text": "number {i}"}}"#)));
     fs::write(dir.join("text.jsonl"), lines.join("\n")).unwrap();
-    let prepare = "prepare text.jsonl --vocab-size=257 --block-tokens=33";
+    let prepare = "prepare text.jsonl --vocab-size=257 --seq-len=32";
     ok(dir, &format!("{prepare} --out=joined"));
     ok(dir, &format!("{prepare} --out=masked --mask-documents"));
     let [joined, masked] =
@@ -106,7 +106,7 @@ fn text_is_masked_on_request_and_the_root_covers_its_boundaries() {
     let mut proof = corpus.prove(Subset::Training, 0, 32).unwrap();
     assert_eq!(check_proof(&proof).unwrap().tokens, tokens);
     // The first byte of the separator.
-    proof[133] ^= 1;
+    proof[149] ^= 1;
     assert_ne!(check_proof(&proof).unwrap().root, corpus.manifest().root);
     run_in(dir, &train_args(&["run"], &["data.dir=masked", "train.steps=1"])).ok();
     ok(dir, "eval run");

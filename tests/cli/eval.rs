@@ -27,7 +27,7 @@ fn texts(word: &str, count: usize) -> Vec<String> {
     (0..count).map(|i| format!("{word} {i}, {word} \u{65e5}\u{e9} {}.", i * i)).collect()
 }
 
-/// Prepares `set/` as `data`, with small blocks, and returns the output.
+/// Prepares `set/` as `data`, and returns the output.
 fn prepare_set(dir: &Path) -> crate::process::Ran {
     // The first document of each held-out file is also in the training file.
     let train = [texts("apple", 40), texts("violet", 1), texts("turnip", 1)].concat();
@@ -37,7 +37,7 @@ fn prepare_set(dir: &Path) -> crate::process::Ran {
         &dir.join("set/test/0.jsonl"),
         &records(&[texts("turnip", 4), texts("turnip", 1)].concat()),
     );
-    let prepare = ["prepare", "set", "--out=data", "--vocab-size=280", "--block-tokens=33"];
+    let prepare = ["prepare", "set", "--out=data", "--vocab-size=280", "--seq-len=32"];
     run_in(dir, &prepare).ok()
 }
 
@@ -97,18 +97,15 @@ fn every_token_is_scored_once_in_files_and_in_datasets() {
     assert_eq!(eval(dir, &["--split=test"])["loss"], test["loss"]);
     assert_eq!(eval(dir, &["--split=validation"])["loss"], eval(dir, &["set/dev.jsonl"])["loss"]);
 
-    // Without validation files, the splits add up to the whole, except for what is reported as left
-    // out.
-    let blocks = ["--out=plain", "--tokenizer=data/tokenizer.json", "--block-tokens=20"];
+    // Without validation files, the splits add up to the whole.
+    let rest = ["--out=plain", "--tokenizer=data/tokenizer.json", "--seq-len=19"];
     let prepare = ["prepare", "set/dev.jsonl", "--heldout-one-in=2"];
-    run_in(dir, &[&prepare[..], &blocks].concat()).warned();
+    run_in(dir, &[&prepare[..], &rest].concat()).warned();
     let all = Manifest::load(&dir.join("plain")).unwrap().tokens;
     let whole = eval(dir, &["plain"]);
     let [trained, held] = ["train", "validation"].map(|it| eval(dir, &["plain", "--split", it]));
-    let [tokens, trained, held_tokens] =
-        [&whole, &trained, &held].map(|it| it["tokens"].as_u64().unwrap());
-    assert_eq!((tokens, trained + held_tokens / 19 * 20), (all, all));
-    assert!(held["left_out"].to_string().contains(&format!("of {} blocks", held_tokens / 19)));
+    let [tokens, trained, held] = [whole, trained, held].map(|it| it["tokens"].as_u64().unwrap());
+    assert_eq!((tokens, trained + held), (all, all));
 
     for data in ["plain", "set"] {
         run_in(dir, &["eval", "r", data, "--sequences=2"]).shown();
@@ -134,9 +131,9 @@ fn eval_repeats_the_loss_that_train_printed() {
     let dir = temp.path();
     prepare_set(dir);
     write(&dir.join("plain.jsonl"), &records(&texts("apple", 42)));
-    let plain = "prepare plain.jsonl --out=plain --tokenizer=data --block-tokens=40";
+    let plain = "prepare plain.jsonl --out=plain --tokenizer=data --seq-len=39";
     run_in(dir, &plain.split(' ').chain(["--heldout-one-in=2"]).collect::<Vec<_>>()).ok();
-    // Validation files, held-out blocks that the sequences do not fill, and a mixture of both.
+    // Validation files, held-out pieces that do not fill the sequences, and a mixture of both.
     let mixture = "data.mixture=[{dir='data', weight=3}, {dir='plain', weight=1}]";
     for (data, sequences, is_estimate) in
         [("data.dir=data", 2, true), ("data.dir=plain", 999, false), (mixture, 3, true)]
@@ -182,7 +179,7 @@ fn held_out_files_train_neither_model_nor_tokenizer() {
     }
     write(&dir.join("alone.jsonl"), &records(&texts("apple", 40)));
     let prepare = |args: &[&str]| {
-        let common = ["prepare", "--vocab-size=280", "--block-tokens=33", "--out"];
+        let common = ["prepare", "--vocab-size=280", "--heldout-one-in=0", "--out"];
         run_in(dir, &[&common[..], args].concat()).ok();
         Manifest::load(&dir.join(args[0])).unwrap()
     };
@@ -220,7 +217,7 @@ fn splits_are_recognized_by_whole_words_within_the_given_directory() {
     for name in splits.iter().flatten() {
         write(&root.join(name), name);
     }
-    let options = Options { vocab_size: 257, block_tokens: Some(2), ..Options::default() };
+    let options = Options { vocab_size: 257, seq_len: 1, ..Options::default() };
     let found = |inputs: &[_], out: &str| -> Vec<_> {
         let manifest = prepare(inputs, &temp.path().join(out), &options, &|_| {}).unwrap();
         let list = InputList::load(&temp.path().join(out), &manifest.recipe).unwrap();
@@ -250,7 +247,7 @@ fn validation_loss_is_rank_independent_and_does_not_affect_training() {
     let dir = temp.path();
     prepare_set(dir);
     write(&dir.join("own.txt"), &"violet and apple, ".repeat(12));
-    let own = ["own.txt", "--out=own", "--tokenizer=data/tokenizer.json", "--block-tokens=49"];
+    let own = ["own.txt", "--out=own", "--tokenizer=data/tokenizer.json", "--seq-len=48"];
     run_in(dir, &[&["prepare"], &own[..]].concat()).ok();
     let sets =
         ["data.validation=['own', 'data']", "train.eval_sequences=3", "metrics.tensorboard=true"];
@@ -269,10 +266,16 @@ fn validation_loss_is_rank_independent_and_does_not_affect_training() {
         (&json!("source_eval"), &records[0]["loss"])
     );
 
-    // The set without validation files counts from its first token, not only its held-out blocks.
+    // The set without validation files counts as a whole.
     let mut model = Model::open(dir.join("r")).unwrap();
     let tokens = model.encode(&fs::read_to_string(dir.join("own.txt")).unwrap()).unwrap();
-    let want = reference_loss(&mut model, tokens.windows(17).step_by(16).take(3));
+    let own_set = Dataset::from(Corpus::open(&dir.join("own")).unwrap());
+    let count = own_set.num_train_sequences(16).unwrap() as usize;
+    let tokens = [&tokens[..], &[0]].concat();
+    let is_coprime = |&step: &usize| (2..=count).all(|it| step % it != 0 || count % it != 0);
+    let step = ((count as f64 * 0.618_033_988_75) as usize..).find(is_coprime).unwrap();
+    let sequences = (0..count.min(3)).map(|i| &tokens[i * step % count * 16..][..17]);
+    let want = reference_loss(&mut model, sequences);
     assert!((records[2]["loss"].as_f64().unwrap() - want).abs() < 1e-5, "{want} {records:?}");
 
     run_in(dir, &["status", "r", "--out=r/report.html"]).ok();
@@ -287,6 +290,8 @@ fn validation_loss_is_rank_independent_and_does_not_affect_training() {
     write(&dir.join("dev.txt"), "violet");
     let short = ["prepare", "dev.txt", "--out=short"];
     run_in(dir, &[&short[..], &[own[0], own[2], own[3]]].concat()).ok();
-    train(dir, &["bad"], &["data.validation=['short']"]).refused(1);
-    train(dir, &["unevaluated"], &["data.dir=short"]).warned();
+    // It is shorter than a sequence, and is scored all the same.
+    train(dir, &["brief"], &["data.dir=short"]).ok();
+    let tokens = Manifest::load(&dir.join("short")).unwrap().split.validation_tokens;
+    assert_eq!(last("brief")[0]["eval_tokens"], tokens - 1);
 }

@@ -35,6 +35,7 @@ mod generate;
 mod gguf;
 mod golden_runs;
 mod grow;
+mod heldout;
 mod hostile_dirs;
 mod hub;
 mod hub_datasets;

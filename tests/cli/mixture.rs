@@ -14,11 +14,11 @@ use crate::transcript::Transcript;
 fn prepare_pair(dir: &Path) {
     let words = ["one", "two", "three"];
     let text = |words: &[&str], count| -> String {
-        (0..count).map(|i: usize| format!("{} ", words[(i * i / 7) % 3])).collect()
+        (0..count).map(|i: usize| format!("{} ", words[(i * i / 7 + i * i / 10_007) % 3])).collect()
     };
     fs::write(dir.join("one.txt"), text(&words, 3000)).unwrap();
-    fs::write(dir.join("two.txt"), text(&["red", "green", "blue"], 500)).unwrap();
-    let prepare = ["prepare", "--block-tokens=65", "--heldout-one-in=4"];
+    fs::write(dir.join("two.txt"), text(&["red", "green", "blue"], 800)).unwrap();
+    let prepare = ["prepare", "--seq-len=64", "--heldout-one-in=4"];
     run_in(dir, &[&prepare[..], &["one.txt", "--out=one", "--vocab-size=270"]].concat()).ok();
     let two = ["two.txt", "--out=two", "--tokenizer=one/tokenizer.json"];
     run_in(dir, &[&prepare[..], &two].concat()).ok();

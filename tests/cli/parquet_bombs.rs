@@ -105,7 +105,7 @@ fn prepare(bomb: &[u8], max_bad_records: &str) -> Ran {
     fs::write(dir.path().join("intact.parquet"), valid).unwrap();
     fs::write(dir.path().join("bomb.parquet"), bomb).unwrap();
     let command = ["prepare", "bomb.parquet", "intact.parquet", "--out=out"];
-    let options = ["--vocab-size=260", "--block-tokens=65", "--max-bad-records", max_bad_records];
+    let options = ["--vocab-size=260", "--seq-len=64", "--max-bad-records", max_bad_records];
     run_in(dir.path(), &[&command[..], &options].concat())
 }
 

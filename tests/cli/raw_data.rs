@@ -101,7 +101,7 @@ fn short_texts_get_short_sequences_or_a_clear_error() {
     for key in ["model.width", "train.seq_len", "train.tokens"] {
         assert!(job.explanations().iter().any(|it| it.key == key && it.is_announced), "{key}");
     }
-    transcript::record(open(&run.clone().set("train.seq_len", 512)).unwrap_err());
+    transcript::record(open(&run.clone().set("train.seq_len", 1024)).unwrap_err());
     write_text(&dir.join("short.txt"), 3);
     transcript::record(open(&run).unwrap_err());
 }

@@ -34,8 +34,9 @@ pub fn train_args<'a>(args: &[&'a str], sets: &[&'a str]) -> Vec<&'a str> {
 
 /// Prepares a text in `dir` as `dir/name`.
 pub fn prepare(dir: &Path, name: &str, words: &[&str]) {
-    let text: String =
-        (0..20_000usize).map(|i| format!("{} ", words[(i * i / 7) % words.len()])).collect();
+    // A text that only repeats itself might have nothing to hold out.
+    let word = |i: usize| words[(i * i / 7 + i * i / 100_003) % words.len()];
+    let text: String = (0..20_000).map(|i| format!("{} ", word(i))).collect();
     fs::write(dir.join("text.txt"), text).unwrap();
     run_in(dir, &["prepare", "text.txt", "--out", name, "--vocab-size", "290"]).ok();
 }

@@ -23,7 +23,8 @@ impl Base {
         let texts = ["first,document", "second!", "and-the-third-one"];
         let lines = texts.map(|text| format!("{{\"text\": \"{text}\"}}\n")).concat();
         fs::write(dir.path().join("a.jsonl"), lines).unwrap();
-        let options = Options { vocab_size: 257, block_tokens: Some(4), ..Options::default() };
+        let options =
+            Options { vocab_size: 257, seq_len: 3, heldout_one_in: 0, ..Options::default() };
         let out = dir.path().join("text");
         let shards =
             prepare(&[dir.path().join("a.jsonl")], &out, &options, &|_| {}).unwrap().shards;
@@ -44,7 +45,7 @@ impl Base {
             fs::write(dir.path().join(name), bytes).unwrap();
         }
         let tokenizer = Some(self.dir.path().join("text/tokenizer.json"));
-        let options = Options { tokenizer, block_tokens: Some(4), ..Options::default() };
+        let options = Options { tokenizer, seq_len: 3, heldout_one_in: 0, ..Options::default() };
         let prepared =
             prepare(&[dir.path().join(named)], &out.path().join("out"), &options, &|_| {});
         prepared.map_err(|error| error.to_string())
@@ -73,7 +74,7 @@ fn an_audit_reads_an_index_only_if_it_is_named() {
     let dir = base.dir.path();
     fs::write(dir.join("a.bin"), bytes(&base.stream(), 2)).unwrap();
     fs::write(dir.join("a.idx"), megatron_index(8, 2, &[15, 8, 18], &[0, 1, 2, 3])).unwrap();
-    run(dir, "prepare a.bin --out tokens --tokenizer text --block-tokens 5").ok();
+    run(dir, "prepare a.bin --out tokens --tokenizer text --seq-len 4").ok();
     run(dir, "train tokens --out r --size 1m --steps 1 --batch 1 --seq-len 4").ok();
     run(dir, "export r hf").ok();
     let audit = "audit hf --tokenizer text --data a.bin";
@@ -165,7 +166,7 @@ fn a_headerless_file_without_these_tokens_is_refused() {
         let dir = base.dir.path();
         let input = format!("{name}.bin");
         fs::write(dir.join(&input), file).unwrap();
-        let prepare = ["prepare", &input, "--out", name, "--block-tokens=4"];
+        let prepare = ["prepare", &input, "--out", name, "--seq-len=3"];
         run_in(dir, &prepare).refused(1);
         let ran = run_in(dir, &[&prepare[..], &["--tokenizer=text/tokenizer.json"]].concat());
         if name == "good" {

@@ -45,12 +45,13 @@ def prepare(work, folder):
     (work / "raw").mkdir()
     (work / "raw/train.txt").write_text(TEXT)
     (work / "raw/val.txt").write_text(TEXT.upper())
-    neuroshard("prepare", work / "raw", "--out", work / "data", "--tokenizer", folder / "tokenizer.json", "--block-tokens", SEQ_LEN + 1)
+    neuroshard("prepare", work / "raw", "--out", work / "data", "--tokenizer", folder / "tokenizer.json", "--seq-len", SEQ_LEN)
     manifest = json.loads((work / "data/manifest.json").read_text())
-    rows = (manifest["tokens"] - manifest["split"]["validation_tokens"]) // (SEQ_LEN + 1)
+    count = manifest["tokens"] - manifest["split"]["validation_tokens"]
     size = manifest["token_bytes"]
-    raw = (work / "data/shard-000000.tokens").read_bytes()[64:][: size * rows * (SEQ_LEN + 1)]
-    return torch.tensor(list(memoryview(raw).cast("I" if size == 4 else "H"))).view(rows, -1)
+    raw = (work / "data/shard-000000.tokens").read_bytes()[64:][: size * count]
+    tokens = torch.tensor(list(memoryview(raw).cast("I" if size == 4 else "H")))
+    return tokens.unfold(0, SEQ_LEN + 1, SEQ_LEN).contiguous()
 
 
 def our_losses(work, name, folder, batch, steps, profile="f32"):

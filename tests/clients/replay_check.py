@@ -71,7 +71,7 @@ DEVIATIONS = [
     ("Arithmetic 23", "bf(p.value) if p.value.ndim == 2 else p.value", "bf(p.value)"),
     ("Datasets 3", "offset=64", "offset=62"),
     ("Datasets 4", "2 ** ((len(records) - 1).bit_length() - 1)", "len(records) // 2"),
-    ("Datasets 5", "held_out.add(first + place)", "held_out.add(first)"),
+    ("Datasets 5", "manifest[\"tokens\"] - sum(untrained)", "None"),
     ("Datasets 5", "for k in range(8)", "for k in range(7)"),
     ("Datasets 11", "if t == 0 or token == separator", "if t == 0"),
 ]
@@ -122,9 +122,8 @@ def check_fma():
 def check_random_configurations(work):
     pick = random.Random(SEED).choice
     for i in range(CONFIGURATIONS):
-        # Few sequences, so that runs have several epochs. Some have one group of blocks.
-        options = (f"--block-tokens={pick([301, 700, 1500])} --heldout-one-in={pick([2, 3, 64])} "
-                   f"--seed={pick(range(2**40))} {pick(['', '--mask-documents'])}")
+        # Few sequences, so that runs have several epochs.
+        options = f"--heldout-one-in={pick([0, 2, 3, 64])} {pick(['', '--mask-documents'])}"
         kv_heads, (batch, shards) = pick([1, 2]), pick([(1, 0), (4, 0), (6, 0), (6, 3), (5, 5)])
         # The sizes are below and above those of partial sums, tiles and groups, and are not round.
         chosen = f"""run.seed={pick(range(2**62))} parallel.shards={shards}
@@ -212,6 +211,15 @@ def check_refusals(work, dataset):
     expect(2, "stopped after step 2", EXAMPLE / "export", EXAMPLE / "dataset", "--segments=1")
 
 
+def check_version_3(work):
+    """Such a dataset holds out blocks among its training tokens."""
+    dataset = shutil.copytree(ROOT / "tests/golden/dataset", work / "version-3")
+    export = train(dataset, "blocks", f"{PLANTED_RUN} train.seq_len=12")
+    expect(0, "IDENTICAL", export, dataset)
+    wrong = SOURCE.replace("held_out.add(first + place)", "pass")
+    expect(1, "DIFFERENT", export, dataset, source=wrong)
+
+
 def check_example(work):
     run(EXAMPLE / "make.sh", work / "example")
     for name in ["export/model.safetensors", "dataset/shard-000000.tokens"]:
@@ -263,9 +271,10 @@ def main():
         check_example(work)
         check_gpu_path()
         check_forgeries(work)
-        dataset = prepare(work, "data", "--mask-documents --block-tokens=600 --heldout-one-in=3")
+        dataset = prepare(work, "data", "--mask-documents --heldout-one-in=3")
         check_deviations(train(dataset, "planted", PLANTED_RUN), dataset)
         check_refusals(work, dataset)
+        check_version_3(work)
         check_random_configurations(work)
     print("the two implementations agree")
 

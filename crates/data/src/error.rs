@@ -10,6 +10,7 @@ use neuroshard_base::files;
 use thiserror::Error;
 
 use crate::input::{SAVE_AS_UTF8, is_damage};
+use crate::storage::lengths::MIN_DEFAULT_SEQ_LEN;
 
 /// A failure to prepare, open or read data.
 #[derive(Debug, Error)]
@@ -104,18 +105,18 @@ pub enum DataError {
     /// A number is out of range.
     #[error("{key} = {value}: must be {bounds}")]
     OutOfRange { key: &'static str, value: u64, bounds: &'static str },
-    /// There are too few tokens for training and held-out data.
+    /// There are too few training tokens.
     #[error(
-        "the text is too short to train on: it has {tokens} tokens, and sequences of {} need at \
-         least {}; add text{}",
-        block_tokens - 1, 2 * block_tokens, shorter_blocks(*block_tokens)
+        "the text is too short to train on: it has {tokens} tokens, and sequences of {seq_len} \
+         need at least {least}; add text{}",
+        if *seq_len > MIN_DEFAULT_SEQ_LEN { ", or lower --seq-len" } else { "" }
     )]
-    TooLittleText { tokens: u64, block_tokens: u64 },
+    TooLittleText { tokens: u64, seq_len: u64, least: u64 },
     /// The sequences are longer than the blocks of the corpus.
     #[error(
         "seq_len = {seq_len}, but the blocks of {} allow at most {max}; lower \
-         train.seq_len or prepare the data again with --block-tokens {} or more",
-        path.display(), seq_len + 1
+         train.seq_len or prepare the data again with --seq-len {seq_len}",
+        path.display()
     )]
     SequenceTooLong {
         path: PathBuf,
@@ -233,11 +234,6 @@ fn why_not_prepared(dir: &Path) -> &'static str {
     } else {
         "no prepared data here (no manifest.json); create it with neuroshard prepare"
     }
-}
-
-/// The other remedy for a short text, unless its blocks are as small as they get by default.
-fn shorter_blocks(block_tokens: u64) -> &'static str {
-    if block_tokens > 17 { ", or lower --seq-len (or --block-tokens of `prepare`)" } else { "" }
 }
 
 fn place(bytes: &Option<Range<u64>>) -> String {

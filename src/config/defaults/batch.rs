@@ -13,7 +13,7 @@ impl Derivation<'_> {
     pub(super) fn derive_seq_len(&mut self) {
         let usual = self.usual_seq_len();
         let wanted = usual.as_ref().map_or(self.config.train.seq_len, |(tokens, _)| *tokens);
-        let longest = self.text.as_ref().map(|text| text.split.block_tokens as usize - 1);
+        let longest = self.text.as_ref().map(|text| text.longest_default_seq_len() as usize);
         let choice = match (longest.filter(|longest| *longest < wanted), usual) {
             (Some(longest), _) => {
                 Choice::announced(longest, "The dataset has no longer sequences.")
@@ -235,7 +235,7 @@ impl Derivation<'_> {
         let batches = federation.batches.max(1);
         let length = match token_budget(train) {
             Ok(Some(tokens)) => {
-                let steps = tokens / train.batch_tokens() as f64 / batches as f64;
+                let steps = tokens / self.config.step_tokens() / batches as f64;
                 RunLength::AtLeast(steps.ceil() as u64)
             }
             _ if self.config.given.contains("train.steps") => RunLength::Exactly(train.steps),
@@ -313,7 +313,7 @@ pub(in crate::config) fn steps_for_tokens(
     round: u64,
 ) -> Result<Option<u64>, ValidationErrors> {
     let Ok(Some(tokens)) = token_budget(&config.train) else { return Ok(None) };
-    let per_round = config.train.batch_tokens() as f64 * batches.max(1) as f64 * round as f64;
+    let per_round = config.step_tokens() * batches.max(1) as f64 * round as f64;
     let rounds = (tokens / per_round.max(1.0)).ceil() as u64;
     let steps = first.saturating_add(rounds.saturating_mul(round));
     let reason = if steps >= MAX_STEPS {

@@ -1,4 +1,4 @@
-//! The length of a run that is given in epochs.
+//! The length of a run that is given in epochs or tokens, which do not count padding.
 
 use neuroshard_data::Manifest;
 
@@ -25,6 +25,16 @@ impl RunConfig {
             text.epoch_sequences(self.train.seq_len)?
         };
         let tokens = epochs * sequences as f64 * self.train.seq_len as f64;
-        Some((tokens.round() as u64).max(1))
+        Some(((tokens.round() * self.real_share()) as u64).max(1))
+    }
+
+    /// The mean tokens of a step, without the padding of chats.
+    pub(crate) fn step_tokens(&self) -> f64 {
+        (self.train.batch_tokens() as f64 * self.real_share()).max(1.0)
+    }
+
+    /// The share of its tokens that are no padding. A private run does not read packed chats.
+    fn real_share(&self) -> f64 {
+        if self.privacy.is_on() { 1.0 } else { self.data.real_share() }
     }
 }

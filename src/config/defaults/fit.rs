@@ -77,13 +77,13 @@ impl Derivation<'_> {
             return;
         }
         let Some(text) = self.fitted_text() else { return };
-        let epoch = text.training_tokens();
+        let epoch = text.without_padding(text.training_tokens()).max(1);
         let in_time = self.affordable_tokens(&self.dims, &text).max(least_tokens(&self.dims));
         let (tokens, reason) = if !self.is_from_scratch() {
-            let seq_len = self.config.train.seq_len;
-            let sequences = text.epoch_sequences(seq_len);
-            let epoch = sequences.map_or(epoch, |sequences| sequences * seq_len as u64);
-            (2 * epoch, "Fine-tuning reads the data twice.".to_owned())
+            (
+                self.config.tokens_for_epochs(2.0).unwrap_or(2 * epoch),
+                "Fine-tuning reads the data twice.".to_owned(),
+            )
         } else if MAX_EPOCHS * epoch <= in_time {
             (MAX_EPOCHS * epoch, format!("That is about {MAX_EPOCHS} epochs; more would overfit."))
         } else {
@@ -232,7 +232,8 @@ mod tests {
         let config = GivenSettings::load(None, &sets).unwrap().config;
         let context = Context { hardware, fit: Some(Fit { cores }), ..Context::default() };
         let mut run = Derivation::new(config, &context);
-        run.text = Some(Manifest { tokens, vocab_size: 2048, ..text });
+        let split = Default::default();
+        run.text = Some(Manifest { tokens, vocab_size: 2048, split, ..text });
         run.derive_size();
         run.derive_budget();
         run.derive_batch().unwrap();

@@ -108,8 +108,7 @@ pub(crate) fn report_reading(
     total_tokens: u64,
     report: &mut AuditReport,
 ) {
-    let block = dataset.split.block_tokens - 1;
-    let epoch = dataset.epoch_sequences(block as usize).unwrap_or(0).saturating_mul(block).max(1);
+    let epoch = dataset.epoch_tokens().max(1);
     let share = percent(tokens.min(epoch), dataset.tokens);
     let epochs = format_number(tokens as f64 / epoch as f64, 2);
     let mut text =

@@ -15,7 +15,7 @@ use crate::job::Error;
 /// `vocab` tokens and sequences of `seq_len`. The stories fill only about 1,250 tokens.
 ///
 /// # Errors
-/// If `vocab` has no room for all bytes, the stories are shorter than two sequences, or the files
+/// If `vocab` has no room for all bytes, the stories are shorter than a sequence, or the files
 /// cannot be written.
 pub fn prepare_stories(beside: &Path, vocab: usize, seq_len: usize) -> Result<PathBuf, Error> {
     prepare_as(DIR_PREFIX, beside, vocab, seq_len)
@@ -32,7 +32,8 @@ fn prepare_as(prefix: &str, beside: &Path, vocab: usize, seq_len: usize) -> Resu
     }
     let text = [cache::store(beside, STORIES_FILE, data::generate_stories().as_bytes())?];
     // Runs that differ only beyond these bounds get the same tokens, so they share one dataset.
-    let options = options_for_text(None, Some(vocab.min(MAX_VOCAB)), Some(seq_len.max(MIN_BLOCK)));
+    let options =
+        options_for_text(None, Some(vocab.min(MAX_VOCAB)), Some(seq_len.max(MIN_SEQ_LEN)));
     let mut preparation = Preparation::new(&text, &options, &|_| {})?;
     if prefix == VERSION_3_PREFIX {
         preparation = preparation.into_version_3();
@@ -93,5 +94,5 @@ const DIR_PREFIX: &str = "stories-v4-";
 const VERSION_3_PREFIX: &str = "stories-";
 /// More tokens than the stories can fill.
 const MAX_VOCAB: usize = 4096;
-/// Their blocks hold longer sequences than this in any case.
-const MIN_BLOCK: usize = 1024;
+/// They have many sequences of this length.
+const MIN_SEQ_LEN: usize = 1024;

@@ -18,7 +18,7 @@ pub struct EvalOptions {
     /// A prepared dataset, or a file or directory that `neuroshard prepare` could read.
     /// Default: the run's dataset.
     pub data: Option<PathBuf>,
-    /// The part to score. A dataset without validation files has its held-out blocks as that split.
+    /// The part to score. A dataset without validation files has its held-out text as that split.
     /// Default: all of `data`.
     pub split: Option<NamedSplit>,
     /// The maximum number of sequences, from the start; in a mixture, per dataset. Default: all,

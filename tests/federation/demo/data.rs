@@ -29,9 +29,10 @@ impl Federation {
         self.temp.path().join(name).display().to_string()
     }
 
-    /// Writes a text that is long enough to have a held-out block.
+    /// Writes a text that is long enough to have a held-out piece.
     pub(super) fn write_text(&self, name: &str, words: [&str; 3]) -> String {
-        let text: String = (0..70_000).map(|i: usize| words[(i * i / 7) % 3]).collect();
+        let text: String =
+            (0..70_000).map(|i: usize| words[(i * i / 7 + i * i / 100_003) % 3]).collect();
         fs::write(self.file(name), text).unwrap();
         self.file(name)
     }
@@ -301,8 +302,9 @@ fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
     fs::write(&text, "a b c d ".repeat(3000)).unwrap();
     let options = Options { vocab_size: 257, shard_tokens: 9000, ..Options::default() };
     prepare(&[text.clone().into()], data.as_ref(), &options, &|_| {}).unwrap();
-    // Its hashes are right, but no sequence fits into its blocks.
-    let short = Options { block_tokens: Some(9), ..options };
+    // Its hashes are right, but it is shorter than a sequence.
+    fs::write(&text, "a b c d a b").unwrap();
+    let short = Options { seq_len: 8, ..options };
     prepare(&[text.into()], hostile.as_ref(), &short, &|_| {}).unwrap();
     let dir = format!("data.dir={data}");
     let mut federation = Federation::with(18, 2, &[&dir, "model.vocab=257"]);
@@ -335,7 +337,7 @@ fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
         federation.history(0).add_bundle(&bundle, |it| hostile.join(&it.name), accept).unwrap();
     history.request_bundle(id).unwrap();
     federation.wait("the refusal", |_| {
-        matches!(history.bundle_state(id), BundleState::Failed(why) if why.contains("seq_len = 16"))
+        matches!(history.bundle_state(id), BundleState::Failed(why) if why.contains("sequences of 16"))
     });
     assert!(!history.has_bundle(id));
 }

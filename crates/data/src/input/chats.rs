@@ -1,6 +1,4 @@
 //! Inputs of chats: turns each record into tokens with a loss mask.
-//!
-//! Both passes of a preparation tokenize, because only the template can detect a bad record.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,11 +8,12 @@ use serde_json::Value;
 
 use super::json_field::parse_record;
 use super::{
-    BadRecord, Columns, FileKind, Input, Item, Query, RecordNotes, RowLimit, Visit, csv_file, json,
+    BadRecord, Columns, FileKind, Input, Query, RecordNotes, RowLimit, csv_file, json,
     parquet_file, tidy,
 };
 use crate::chat::json::JsonExt;
-use crate::{ChatExamples, ChatTemplate, DataError, InvalidChat, MASKED, Tokenizer};
+use crate::preparation::conversation::Conversation;
+use crate::{Chat, ChatExamples, ChatTemplate, DataError, InvalidChat, MASKED, Tokenizer};
 
 /// Renders and tokenizes chats.
 #[derive(Debug)]
@@ -26,6 +25,16 @@ pub struct ChatEncoder {
     /// The input whose first chat is shown.
     first_input: PathBuf,
     notes: Mutex<RecordNotes>,
+}
+
+/// A record of chats.
+pub(crate) struct EncodedChat<E = Vec<Vec<u32>>> {
+    /// Its line or row.
+    pub number: u64,
+    /// `None` unless the record is a chat, whatever the template makes of it.
+    pub conversation: Option<Conversation>,
+    /// Its examples, at least one.
+    pub examples: Result<E, BadRecord>,
 }
 
 /// Why a record yields no training tokens.
@@ -40,6 +49,8 @@ enum ChatError {
          train.seq_len), or check that the template prints the answer"
     )]
     LateAnswer(u64),
+    #[error("{0}")]
+    Loss(&'static str),
 }
 
 impl ChatEncoder {
@@ -63,22 +74,25 @@ impl ChatEncoder {
         }))
     }
 
-    /// The tokens of a block, which holds one sequence.
-    pub fn block_tokens(&self) -> u64 {
-        self.seq_len + 1
+    /// The most tokens that a chat keeps.
+    pub fn seq_len(&self) -> u64 {
+        self.seq_len
     }
 
     /// Shortens the sequences to the power of two that fits the chats read so far, other than
-    /// outliers. Returns whether there are any, for then all chats must be read again.
-    pub fn fit_seq_len(&mut self) -> bool {
+    /// outliers. The caller must truncate those.
+    pub fn fit_seq_len(&mut self) {
         let notes = self.notes.get_mut().unwrap_or_else(PoisonError::into_inner);
         let fitting = notes.longest_usual_chat().next_power_of_two().max(MIN_CHAT_SEQ_LEN);
-        self.seq_len = self.seq_len.min(fitting);
-        let has_outliers = notes.lengths.keys().any(|&tokens| tokens > self.seq_len);
-        if has_outliers {
-            *notes = RecordNotes::default();
+        if fitting < self.seq_len {
+            self.seq_len = fitting;
+            notes.truncated_chats = notes.lengths.range(fitting + 1..).map(|it| it.1).sum();
         }
-        has_outliers
+    }
+
+    /// The fault of a record of `input` that has no answer left once it is truncated.
+    pub fn late_answer(&self, input: &Input, number: u64) -> BadRecord {
+        BadRecord::new(input.row_name(), number, ChatError::LateAnswer(self.seq_len).to_string())
     }
 
     /// The notes on the chats read so far.
@@ -86,33 +100,24 @@ impl ChatEncoder {
         self.lock_notes().clone()
     }
 
-    /// Calls `visit` with one [`Item::Tokens`] and one [`Item::End`] for each example of `input`.
-    pub(super) fn read(&self, input: &Input, visit: Visit<'_>) -> Result<(), DataError> {
-        let row = input.row_name();
+    /// Calls `visit` with each record of `input`.
+    pub fn read(
+        &self,
+        input: &Input,
+        visit: &mut dyn FnMut(EncodedChat) -> Result<(), DataError>,
+    ) -> Result<(), DataError> {
         let mut flush = |records: Vec<Result<(u64, Value), BadRecord>>| {
-            let encode = |record: Result<(u64, Value), BadRecord>| {
-                let (number, record) = match record {
-                    Ok(record) => record,
-                    Err(bad) => return Ok(Err(bad)),
-                };
-                let bad = |error: ChatError| BadRecord::new(row, number, error.to_string());
-                match self.encode(record, input.chat_columns()) {
-                    // Skipping such records would cost seconds each.
-                    Err(ChatError::Template(error)) if ChatTemplate::is_over_limits(&error) => {
-                        Err(bad(error.into()).into_error(&input.path))
-                    }
-                    encoded => Ok(encoded.map_err(bad)),
-                }
-            };
-            let chats: Result<Vec<_>, _> = records.into_par_iter().map(encode).collect();
+            let encoded = records.into_par_iter().map(|record| self.encode_record(input, record));
+            let chats: Result<Vec<_>, _> = encoded.collect();
             if self.template.has_lost_worker() {
                 return Err(worker_lost(input, chats.err()));
             }
-            for chat in chats? {
-                match chat {
-                    Ok(examples) => self.emit(input, examples, visit)?,
-                    Err(bad) => visit(Err(bad))?,
-                }
+            for EncodedChat { number, conversation, examples } in chats? {
+                let examples = match examples {
+                    Ok(examples) => Ok(self.add_to_notes(input, examples)?),
+                    Err(bad) => Err(bad),
+                };
+                visit(EncodedChat { number, conversation, examples })?;
             }
             Ok(())
         };
@@ -135,13 +140,38 @@ impl ChatEncoder {
         flush(records)
     }
 
-    /// Adds a chat to the notes, and visits its examples.
-    fn emit(
+    fn encode_record(
+        &self,
+        input: &Input,
+        record: Result<(u64, Value), BadRecord>,
+    ) -> Result<EncodedChat<ChatExamples>, DataError> {
+        let (number, record) = match record {
+            Ok(record) => record,
+            Err(bad) => {
+                return Ok(EncodedChat {
+                    number: bad.number,
+                    conversation: None,
+                    examples: Err(bad),
+                });
+            }
+        };
+        let bad = |error: ChatError| BadRecord::new(input.row_name(), number, error.to_string());
+        let mut conversation = None;
+        match self.encode(record, input.chat_columns(), &mut conversation) {
+            // Skipping such records would cost seconds each.
+            Err(ChatError::Template(error)) if ChatTemplate::is_over_limits(&error) => {
+                Err(bad(error.into()).into_error(&input.path))
+            }
+            examples => Ok(EncodedChat { number, conversation, examples: examples.map_err(bad) }),
+        }
+    }
+
+    /// Returns the tokens of the examples.
+    fn add_to_notes(
         &self,
         input: &Input,
         examples: ChatExamples,
-        visit: Visit<'_>,
-    ) -> Result<(), DataError> {
+    ) -> Result<Vec<Vec<u32>>, DataError> {
         let ChatExamples { sequences, unused_fields, warnings } = examples;
         let mut notes = self.lock_notes();
         notes.add_unused(unused_fields);
@@ -157,23 +187,28 @@ impl ChatEncoder {
             // Many templates end with a line break, which would show as an empty line.
             notes.first_chat.pop_if(|(text, is_target)| !*is_target && text.trim().is_empty());
         }
-        drop(notes);
-        for tokens in sequences {
-            visit(Ok(Item::Tokens(tokens)))?;
-            visit(Ok(Item::End))?;
-        }
-        Ok(())
+        Ok(sequences)
     }
 
     fn lock_notes(&self) -> MutexGuard<'_, RecordNotes> {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The examples of a record, at least one, each truncated to a sequence.
-    fn encode(&self, record: Value, columns: &Columns) -> Result<ChatExamples, ChatError> {
+    /// The examples of a record, at least one, each truncated to a sequence. Sets the
+    /// `conversation` even if the template rejects it.
+    fn encode(
+        &self,
+        record: Value,
+        columns: &Columns,
+        conversation: &mut Option<Conversation>,
+    ) -> Result<ChatExamples, ChatError> {
         let (chat, unused_fields) = tidy::parse_chat(record, columns)?;
+        *conversation = Some(Conversation::new(&chat));
         let limit = self.seq_len;
         let mut examples = self.template.examples(&self.tokenizer, &chat, limit as usize)?;
+        if let Some(why) = examples.loss() {
+            return Err(ChatError::Loss(why));
+        }
         examples.unused_fields.extend(unused_fields);
         let sequences = &mut examples.sequences;
         let is_truncated = sequences.iter().any(|tokens| tokens.len() as u64 > limit);
@@ -194,14 +229,14 @@ impl ChatEncoder {
 }
 
 impl Input {
-    /// Calls `visit` with the text of each message, and of its role. It skips bad records and the
-    /// rest of a damaged file, which are reported when the chats are encoded.
-    pub(crate) fn read_messages(&self, mut visit: impl FnMut(&str)) -> Result<(), DataError> {
+    /// Calls `visit` with each chat. It skips bad records and the rest of a damaged file, which are
+    /// reported when the chats are encoded.
+    pub(crate) fn read_parsed_chats(&self, mut visit: impl FnMut(&Chat)) -> Result<(), DataError> {
         let read = self.read_records(|record| {
             let chat =
                 record.ok().and_then(|(_, it)| tidy::parse_chat(it, self.chat_columns()).ok());
-            for message in chat.iter().flat_map(|(chat, _)| &chat.messages) {
-                visit(&format!("{}\n{}", message.role, message.content_with_calls()));
+            if let Some((chat, _)) = &chat {
+                visit(chat);
             }
             Ok(())
         });

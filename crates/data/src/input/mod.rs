@@ -185,15 +185,12 @@ pub(super) struct ReadOptions<'a> {
     /// For token files: the separator of documents, and the size of the vocabulary. `None` without
     /// a tokenizer.
     pub tokens: Option<(u32, usize)>,
-    /// Set if the records of all inputs are chats.
-    pub chats: Option<&'a ChatEncoder>,
 }
 
 impl<'a> ReadOptions<'a> {
-    /// Those for inputs that are not chats, or are not known to be.
     pub fn new(text: &'a TextOptions, tokenizer: Option<&Tokenizer>) -> Self {
         let tokens = tokenizer.map(|it| (it.end_of_text(), it.vocab_size()));
-        Self { named: text.columns.as_ref(), tokens, chats: None }
+        Self { named: text.columns.as_ref(), tokens }
     }
 
     /// The field or column that a file with records is expected to have.
@@ -250,9 +247,6 @@ impl Input {
     /// Calls `visit` with the input's items in order, until it returns an error. A document without
     /// text is only an `End`.
     pub fn read(&self, read_options: ReadOptions<'_>, visit: Visit<'_>) -> Result<(), DataError> {
-        if let Some(chats) = read_options.chats {
-            return chats.read(self, visit);
-        }
         RowLimit::apply(self.max_rows, |limit| {
             self.read_documents(read_options, &mut |item| {
                 let ends_record = matches!(item, Ok(Item::End) | Err(_));

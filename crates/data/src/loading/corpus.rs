@@ -10,11 +10,11 @@ use neuroshard_base::files::{RemoteFiles, ScratchDir, Storage};
 use neuroshard_base::shell::quote;
 use rayon::prelude::*;
 
-use crate::preparation::split::{Split, Subset};
 use crate::storage::manifest::Manifest;
 use crate::storage::proof;
 use crate::storage::shard::{MASKED, Shard, decode_tokens};
 use crate::storage::shard_header::ShardHeader;
+use crate::storage::split::{Split, Subset};
 use crate::tokenization::end_token;
 use crate::tokenization::tokenizer::Tokenizer;
 use crate::{DataError, TOKENIZER_CONFIG};
@@ -246,6 +246,28 @@ impl Corpus {
         Self { split: self.split.for_validation(), ..self }
     }
 
+    /// The same training sequences, for a model that has been trained on the held-out ones.
+    pub(crate) fn without_heldout(self) -> Self {
+        Self { split: self.split.without_heldout(), ..self }
+    }
+
+    /// Why it has no held-out sequence of `seq_len` predictions, if it has none.
+    pub fn why_no_heldout(&self, seq_len: usize) -> Option<&'static str> {
+        if !matches!(self.count(Subset::HeldOut, seq_len), Ok(0)) {
+            return None;
+        }
+        Some(if !self.split.has_heldout {
+            "the parent has already read some of these files, and held out other parts of them; \
+             to measure the loss, add a validation file with new text"
+        } else if self.manifest.split.has_validation_files() {
+            "its validation files are shorter than one sequence; add text to them"
+        } else if self.manifest.recipe.options.heldout_one_in == 0 {
+            "nothing is held out; to measure the loss, add a validation file"
+        } else {
+            "there is too little different text to hold some of it out"
+        })
+    }
+
     pub(crate) fn is_remote(&self) -> bool {
         self.remote.is_some()
     }
@@ -260,7 +282,13 @@ impl Corpus {
         if !(1..=max).contains(&(seq_len as u64)) {
             return Err(DataError::SequenceTooLong { path: self.dir.clone(), seq_len, max });
         }
-        Ok(self.split.count(subset, seq_len as u64))
+        let count = self.split.count(subset, seq_len as u64);
+        if count == 0 && subset == Subset::Training && !self.split.is_for_validation {
+            let seq_len = seq_len as u64;
+            let tokens = self.manifest.training_tokens();
+            return Err(DataError::TooLittleText { tokens, seq_len, least: seq_len + 1 });
+        }
+        Ok(count)
     }
 
     /// Where the `seq_len + 1` tokens of sequence `index` of `subset` are.

@@ -11,6 +11,7 @@ use crate::input::{
     ChatEncoder, FoundInputs, Input, Item, ReadOptions, assign_splits, check_foreign_tokens,
     choose_columns, find_inputs,
 };
+use crate::preparation::frame::Frame;
 use crate::preparation::left_out::{LeftOut, MaxBadRecords, list_names};
 use crate::storage::documents::mark_documents;
 use crate::{
@@ -64,6 +65,9 @@ impl<'a> EvalData<'a> {
         let corpus = dataset.corpus();
         let manifest = corpus.manifest();
         let mut left_out = Vec::new();
+        if split == Some(NamedSplit::Validation) && !corpus.split().has_heldout {
+            warn(["an earlier run has trained on some of this text, so it is not held out".into()]);
+        }
         let whole = 0..manifest.tokens;
         let mut ranges = split.map_or_else(|| vec![whole], |split| corpus.split().ranges(split));
         for other in NamedSplit::ALL.into_iter().filter(|it| split.is_some_and(|own| own != *it)) {
@@ -78,8 +82,9 @@ impl<'a> EvalData<'a> {
             }
         }
         // As in training, held-out blocks do not depend on the training text around them.
-        let is_blocks =
-            split == Some(NamedSplit::Validation) && manifest.split.validation_tokens == 0;
+        let is_blocks = split == Some(NamedSplit::Validation)
+            && manifest.split.validation_tokens == 0
+            && !manifest.split.has_streams();
         if manifest.is_masked() {
             left_out.push(ONLY_ANSWERS.into());
             let block = manifest.split.block_tokens;
@@ -108,7 +113,7 @@ impl<'a> EvalData<'a> {
         max_bad_records: MaxBadRecords,
     ) -> Result<Self, DataError> {
         let tokens = Some((tokenizer.end_of_text(), tokenizer.vocab_size()));
-        let options = ReadOptions { named: columns, tokens, chats: None };
+        let options = ReadOptions { named: columns, tokens };
         let FoundInputs { mut inputs, passed_over } = find_inputs(&[path.to_owned()], &options)?;
         assign_splits(&mut inputs);
         let (mut inputs, others): (Vec<_>, Vec<_>) =
@@ -242,29 +247,26 @@ impl Cutter<'_> {
     /// Adds the unreadable records to `bad`.
     fn read_files(&mut self, files: &Files<'_>, bad: &mut LeftOut) -> Result<(), DataError> {
         let Files { inputs, tokenizer, .. } = files;
-        let options = ReadOptions { chats: files.chats.as_ref(), ..files.options };
         let mut records = 0;
-        let mut is_open = false;
-        if options.chats.is_none() {
+        let mut frame = Frame::new(tokenizer);
+        if files.chats.is_none() {
             self.push(&[tokenizer.end_of_text()])?;
         }
         for input in inputs {
-            input.read(options, &mut |item| {
+            if let Some(chats) = &files.chats {
+                chats.read(input, &mut |chat| {
+                    records += 1;
+                    let examples = chat.examples.map_err(|it| bad.add_record(&input.name, it));
+                    let mut examples = examples.into_iter().flatten();
+                    examples.try_for_each(|tokens| self.push(&tokens).and_then(|()| self.finish()))
+                })?;
+                continue;
+            }
+            input.read(files.options, &mut |item| {
                 records += u64::from(matches!(item, Ok(Item::End) | Err(_)));
-                match item {
-                    Ok(Item::End) if options.chats.is_some() => self.finish()?,
-                    // An empty document.
-                    Ok(Item::End) if !is_open => {}
-                    Ok(item) => {
-                        if !is_open && matches!(item, Item::Text(_)) {
-                            self.push(tokenizer.bos())?;
-                        }
-                        is_open = item != Item::End;
-                        self.push(&item.encode(tokenizer)?)?;
-                    }
-                    Err(record) => bad.add_record(&input.name, record),
-                }
-                Ok(())
+                let item = item.map_err(|record| bad.add_record(&input.name, record));
+                let mut items = item.into_iter().flat_map(|item| frame.wrap(item));
+                items.try_for_each(|item| self.push(&item.encode(tokenizer)?))
             })?;
         }
         self.finish().and_then(|()| bad.check(files.max_bad_records, records))

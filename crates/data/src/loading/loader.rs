@@ -1,6 +1,7 @@
 //! The data loader. The sequences of a step are a pure function of its number, so any step can be
 //! loaded on its own.
 
+use std::collections::BTreeSet;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use super::corpus::Corpus;
 use super::mixture::{MixtureSource, WeightedDir, interleave, mixture_hash, open_sources};
 use super::permutation::Permutation;
 use crate::storage::documents::mark_documents;
-use crate::{Batch, DataError, Manifest, Subset, Tokenizer};
+use crate::storage::split::MAX_SEQ_LEN;
+use crate::{Batch, DataError, MASKED, Manifest, Subset, Tokenizer};
 
 /// `[data]`: the training dataset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -37,6 +39,10 @@ pub struct Config {
     /// training. Default: none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub validation: Vec<PathBuf>,
+    /// The hashes of datasets that get no held-out loss, because an earlier run has trained on
+    /// their held-out text. Default: those whose files a parent has split in another way.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub seen: BTreeSet<String>,
     /// Where the directories are.
     #[serde(skip)]
     pub storage: Storage,
@@ -51,6 +57,20 @@ impl Config {
     /// The dataset that supplies the tokenizer, if any is named.
     pub fn first_dir(&self) -> Option<&Path> {
         self.dirs().next()
+    }
+
+    /// The share of the training tokens that are no padding, as far as the datasets can be read.
+    pub fn real_share(&self) -> f64 {
+        let share = |dir| Manifest::load(dir).map_or(1.0, |manifest| manifest.real_share());
+        let mixture = self.mixture.iter().map(|source| (share(&source.dir), source.weight));
+        weighted_share(self.dir.as_deref().map(|dir| (share(dir), 1)).into_iter().chain(mixture))
+    }
+
+    /// Opens one of its datasets to train on.
+    pub(super) fn open_corpus(&self, dir: &Path) -> Result<Corpus, DataError> {
+        let corpus = Corpus::open_in(&self.storage, dir)?;
+        let is_seen = self.seen.contains(&corpus.manifest().dataset_hash().to_string());
+        Ok(if is_seen { corpus.without_heldout() } else { corpus })
     }
 
     /// The manifests of the datasets that consist of chats, as far as they can be read.
@@ -87,9 +107,9 @@ impl Dataset {
                 return Err(DataError::Input { path: dir.clone(), reason });
             }
             (Some(dir), []) | (None, [WeightedDir { dir, weight: 1.. }]) => {
-                return Ok(Corpus::open_in(&config.storage, dir)?.into());
+                return Ok(config.open_corpus(dir)?.into());
             }
-            (None, mixture @ [_, ..]) => Source::Mixture(open_sources(&config.storage, mixture)?),
+            (None, [_, ..]) => Source::Mixture(open_sources(config)?),
             (None, []) => return Err(DataError::NoDataset),
         };
         Ok(Self { source })
@@ -154,6 +174,18 @@ impl Dataset {
         self.count(Subset::HeldOut, seq_len)
     }
 
+    /// Why it has no held-out sequence of `seq_len` predictions, if it has none.
+    pub fn why_no_heldout(&self, seq_len: usize) -> Option<&'static str> {
+        let reasons: Option<Vec<_>> = self.corpora().map(|it| it.why_no_heldout(seq_len)).collect();
+        reasons?.first().copied()
+    }
+
+    /// The share of the training tokens that are no padding.
+    pub fn real_share(&self) -> f64 {
+        let weights = self.sources().iter().map(|source| source.weight).chain([1]);
+        weighted_share(self.corpora().map(|it| it.manifest().real_share()).zip(weights))
+    }
+
     /// Training sequence `index`: `seq_len + 1` tokens with their flags ([`crate::token_id`]).
     pub fn train_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
         self.sequence(Subset::Training, index, seq_len)
@@ -174,7 +206,7 @@ impl Dataset {
     }
 
     fn count(&self, subset: Subset, seq_len: usize) -> Result<u64, DataError> {
-        if !(1..=MAX_SEQ_LEN).contains(&seq_len) {
+        if !(1..=MAX_SEQ_LEN).contains(&(seq_len as u64)) {
             let key = "seq_len";
             let value = seq_len as u64;
             return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" });
@@ -188,15 +220,29 @@ impl Dataset {
         for corpus in self.corpora() {
             let end = first + corpus.count(subset, seq_len)?;
             if index < end {
-                let mut tokens = vec![0; seq_len + 1];
-                corpus.read(corpus.locate(subset, index - first, seq_len)?.start, &mut tokens)?;
+                let place = corpus.locate(subset, index - first, seq_len)?;
+                let mut tokens = vec![0; (place.end - place.start) as usize];
+                corpus.read(place.start, &mut tokens)?;
                 mark_documents(&mut tokens, corpus.manifest().separator);
+                // A held-out stream may be shorter than a sequence.
+                tokens.resize(seq_len + 1, corpus.tokenizer().end_of_text() | MASKED);
                 return Ok(tokens);
             }
             first = end;
         }
         Err(DataError::NoSuchSequence { part: subset.name(), index, count })
     }
+}
+
+/// The mean of some shares with their weights, or 1 if there are none.
+fn weighted_share(shares: impl Iterator<Item = (f64, u32)>) -> f64 {
+    let mut sum = 0.0;
+    let mut weights = 0.0;
+    for (share, weight) in shares {
+        sum += share * f64::from(weight);
+        weights += f64::from(weight);
+    }
+    if weights > 0.0 { sum / weights } else { 1.0 }
 }
 
 /// Sequences that are read from another machine at a time.
@@ -365,5 +411,4 @@ pub(crate) fn sample_at(
     Some((source, Permutation::new(counts[source], seed, epoch).get(place)?))
 }
 
-const MAX_SEQ_LEN: usize = 1 << 24;
 const MAX_BATCH: usize = 1 << 24;

@@ -8,11 +8,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
-use neuroshard_base::files::Storage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Corpus, DataError, Dataset};
+use crate::{Config, DataError, Dataset};
 
 /// An element of `data.mixture`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -36,17 +35,14 @@ pub struct MixtureSource {
 }
 
 /// Opens the datasets of a mixture, and checks that they have the same tokenizer.
-pub(crate) fn open_sources(
-    storage: &Storage,
-    dirs: &[WeightedDir],
-) -> Result<Vec<MixtureSource>, DataError> {
+pub(crate) fn open_sources(config: &Config) -> Result<Vec<MixtureSource>, DataError> {
     let mut sources: Vec<MixtureSource> = Vec::new();
-    for (index, WeightedDir { dir, weight }) in dirs.iter().enumerate() {
+    for (index, WeightedDir { dir, weight }) in config.mixture.iter().enumerate() {
         let invalid = |reason: String| Err(DataError::Input { path: dir.clone(), reason });
         if *weight == 0 {
             return invalid("its weight is 0; raise it, or remove it from data.mixture".into());
         }
-        let mut corpus = Corpus::open_in(storage, dir)?;
+        let mut corpus = config.open_corpus(dir)?;
         if let Some(first) = sources.first() {
             corpus.share_tokenizer_of(first.dataset.corpus())?;
         }

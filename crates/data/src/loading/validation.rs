@@ -36,8 +36,8 @@ pub fn open_validation_sets(
             Dataset::from(if is_trained_on { corpus } else { corpus.into_validation_set() });
         if dataset.num_heldout(seq_len)? == 0 {
             return invalid(format!(
-                "its validation files are shorter than one sequence of {seq_len} tokens; add text \
-                 or lower train.seq_len"
+                "it has no held-out sequence of {seq_len} tokens; add text, or remove it from \
+                 data.validation"
             ));
         }
         let own = dir.file_name().unwrap_or_default().to_string_lossy();

@@ -6,7 +6,7 @@ use neuroshard_base::crypto::{Domain, Hash};
 use serde::{Deserialize, Serialize};
 
 use super::left_out::MaxBadRecords;
-use super::split::{Split, SplitRule};
+use crate::storage::split::MAX_SEQ_LEN;
 use crate::tokenization::tokenizer::{MAX_VOCAB, MIN_VOCAB};
 use crate::{Columns, DataError};
 
@@ -50,17 +50,16 @@ pub struct Options {
     pub sign: Option<PathBuf>,
     /// The maximum number of tokens in a shard. Default 2^26: 128 MiB of two-byte tokens.
     pub shard_tokens: u64,
-    /// Tokens per block, see [`SplitRule`]. Default none: depends on the size of the corpus.
-    pub block_tokens: Option<u64>,
-    /// Sequences of this length must fit into a block, unless `block_tokens` is set. Chats are
-    /// packed into sequences of this length. Default 0: it fits all chats but the outliers.
+    /// The length of the sequences that chats are packed into, and the most that a run takes by
+    /// default. Default 0: it fits all chats but the outliers, or suits the amount of text.
     pub seq_len: u64,
     /// The most that such a fitted length may be. Default: the context of the model that
     /// `tokenizer` belongs to, within 256 to 8192, or else 2048.
     pub max_seq_len: Option<u64>,
-    /// One in this many blocks is held out. Default 64.
+    /// About one part in this many is held out, or more of a small corpus. 0 holds out nothing.
+    /// Default 64.
     pub heldout_one_in: u64,
-    /// Key for the choice of held-out blocks, and for the order of chats. Default 1.
+    /// Key for the order of chats. Default 1.
     pub seed: u64,
     /// Whether files named as validation or test data are inputs like any other. Default false.
     pub ignore_splits: bool,
@@ -136,7 +135,6 @@ impl Default for Options {
             inputs_info: None,
             sign: None,
             shard_tokens: 1 << 26,
-            block_tokens: None,
             seq_len: 0,
             max_seq_len: None,
             heldout_one_in: 64,
@@ -168,18 +166,19 @@ impl Options {
         if self.rows == Some(0) {
             return Err(DataError::OutOfRange { key: "rows", value: 0, bounds: "at least 1" });
         }
-        let block = self.block_tokens.unwrap_or(self.seq_len.saturating_add(1).max(1025));
-        for block in [block].into_iter().chain(self.max_seq_len.map(|it| it.saturating_add(1))) {
-            // With this many tokens, every possible rule has two blocks, so this only checks the
-            // rule.
-            Split::new(SplitRule::new(block, self.heldout_one_in, 0), 1 << 40)?;
+        if self.heldout_one_in == 1 || self.heldout_one_in > 1 << 20 {
+            let value = self.heldout_one_in;
+            let bounds = "2 to 1048576, or 0";
+            return Err(DataError::OutOfRange { key: "heldout_one_in", value, bounds });
+        }
+        let given = Some(("seq_len", self.seq_len)).filter(|_| self.seq_len > 0);
+        for (key, value) in given.into_iter().chain(self.max_seq_len.map(|it| ("max_seq_len", it)))
+        {
+            if !(1..=MAX_SEQ_LEN).contains(&value) {
+                return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" });
+            }
         }
         Ok(())
-    }
-
-    /// The length of the sequences that chats are packed into, unless it follows from the chats.
-    pub(super) fn chat_seq_len(&self) -> Option<u64> {
-        self.block_tokens.map(|block| block - 1).or((self.seq_len > 0).then_some(self.seq_len))
     }
 }
 

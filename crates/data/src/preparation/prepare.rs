@@ -1,26 +1,25 @@
 //! Prepares a dataset from text: tokenizer, shards, manifest and report.
 //!
-//! All inputs are validated before anything is written. Unreadable records are skipped, up to a
+//! All inputs are validated before any shard is written. Unreadable records are skipped, up to a
 //! limit. The output is written to a temporary sibling directory and renamed at the end, so it is
 //! either complete or absent. Memory use does not grow with the corpus, except for a few bytes per
-//! document (docs/internals/datasets.md, section 2) and the distinct words needed to train the
-//! tokenizer.
+//! document and held-out piece (docs/internals/datasets.md, section 2).
 
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 
-use super::encode::{EncodeTask, Encoded, encode};
+use super::encode::TextEncoder;
 use super::inputs::Preparation;
-use super::split::SplitRule;
 use super::staging::{FinishedShard, JournalHeader, PreviousWork, Staging};
+use super::stream_writer::{StreamWriter, Streams};
 use super::survey::Survey;
-use super::tokenizers::{train_on_chats, train_tokenizer};
+use super::vocabulary::{learn_from_chats, learn_from_text};
 use crate::input::{ReadOptions, limit_rows};
-use crate::storage::manifest::{Manifest, token_bytes};
+use crate::storage::manifest::{Manifest, ShardEntry, token_bytes};
 use crate::tokenization::end_token::{TOKENIZER_CONFIG, hash_settings};
-use crate::{DataError, Options, Tokenizer};
+use crate::{DataError, Options, SplitRule, Tokenizer};
 
 /// The steps of a preparation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,28 +80,45 @@ impl Preparation {
             let read_options = ReadOptions::new(&options.text, self.tokenizer.as_ref());
             limit_rows(&mut self.inputs, rows, read_options)?;
         }
+        let (staging, previous) = Staging::open(out, self.recipe.hash())?;
         let known = match &self.tokenizer {
-            None if self.recipe.has_chats() => Some(train_on_chats(out, &self.inputs, options)?),
+            None if self.recipe.has_chats() => Some(learn_from_chats(out, &self.inputs, options)?),
             given => given.clone(),
         };
         let known = known.map(Tokenizer::noting_dropped_text);
-        let survey = self.survey(known.as_ref(), progress)?;
+        known
+            .iter()
+            .filter(|_| self.recipe.has_chats())
+            .try_for_each(|it| it.check_end_of_turn())?;
+        let survey = self.survey(known.as_ref(), staging.dir(), progress)?;
         let total_bytes = survey.found.iter().map(|found| found.text_bytes).sum();
         let advance = |stage, done_bytes| {
             progress(PrepareProgress { stage, done_bytes, total_bytes });
         };
-        let (staging, tokenizer, finished) = self.begin(out, known, &survey, &advance)?;
+        let learn = || learn_from_text(out, &survey, self.read_options(), options, &advance);
+        let (tokenizer, finished) = self.begin(&staging, previous, known, learn, &advance)?;
         let tokenizer = tokenizer.split_special_tokens(options.split_special_tokens);
-        let task = EncodeTask {
-            inputs: &survey.inputs,
-            found: &survey.found,
-            read_options: ReadOptions { chats: survey.chats.as_ref(), ..self.read_options() },
-            tokenizer: &tokenizer,
-            shard_tokens: options.shard_tokens,
-            seed: options.seed,
-            progress: &|done_bytes| advance(PrepareStage::Encode, done_bytes),
+        let width = token_bytes(tokenizer.vocab_size(), self.recipe.has_chats());
+        let mut writer = StreamWriter::new(&staging, finished, options.shard_tokens, width);
+        let advance = |done_bytes| advance(PrepareStage::Encode, done_bytes);
+        let streams = match &survey.chats {
+            Some(chats) => {
+                let separator = chats.separator(&tokenizer, out)?;
+                let advance = |share: f64| advance((share * total_bytes as f64) as u64);
+                chats.write(&mut writer, separator, options.seed, &advance)?
+            }
+            None => TextEncoder {
+                inputs: &survey.inputs,
+                found: &survey.found,
+                read_options: self.read_options(),
+                tokenizer: &tokenizer,
+                dir: staging.dir(),
+            }
+            .write(&mut writer, &advance)?,
         };
-        let manifest = self.manifest(&tokenizer, encode(task, &staging, finished)?, &survey);
+        tokenizer.check_dropped_text()?;
+        let manifest = self.manifest(&tokenizer, writer.finish()?, streams, &survey);
+        check_length(&manifest)?;
         let documents = survey.documents.clone();
         let report = |manifest: &Manifest| self.report(survey, manifest, &tokenizer);
         let manifest = self.finish(manifest, report, &documents, staging.dir())?;
@@ -113,17 +129,16 @@ impl Preparation {
         ReadOptions::new(&self.recipe.options.text, self.tokenizer.as_ref())
     }
 
-    /// Opens the staging directory, and puts the tokenizer there. Unless that is `known`, it is
-    /// trained. Also returns the shards that an interrupted preparation has finished.
+    /// Puts the tokenizer into the staging directory: the `known` one, or else that of `learn`. Also
+    /// returns the shards that the `previous` preparation has finished.
     fn begin(
         &self,
-        out: &Path,
+        staging: &Staging,
+        previous: PreviousWork,
         known: Option<Tokenizer>,
-        survey: &Survey,
-        advance: &(dyn Fn(PrepareStage, u64) + Sync),
-    ) -> Result<(Staging, Tokenizer, Vec<FinishedShard>), DataError> {
-        let preparation = self.recipe.hash();
-        let (staging, previous) = Staging::open(out, preparation)?;
+        learn: impl FnOnce() -> Result<Tokenizer, DataError>,
+        advance: &dyn Fn(PrepareStage, u64),
+    ) -> Result<(Tokenizer, Vec<FinishedShard>), DataError> {
         let path = staging.dir().join(Manifest::TOKENIZER_FILE);
         match previous {
             PreviousWork::Resumable(head, finished) => {
@@ -132,37 +147,32 @@ impl Preparation {
                 let width = token_bytes(saved.vocab_size(), self.recipe.has_chats());
                 advance(PrepareStage::Resumed, tokens * u64::from(width));
                 // The saved one lacks its template.
-                return Ok((staging, known.unwrap_or(saved), finished));
+                return Ok((known.unwrap_or(saved), finished));
             }
             PreviousWork::Outdated => advance(PrepareStage::Restarted, 0),
             PreviousWork::Nothing => {}
         }
-        let Survey { inputs, found, .. } = survey;
-        let options = &self.recipe.options;
-        let train = || train_tokenizer(out, inputs, found, self.read_options(), options, advance);
-        let tokenizer = known.map_or_else(train, Ok)?;
+        let tokenizer = known.map_or_else(learn, Ok)?;
         files::replace(&path, tokenizer.json())?;
         if let Some(settings) = tokenizer.settings_json() {
             files::replace(&path.with_file_name(TOKENIZER_CONFIG), &settings)?;
         }
+        let preparation = self.recipe.hash();
         staging.append(&JournalHeader { preparation, tokenizer: tokenizer.hash() })?;
-        Ok((staging, tokenizer, Vec::new()))
+        Ok((tokenizer, Vec::new()))
     }
 
     fn manifest(
         &self,
         tokenizer: &Tokenizer,
-        Encoded { shards, validation_tokens, test_tokens, separator }: Encoded,
+        shards: Vec<ShardEntry>,
+        streams: Streams,
         survey: &Survey,
     ) -> Manifest {
         let options = &self.recipe.options;
+        let Streams { validation_tokens, test_tokens, padding_tokens, separator, .. } = streams;
         let tokens = shards.iter().map(|s| s.tokens).sum();
-        let default = SplitRule::default_block_tokens(tokens - validation_tokens - test_tokens);
-        let default = default.max(options.seq_len.saturating_add(1));
-        let of_chats = survey.chats.as_ref().map(|chats| chats.block_tokens());
-        let block_tokens = of_chats.or(options.block_tokens).unwrap_or(default);
         let settings = tokenizer.settings_json().map(|json| (TOKENIZER_CONFIG, json));
-        let trained = self.inputs.iter().zip(&survey.documents).filter(|it| it.0.split.is_train());
         Manifest {
             version: Manifest::VERSION,
             root: Hash([0; 32]),
@@ -173,12 +183,15 @@ impl Preparation {
             token_bytes: token_bytes(tokenizer.vocab_size(), self.recipe.has_chats()),
             tokens,
             documents: survey.documents.iter().sum(),
-            training_documents: trained.map(|(_, count)| count).sum(),
+            training_documents: streams.training_documents,
             separator: separator.or(options.mask_documents.then(|| tokenizer.end_of_text())),
             split: SplitRule {
+                block_tokens: survey.chats.as_ref().map_or(0, |chats| chats.seq_len + 1),
                 validation_tokens,
                 test_tokens,
-                ..SplitRule::new(block_tokens, options.heldout_one_in, options.seed)
+                heldout_below: survey.heldout_below,
+                padding_tokens,
+                ..SplitRule::default()
             },
             filters: survey.filters.clone(),
             shards,
@@ -186,6 +199,16 @@ impl Preparation {
             provenance: Hash([0; 32]),
         }
     }
+}
+
+/// Returns an error if the dataset has no training sequence of the length that it is meant for.
+fn check_length(manifest: &Manifest) -> Result<(), DataError> {
+    let tokens = manifest.training_tokens();
+    let seq_len = manifest.longest_default_seq_len();
+    if tokens > seq_len {
+        return Ok(());
+    }
+    Err(DataError::TooLittleText { tokens, seq_len, least: seq_len + 1 })
 }
 
 /// Returns an error if the output directory is not empty.

@@ -34,15 +34,25 @@ pub(crate) struct JournalHeader {
     pub tokenizer: Hash,
 }
 
-/// A line of the journal: a shard, and where in the stream of items it ended.
+/// A line of the journal: a shard, and where in the training stream it ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct FinishedShard {
     pub shard: ShardEntry,
-    /// Items that are wholly in this shard and those before.
-    pub items: u64,
-    /// Tokens of the next item that are in these shards.
+    /// All training tokens before this are in this shard and those before.
+    pub place: Place,
+    /// So are this many tokens from there on.
     pub tokens: u64,
+}
+
+/// A place in the inputs, from which a preparation can continue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Place {
+    /// The index among the inputs that can be read. 0 for chats.
+    pub input: usize,
+    /// The index of a part of that input's text, or of a block of chats.
+    pub part: u64,
 }
 
 /// The leftovers of an earlier preparation.

@@ -4,7 +4,7 @@
 use neuroshard_base::crypto::{Domain, Hash, Hasher, merkle};
 
 use super::documents::separator_bytes;
-use crate::preparation::split::SplitRule;
+use crate::storage::split::SplitRule;
 
 /// The facts of a dataset. `docs/internals/datasets.md`, section 4, has their encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,8 +14,8 @@ use super::documents::separator_bytes;
 use super::facts::{Facts, shard_leaf};
 use super::recipe::hash_json;
 use super::shard::read_bounded;
+use super::split::{Split, SplitRule};
 use super::version_2;
-use crate::preparation::split::{Split, SplitRule};
 use crate::tokenization::tokenizer::MAX_VOCAB;
 use crate::{DataError, FilterEntry, InputList, Recipe, RecipeContents, version_3};
 
@@ -43,7 +43,7 @@ pub struct Manifest {
     pub tokens: u64,
     /// Number of documents. An end-of-text token follows each, unless they are chats.
     pub documents: u64,
-    /// How many of them do not come from validation or test files.
+    /// How many of them have tokens before the held-out stream.
     pub training_documents: u64,
     /// The token between documents, as it is stored, if they must not attend to each other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -132,7 +132,7 @@ impl Manifest {
         )
     }
 
-    /// The tokens that do not come from validation or test files.
+    /// The tokens before the held-out stream. Up to version 3, some of them are held out.
     pub fn training_tokens(&self) -> u64 {
         self.tokens.saturating_sub(self.split.validation_tokens + self.split.test_tokens)
     }
@@ -152,7 +152,7 @@ impl Manifest {
 
     /// The problem and its remedy, if sequences of `seq_len` would split its chats.
     pub fn cut_chats(&self, seq_len: usize) -> Option<String> {
-        let packed = self.split.block_tokens - 1;
+        let packed = self.split.block_tokens.saturating_sub(1);
         (self.is_masked() && (seq_len as u64) < packed).then(|| {
             format!(
                 "the chats are packed for train.seq_len = {packed}, so some answers would be cut \

@@ -14,7 +14,7 @@ use super::manifest::{MAX_SHARDS, MAX_TOKENS, token_bytes};
 use super::shard::MASKED;
 use crate::DataError;
 use crate::loading::corpus::Corpus;
-use crate::preparation::split::{Split, SplitRule, Subset};
+use crate::storage::split::{Split, SplitRule, Subset};
 use crate::tokenization::tokenizer::MAX_VOCAB;
 
 /// The result of a valid proof.

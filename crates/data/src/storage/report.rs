@@ -191,7 +191,7 @@ fn describe(FilterEntry { name, dropped, .. }: &FilterEntry, manifest: &Manifest
         FilterEntry::UNREADABLE => format!("{dropped} record{s} that cannot be read"),
         FilterEntry::TRUNCATED => format!(
             "the end{s} of {dropped} chat{s} of more than {} tokens; --seq-len keeps more",
-            manifest.split.block_tokens - 1
+            manifest.split.block_tokens.saturating_sub(1)
         ),
         _ => format!("{dropped} ({name})"),
     }

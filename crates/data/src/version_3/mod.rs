@@ -99,7 +99,6 @@ impl Options {
                 recipe::MaxBadRecords::PerMillion(part) => crate::MaxBadRecords::PerMillion(part),
             },
             shard_tokens: self.shard_tokens,
-            block_tokens: self.block_tokens,
             heldout_one_in: self.heldout_one_in,
             seed: self.seed,
             mask_documents: self.mask_documents,

@@ -33,7 +33,7 @@ fn text(seed: u64, words: u64) -> String {
 }
 
 fn options() -> Options {
-    Options { vocab_size: 400, block_tokens: Some(65), shard_tokens: 5000, ..Options::default() }
+    Options { vocab_size: 400, seq_len: 64, shard_tokens: 5000, ..Options::default() }
 }
 
 fn quiet(_: PrepareProgress) {}
@@ -90,7 +90,15 @@ fn prepared_text_round_trips() {
         .split(|&t| t == end)
         .map(|document| corpus.tokenizer().decode(document).unwrap())
         .collect();
-    assert_eq!(documents, [text(1, 4000), text(2, 500), "one line".into(), String::new()]);
+    // The held-out pieces follow the three documents.
+    let originals = [text(1, 4000), text(2, 500), "one line".into()];
+    assert!(documents.len() > 4 && documents[0].starts_with(&originals[0][..100]));
+    let sorted = |texts: &[String]| {
+        let mut bytes = texts.concat().into_bytes();
+        bytes.sort_unstable();
+        bytes
+    };
+    assert!(sorted(&documents) == sorted(&originals));
     // No temporary file is left beside the output.
     assert_eq!(fs::read_dir(dir.path().join("out")).unwrap().count(), 1);
 }
@@ -184,12 +192,13 @@ fn each_training_sequence_appears_once_per_epoch_and_is_never_held_out() {
 }
 
 #[test]
-fn sequences_longer_than_blocks_are_rejected() {
-    let (_dir, out, _) = prepared();
+fn sequences_longer_than_the_text_are_rejected() {
+    let (_dir, out, manifest) = prepared();
     let dataset = open(&out).unwrap();
-    assert!(Loader::new(dataset.clone(), 1, 64, 1).is_ok());
-    let error = Loader::new(dataset.clone(), 1, 65, 1).unwrap_err();
-    assert!(error.to_string().contains("--block-tokens 66"), "{error}");
+    let tokens = manifest.training_tokens() as usize;
+    assert!(Loader::new(dataset.clone(), 1, tokens - 1, 1).is_ok());
+    let error = Loader::new(dataset.clone(), 1, tokens, 1).unwrap_err();
+    assert!(error.to_string().contains("lower --seq-len"), "{error}");
     assert!(Loader::new(dataset.clone(), 1, 0, 1).is_err());
     assert!(Loader::new(dataset, 1, 16, 0).is_err());
 }
@@ -206,7 +215,7 @@ fn passages_in_several_sequences_are_found() {
             fs::write(input.join(format!("{document}.txt")), written).unwrap();
         }
         let out = dir.path().join(format!("{name}-data"));
-        prepare(&[input], &out, &Options { heldout_one_in: 1000, ..options() }, &quiet).unwrap();
+        prepare(&[input], &out, &Options { heldout_one_in: 0, ..options() }, &quiet).unwrap();
         open(&out).unwrap().repeated_text(64).unwrap()
     };
     assert_eq!(prepare_with("unique", ""), None);
@@ -277,12 +286,12 @@ fn impossible_inputs_and_outputs_are_rejected() {
         change(&mut options);
         run(&["a.txt"], "out", &options)
     };
-    assert!(matches!(small(|o| o.block_tokens = Some(1025)), DataError::TooLittleText { .. }));
+    assert!(matches!(small(|o| o.seq_len = 5000), DataError::TooLittleText { .. }));
     assert!(matches!(small(|o| o.vocab_size = 256), DataError::OutOfRange { .. }));
     assert!(matches!(small(|o| o.vocab_size = usize::MAX), DataError::OutOfRange { .. }));
     assert!(matches!(small(|o| o.shard_tokens = 0), DataError::OutOfRange { .. }));
     assert!(matches!(small(|o| o.heldout_one_in = 1), DataError::OutOfRange { .. }));
-    assert!(matches!(small(|o| o.block_tokens = Some(u64::MAX)), DataError::OutOfRange { .. }));
+    assert!(matches!(small(|o| o.seq_len = u64::MAX), DataError::OutOfRange { .. }));
     let mut names: Vec<_> =
         fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
     names.sort();
@@ -379,11 +388,10 @@ fn hostile_manifests_are_rejected() {
             check(pointer, n.into());
         }
     }
-    for &n in &numbers {
-        check("/split/block_tokens", n.into());
-    }
-    for &n in &numbers {
-        check("/split/heldout_one_in", n.into());
+    for field in ["block_tokens", "heldout_one_in", "heldout_below", "validation_tokens"] {
+        for n in [2, 1 << 41, u64::MAX] {
+            check(&format!("/split/{field}"), n.into());
+        }
     }
     check("/version", 1.into());
     check("/version", 3.into());

@@ -85,8 +85,9 @@ fn options(tokenizer: Option<PathBuf>) -> Options {
     Options {
         vocab_size: 400,
         tokenizer,
-        block_tokens: Some(65),
+        seq_len: 64,
         shard_tokens: 5000,
+        heldout_one_in: 0,
         ..Options::default()
     }
 }

@@ -37,12 +37,8 @@ pub(crate) fn prepared() -> (TempDir, PathBuf) {
     fs::write(input.join("a.txt"), text(1, 20_000)).unwrap();
     fs::write(input.join("b.txt"), text(2, 20_000)).unwrap();
     let out = dir.path().join("data");
-    let options = Options {
-        vocab_size: 300,
-        shard_tokens: 20_000,
-        block_tokens: Some(513),
-        ..Options::default()
-    };
+    let options =
+        Options { vocab_size: 300, shard_tokens: 20_000, seq_len: 512, ..Options::default() };
     prepare(&[input], &out, &options, &|_| {}).unwrap();
     (dir, out)
 }
@@ -153,7 +149,7 @@ fn loader_detects_corruption_on_first_access() {
     let input = dir.path().join("a.txt");
     let out = dir.path().join("data");
     fs::write(&input, text(7, 20_000).repeat(16)).unwrap();
-    let options = Options { vocab_size: 300, block_tokens: Some(513), ..Options::default() };
+    let options = Options { vocab_size: 300, seq_len: 512, ..Options::default() };
     prepare(&[input], &out, &options, &|_| {}).unwrap();
     // The second group of 16 KiB starts with token 8192.
     let (dataset, length) = change(&out, 20_000);
@@ -204,7 +200,7 @@ fn sequence_proofs_verify_against_the_root() {
     let proven = check_proof(&held).unwrap();
     assert_eq!((proven.root, proven.subset), (root, Subset::HeldOut));
     assert_eq!(proven.tokens, dataset.heldout_sequence(0, 512).unwrap());
-    for seq_len in [0, 513, u32::MAX] {
+    for seq_len in [0, 1 << 20, u32::MAX] {
         assert!(corpus.prove(Subset::Training, 0, seq_len).is_err());
     }
 }
@@ -216,12 +212,8 @@ fn proofs_of_sequences_spanning_shards_verify() {
     let input = dir.path().join("a.txt");
     fs::write(&input, text(5, 9000)).unwrap();
     let out = dir.path().join("data");
-    let options = Options {
-        vocab_size: 300,
-        shard_tokens: 1024,
-        block_tokens: Some(4001),
-        ..Options::default()
-    };
+    let options =
+        Options { vocab_size: 300, shard_tokens: 1024, seq_len: 4000, ..Options::default() };
     prepare(&[input], &out, &options, &|_| {}).unwrap();
     let corpus = Corpus::open(&out).unwrap();
     let config = Config { dir: Some(out), ..Config::default() };

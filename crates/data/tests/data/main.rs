@@ -2,6 +2,7 @@
 
 mod changing_shards;
 mod datasets;
+mod heldout;
 mod input_lists;
 mod inputs;
 mod integrity;

@@ -67,7 +67,6 @@ fn variants(info: PathBuf) -> Vec<Options> {
         // A signature is not part of the root.
         sign: _,
         shard_tokens: _,
-        block_tokens: _,
         seq_len: _,
         max_seq_len: _,
         heldout_one_in: _,
@@ -94,7 +93,7 @@ fn variants(info: PathBuf) -> Vec<Options> {
         Options { max_bad_records: MaxBadRecords::Count(3), ..base() },
         Options { inputs_info: Some(info), ..base() },
         Options { shard_tokens: 1024, ..base() },
-        Options { block_tokens: Some(33), ..base() },
+        Options { heldout_one_in: 0, ..base() },
         Options { seq_len: 300, ..base() },
         Options { heldout_one_in: 3, ..base() },
         Options { seed: 2, ..base() },

@@ -39,7 +39,7 @@ fn dataset(dir: &Path, name: &str, text: String, options: Options) -> PathBuf {
 
 fn text(dir: &Path) -> PathBuf {
     let text = (0..500).map(|i| format!("say {} now\n", i * i)).collect();
-    let options = Options { vocab_size: 270, block_tokens: Some(97), ..Options::default() };
+    let options = Options { vocab_size: 270, seq_len: 96, ..Options::default() };
     dataset(dir, "text.txt", text, options)
 }
 

@@ -256,6 +256,9 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let flops_per_token = plan.dims.flops_per_token_strict(plan.train.seq_len);
         let flops = flops_per_token as f64 * tokens_per_s;
         let peak_of_all = |peak: f64| peak * self.world.size() as f64;
+        // A private run does not read packed chats.
+        let dataset = self.setup.loader.dataset();
+        let real_share = if plan.privacy.is_on() { 1.0 } else { dataset.real_share() };
         let follows_growth = self.setup.has_random_start
             && plan.parent.is_some_and(|smaller| smaller.step + 1 == outcome.step);
         StepRecord {
@@ -267,7 +270,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             tokens: plan.tokens(outcome.step),
             step_ms: seconds * 1e3,
             exchange_ms: outcome.exchange.as_secs_f64() * 1e3,
-            tokens_per_s,
+            tokens_per_s: tokens_per_s * real_share,
             gflops: flops / 1e9,
             mfu: self.setup.peak_flops.map(|peak| flops / peak_of_all(peak)),
             memory_bytes: self.memory.bytes(self.setup.kernels.as_ref()),

@@ -19,7 +19,7 @@ pub(super) fn size_settings(dataset: &Path) -> Result<Vec<String>, Error> {
 /// The settings that end a run after a few epochs of `text`, if the `usual` one would last longer.
 /// Its batch shrinks to leave enough rounds. Settings that the founder has given take precedence.
 pub(super) fn budget_settings(usual: &Genesis, text: &Manifest) -> Vec<String> {
-    let tokens = MAX_EPOCHS.saturating_mul(text.training_tokens());
+    let tokens = MAX_EPOCHS.saturating_mul(text.without_padding(text.training_tokens()));
     if tokens >= usual.total_batches().saturating_mul(usual.tokens_per_batch()) {
         return Vec::new();
     }
@@ -33,8 +33,7 @@ pub(super) fn budget_settings(usual: &Genesis, text: &Manifest) -> Vec<String> {
 /// The setting with which all members together read `text` so many times.
 pub(super) fn epochs_setting(text: &Manifest, epochs: f64) -> String {
     // The sequence length may not be settled yet, so this counts whole blocks.
-    let block = text.split.block_tokens - 1;
-    let epoch = text.epoch_sequences(block as usize).unwrap_or(1) * block;
+    let epoch = text.without_padding(text.epoch_tokens());
     format!("train.tokens={:.0}", (epochs * epoch as f64).max(1.0))
 }
 

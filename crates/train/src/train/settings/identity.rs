@@ -41,6 +41,7 @@ pub const NOT_PART_OF_THE_JOB: &[(&str, &str)] = &[
     ("train.eval_every", "an evaluation changes no weight"),
     ("train.eval_sequences", "an evaluation changes no weight"),
     ("data.validation", "an evaluation changes no weight"),
+    ("data.seen", "an evaluation changes no weight"),
     ("train.sample_every", "a sample changes no weight"),
     ("train.checkpoint_every", "a checkpoint changes no weight"),
     ("train.checkpoint_every_s", "a checkpoint changes no weight"),

@@ -1,0 +1,56 @@
+//! Finds the datasets of a new run whose held-out text its parent may have been trained on.
+
+use neuroshard_data::{InputEntry, InputList, Manifest, NamedSplit};
+use neuroshard_train::checkpoint::SavedCheckpoint;
+use neuroshard_train::train::provenance::{SharedText, TrainingTexts};
+
+use super::Error;
+use super::inputs::JobInputs;
+
+impl JobInputs {
+    /// Adds those datasets to `data.seen`, so that the run measures no held-out loss on them.
+    pub(super) fn note_seen_text(&mut self) -> Result<(), Error> {
+        let Some(checkpoint) = self.parent_checkpoint() else { return Ok(()) };
+        // A dataset that cannot be read is reported when it is opened.
+        let dirs = self.config.data.dirs();
+        let datasets =
+            Vec::from_iter(dirs.filter_map(|dir| Some((dir, Manifest::load(dir).ok()?))));
+        if datasets.is_empty() {
+            return Ok(());
+        }
+        let texts = TrainingTexts::from_checkpoint(&match &self.pretrained {
+            Some(model) => model.describe()?,
+            None => SavedCheckpoint::open(checkpoint)?,
+        })?;
+        let mut seen = Vec::new();
+        for (dir, manifest) in datasets.iter().filter(|_| !texts.datasets().is_empty()) {
+            let shared = texts.sharing_inputs(&InputList::load(dir, &manifest.recipe)?)?;
+            if shared.iter().any(|earlier| has_trained_on_heldout(earlier, manifest)) {
+                seen.push(manifest.dataset_hash().to_string());
+            }
+        }
+        self.edit_settings(|config| config.data.seen.extend(seen.iter().cloned()));
+        Ok(())
+    }
+}
+
+/// Whether the training text of an `earlier` dataset may have something that `own` holds out.
+fn has_trained_on_heldout(earlier: &SharedText<'_>, own: &Manifest) -> bool {
+    if earlier.dataset.hash == own.dataset_hash() {
+        return false;
+    }
+    let split = own.split;
+    let holds_out_pieces = split.validation_tokens > 0 || !split.has_streams();
+    let has_same_keys = earlier.dataset.split.is_some_and(|theirs| {
+        split.has_streams() && theirs.has_streams() && split.heldout_below <= theirs.heldout_below
+    });
+    let is_affected = |(theirs, ours): &(InputEntry, InputEntry)| match ours.split {
+        _ if !theirs.split.is_train() => false,
+        NamedSplit::Validation => true,
+        NamedSplit::Train if holds_out_pieces && !split.has_validation_files() => {
+            !has_same_keys || theirs.file != ours.file || theirs.columns != ours.columns
+        }
+        NamedSplit::Train | NamedSplit::Test => false,
+    };
+    earlier.inputs.iter().any(is_affected)
+}
