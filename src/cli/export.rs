@@ -9,14 +9,14 @@ use neuroshard_train::train::provenance::{
 };
 use serde_json::json;
 
-use super::model_args::describe_source;
+use super::model_args::{UncheckedArg, describe_source};
 use super::next::next_commands;
 use super::output::{Stdout, printable};
 use super::terminal::count;
 use super::{CommandStatus, Failure};
 use crate::job::{
     ExportAudit, ExportDtype, ExportFormat, ExportSummary, ExportedWeights, FoundExport, Model,
-    TOKENIZER_FILE,
+    ModelOptions, TOKENIZER_FILE,
 };
 
 #[derive(Debug, clap::Args)]
@@ -38,6 +38,8 @@ pub struct Args {
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    unchecked: UncheckedArg,
 }
 
 /// The values of `--format`.
@@ -68,12 +70,16 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let format = args.export_format()?;
     // Opening a model downloads it, or hashes all of it.
     check_destination(&args.out, format)?;
-    let model = Model::open(&args.model)?;
+    let options = ModelOptions { member_weights: args.unchecked.weights(), ..Default::default() };
+    let model = Model::open_with(&args.model, &options)?;
     let summary = model.export(&args.out, format)?;
     let manifest = ExportLocation::new(&args.out).read_manifest()?;
     if let ModelOrigin::Federation(origin) = &manifest.origin
         && let Some(warning) = origin.conviction_warning()
     {
+        tracing::warn!("{warning}");
+    }
+    if let Some(warning) = manifest.inherited_warning() {
         tracing::warn!("{warning}");
     }
     if let (ModelOrigin::Federation(origin), Some(_)) = (&manifest.origin, model.rounds()) {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::Failure;
 use super::volunteer_dir::path_or_volunteer;
-use crate::job::{Model, ModelOptions, RunConfig};
+use crate::job::{MemberWeights, Model, ModelOptions, RunConfig};
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct ModelArgs {
@@ -15,12 +15,30 @@ pub struct ModelArgs {
     model: PathBuf,
     #[command(flatten)]
     pub device: InferenceDeviceArgs,
+    #[command(flatten)]
+    unchecked: UncheckedArg,
+}
+
+/// The flag of every command that can read a federation's weights.
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub struct UncheckedArg {
+    /// Take the newest weights of a federation's member, even if they have an update that was
+    /// proven false, or its chain does not confirm them. Default: the last clean weights.
+    #[arg(long, help_heading = "Advanced")]
+    unchecked: bool,
+}
+
+impl UncheckedArg {
+    pub fn weights(self) -> MemberWeights {
+        if self.unchecked { MemberWeights::Unchecked } else { MemberWeights::LastClean }
+    }
 }
 
 impl ModelArgs {
     /// Opens the model for sequences of up to `context` tokens, if that is known.
     pub fn open(&self, context: Option<usize>) -> Result<Model, Failure> {
-        let options = ModelOptions { context, ..self.device.model_options()? };
+        let member_weights = self.unchecked.weights();
+        let options = ModelOptions { context, member_weights, ..self.device.model_options()? };
         Ok(Model::open_with(&self.model, &options)?)
     }
 }

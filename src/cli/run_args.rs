@@ -51,6 +51,8 @@ pub struct RunArgs {
     /// With a larger --size, the model grows.
     #[arg(long, value_name = "MODEL")]
     pub from: Option<PathBuf>,
+    #[command(flatten)]
+    pub unchecked: super::model_args::UncheckedArg,
     /// Freeze the model in --from, and train a LoRA adapter of this rank; 16 is usual.
     #[arg(long, value_name = "RANK", value_parser = positive_integer())]
     pub lora: Option<usize>,
@@ -113,6 +115,7 @@ impl RunArgs {
             text: self.text.options(),
             resume,
             from: self.from.clone(),
+            member_weights: self.unchecked.weights(),
             grow: false,
         };
         // Of several processes, only rank 0 needs the text, and it checks that once they have met.

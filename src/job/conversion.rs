@@ -40,11 +40,15 @@ pub(super) struct Conversion(Arc<Mutex<(Option<ConvertedRun>, Option<ParentPin>)
 impl ParentModel {
     /// Opens the model `name`. The weights of a Hugging Face model are not downloaded or read.
     /// `child` is the new run, if it is about to start.
-    pub fn open(name: &Path, child: Option<&RunDir>) -> Result<Self, Error> {
+    pub fn open(
+        name: &Path,
+        weights: super::MemberWeights,
+        child: Option<&RunDir>,
+    ) -> Result<Self, Error> {
         match ModelSource::resolve(name)? {
             ModelSource::Run => Self::open_run(name, child),
             ModelSource::Member => {
-                let member = MemberModel::write(name)?;
+                let member = MemberModel::write(name, weights)?;
                 let parent = Self::open_run(&member.run.path(), None)?;
                 let origin = member.origin();
                 Ok(Self { origin, conversion: Conversion::new(member.run), ..parent })

@@ -82,7 +82,8 @@ pub use lasting::{DirectoryKind, LastingEntry};
 pub use model::{
     AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,
     EvalObserver, EvalOptions, EvalReport, ExportFormat, ExportedWeights, GenerateOptions,
-    Generation, GenerationEvent, Model, ModelError, ModelOptions, PromptFormat, Score,
+    Generation, GenerationEvent, MemberWeights, Model, ModelError, ModelOptions, PromptFormat,
+    Score,
 };
 pub(crate) use model::{DEFAULT_CONTEXT, MAX_TOKENS, free_bytes, tokenizer_file};
 pub use neuroshard_base::crypto::Hash;

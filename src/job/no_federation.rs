@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_train::train::provenance::{ChainSummary, FederationOrigin};
 
-use super::{Error, PathKind, TrustAnchor, Verification};
+use super::{Error, MemberWeights, PathKind, TrustAnchor, Verification};
 
 /// A member's directory, which this build cannot read.
 pub struct UnsupportedMember(PathBuf);
@@ -17,7 +17,7 @@ impl UnsupportedMember {
         Self(path.to_owned())
     }
 
-    pub fn write_model(&self, _run: &Path) -> Result<u64, Error> {
+    pub fn write_weights(&self, _run: &Path, _weights: MemberWeights) -> Result<u64, Error> {
         Err(PathKind::Member.needs_federation(&self.0).into())
     }
 

@@ -60,6 +60,8 @@ pub struct JobConfig {
     /// takes. A run also passes on its optimizer state, its step and its position in the data. If
     /// the new model is larger, it is grown.
     pub from: Option<PathBuf>,
+    /// Which weights it takes if that is a federation's member.
+    pub member_weights: super::MemberWeights,
     /// Whether the run is that of `pool start --grow`. Its size and learning rate then only say
     /// where it begins, and it resumes with those that it has reached.
     pub grow: bool,
@@ -217,7 +219,8 @@ impl JobConfig {
             lora::check_from_scratch(&given.config, self)?;
         }
         let child = (preparation == PreparationLevel::Everything).then_some(run);
-        let parent = self.from.as_deref().map(|from| ParentModel::open(from, child)).transpose()?;
+        let open = |from| ParentModel::open(from, self.member_weights, child);
+        let parent = self.from.as_deref().map(open).transpose()?;
         let pinned = self.with_model_of(parent.as_ref().map(|parent| parent.origin.as_str()));
         let is_text_open = self.has_raw_text() && !preparation.tokenizes();
         let prepared = match is_text_open {

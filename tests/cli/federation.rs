@@ -384,7 +384,7 @@ fn a_demo_ends_with_its_run_and_restarts_without_its_cheater() {
         "move 1: david answers",
         "david was caught cheating",
         "david is removed",
-        "--rollback 0",
+        "resumes from the weights before round 0",
         "identical on 3 members",
     ] {
         assert!(printed.contains(words), "no `{words}` in {printed}");

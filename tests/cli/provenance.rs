@@ -374,7 +374,7 @@ fn the_model_of_a_federation_is_tied_to_its_archive() {
     let archive = archive.path().display();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    run(dir, &format!("export {archive} hf")).shown();
+    run(dir, &format!("export {archive} hf --unchecked")).shown();
     let card = fs::read_to_string(dir.join("hf/README.md")).unwrap();
     assert!(card.contains("contains work that was proven false"), "{card}");
     let manifest = read_manifest(&dir.join("hf"));
@@ -412,9 +412,48 @@ fn the_model_of_a_federation_is_tied_to_its_archive() {
     fs::copy(snapshot(6), snapshot(7)).unwrap();
     fs::copy(snapshot(6), snapshot(25)).unwrap();
     run(dir, &audit).refused(2);
-    let exported = run(dir, &format!("export {archive} again")).ok().stderr;
+    let exported = run(dir, &format!("export {archive} again --unchecked")).ok().stderr;
     assert!(exported.contains("000000000025 is damaged"), "{exported}");
     assert_eq!(read_manifest(&dir.join("again")), manifest);
     fs::remove_file(format!("{archive}/rounds/{:012}", 3)).unwrap();
     run(dir, &audit).refused(2);
+}
+
+/// The false update of the golden archive is in round 0, and was never rolled back.
+#[test]
+fn false_work_is_handed_out_only_on_request_and_its_conviction_is_inherited() {
+    let archive = copy_golden("archive");
+    let archive = archive.path().display();
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let is_in_weights = |export: &str| {
+        let card = fs::read_to_string(dir.join(export).join("README.md")).unwrap();
+        assert!(card.contains("its update of round 0 was proven false"), "{card}");
+        let manifest = read_manifest(&dir.join(export));
+        let convictions = manifest["lineage"]["convictions"].as_array().unwrap();
+        assert_eq!(convictions.len(), 1);
+        convictions[0]["is_in_weights"].as_bool().unwrap()
+    };
+    let warned = run(dir, &format!("export {archive} clean")).ok().stderr;
+    assert!(warned.contains("Taking the last clean weights"), "{warned}");
+    assert_eq!(read_manifest(&dir.join("clean"))["origin"]["federation"]["rounds"], 0);
+    assert!(!is_in_weights("clean"));
+    run(dir, &format!("export {archive} newest --unchecked")).ok();
+    assert!(is_in_weights("newest"));
+
+    // A manifest of an earlier release has the conviction only in the summary of its chain.
+    let mut manifest = read_manifest(&dir.join("newest"));
+    manifest["lineage"].as_object_mut().unwrap().remove("convictions");
+    fs::write(dir.join("newest/provenance.json"), manifest.to_string()).unwrap();
+    fs::write(dir.join("text.txt"), String::from_iter((0..900).map(|n| format!("w{n} ")))).unwrap();
+    for (name, parent, expected) in [
+        ("a", archive.to_string(), false),
+        ("b", format!("{archive} --unchecked"), true),
+        ("c", "newest --lora 2".to_owned(), true),
+    ] {
+        let small = "--steps 1 --seq-len 16 --batch 2 --set train.eval_sequences=2";
+        run(dir, &format!("train text.txt --from {parent} --out {name} {small}")).ok();
+        run(dir, &format!("export {name} {name}-hf")).ok();
+        assert_eq!(is_in_weights(&format!("{name}-hf")), expected, "{parent}");
+    }
 }

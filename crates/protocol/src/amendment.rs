@@ -139,6 +139,11 @@ impl Amendment {
         Self { reinstate: [seat].into(), ..Self::default() }
     }
 
+    /// The amendment that only rolls back to the restore point before the round `to`.
+    pub fn rollback(to: u64) -> Self {
+        Self { rollback: Some(to), ..Self::default() }
+    }
+
     /// Its identity, which members name when they vote.
     pub fn id(&self) -> Hash {
         Hash::digest(Domain::Transaction, &encode(&("amendment", self)))

@@ -30,6 +30,7 @@ mod economy;
 mod game;
 mod ledger;
 mod member;
+mod model_history;
 pub mod participant;
 pub mod quorum;
 mod receipt;
@@ -63,6 +64,7 @@ pub use ledger::{
 };
 pub(crate) use ledger::{MAX_ACCOUNTS, MAX_DISPUTES};
 pub use member::{Grant, Member, Members, Seat, Seats, Validator};
+pub use model_history::{FalseUpdate, ModelHistory, rounds_in_model};
 pub use receipt::{
     AcceptedUpdate, BATCH_WEIGHT, BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePosition,
     UpdateReceipt, UpdateScale, WorkResult,

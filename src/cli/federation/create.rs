@@ -67,6 +67,8 @@ pub struct Args {
     /// Continue a trained model, which determines the size and the tokenizer.
     #[arg(long, value_name = "MODEL")]
     from: Option<PathBuf>,
+    #[command(flatten)]
+    unchecked: crate::cli::model_args::UncheckedArg,
     /// With --from: freeze the model, and train a LoRA adapter of this rank.
     #[arg(long, value_name = "RANK")]
     lora: Option<usize>,
@@ -337,7 +339,9 @@ impl Args {
     fn config(&self) -> Result<GenesisConfig, Failure> {
         let founder = self.founder()?;
         let old_dir = self.predecessor.as_ref().map(NodeDir::new);
-        let predecessor = old_dir.as_ref().map(Predecessor::open).transpose()?;
+        let member_weights = self.unchecked.weights();
+        let open = |dir| Predecessor::open_with(dir, member_weights);
+        let predecessor = old_dir.as_ref().map(open).transpose()?;
         let predecessor = predecessor.map(|it| it.drop_small_balances(self.drop_small_balances));
         let mut members = Vec::new();
         let mut speeds = Vec::new();
@@ -359,6 +363,7 @@ impl Args {
             members,
             founder,
             predecessor,
+            member_weights,
             file: self.config.clone(),
             overrides: self.settings()?,
             data: self.data.clone(),

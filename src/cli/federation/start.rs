@@ -62,6 +62,10 @@ pub struct Args {
     /// that has only timed out.
     #[arg(long, value_name = "KIND,...", value_delimiter = ',', help_heading = "Advanced")]
     auto_back: Vec<ProposalKind>,
+    /// Leave every rollback to your vote. By default, a validator's node backs one after proven
+    /// fraud, if it undoes at most a tenth of the run. Later starts do not remember it.
+    #[arg(long, help_heading = "Advanced")]
+    no_rollback: bool,
     /// Vote immediately although this member's files were lost. Use it only if the others need this
     /// node's vote and no other node uses its key: conflicting votes are slashed.
     #[arg(long, help_heading = "Advanced")]
@@ -201,6 +205,7 @@ impl Args {
             (self.archive.then_some("--archive"), self.runs_node(), "node"),
             (self.no_archive.then_some("--no-archive"), self.runs_node(), "node"),
             (self.auto_back.first().map(|_| "--auto-back"), self.runs_node(), "node"),
+            (self.no_rollback.then_some("--no-rollback"), self.runs_node(), "node"),
             (self.vote_at_once.then_some("--vote-at-once"), self.runs_node(), "node"),
             (has_settings.then_some("--set"), computes, "trainer"),
             (self.ranks.map(|_| "--ranks"), computes, "trainer"),
@@ -232,6 +237,7 @@ impl Args {
             auto_back: AutoBack {
                 invitations: self.auto_back.contains(&ProposalKind::Invitations),
                 growth: self.auto_back.contains(&ProposalKind::Growth),
+                no_rollback: self.no_rollback,
             },
             network: self.network.choices(),
             ..NodeConfig::new(dir)

@@ -134,7 +134,8 @@ impl<'a> InputSearch<'a> {
         let Some(name) = find_parent(self.named, self.run.parent.as_deref(), report)? else {
             return Ok(());
         };
-        let options = ModelOptions { step: Some(step), ..ModelOptions::default() };
+        let member_weights = crate::job::MemberWeights::for_parent(&self.audit.manifest.lineage);
+        let options = ModelOptions { step: Some(step), member_weights, ..ModelOptions::default() };
         self.parent = match Model::open_as_recorded(&name, &options) {
             Err(ModelError::NoSuchStep(..)) => {
                 let needed = match step {

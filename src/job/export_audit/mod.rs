@@ -223,6 +223,7 @@ impl ExportAudit {
         write: impl FnOnce(&Path, ExportManifest) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let claimed = &self.manifest;
+        let lineage = claimed.with_stated_convictions(lineage);
         if claimed.lineage != lineage {
             report.different("the lineage", "the manifest's is not the model's");
         }

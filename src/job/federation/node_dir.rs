@@ -19,7 +19,7 @@ use crate::job::federation::agreed::{
     AgreedModel, FederatedJob, ModelWork, model_files, node_history, with_local_data,
 };
 use crate::job::federation::error::FederationError;
-use crate::job::{Error, attachments, command_line};
+use crate::job::{Error, MemberWeights, attachments, command_line};
 
 /// The directory of a member's node: its key, its copy of the chain, and the spool of its trainer.
 ///
@@ -75,16 +75,21 @@ impl NodeDir {
         NodeStatus::read(&self.path).filter(|status| status.is_alive(node::unix_time()))
     }
 
-    /// Writes the federation's current model to the directory `run`, which
+    /// Writes the federation's last clean model to the directory `run`, which
     /// [`Model::open`](crate::job::Model::open) reads. Returns how many rounds the model includes.
     ///
     /// # Errors
     /// If `run` is not empty, or the node lacks the dataset or the history.
     pub fn write_model(&self, run: &Path) -> Result<u64, Error> {
+        self.write_weights(run, MemberWeights::default())
+    }
+
+    /// Like [`Self::write_model`], with a choice of `weights`.
+    pub(crate) fn write_weights(&self, run: &Path, weights: MemberWeights) -> Result<u64, Error> {
         node::access::deny_writes_by_others();
         let genesis = with_local_data(&self.genesis()?, &node_history(&self.path))?;
         let mut model = AgreedModel::new(&genesis)?;
-        model.read(&self.path)?;
+        model.read(&self.path, weights)?;
         model.write_run(run)?;
         Ok(model.rounds())
     }

@@ -182,6 +182,9 @@ fn add_claims(manifest: &ExportManifest, found: &mut Verification) {
     {
         found.add_fact("convictions", warning);
     }
+    if let Some(warning) = manifest.inherited_warning() {
+        found.add_fact("convictions", warning);
+    }
     if let Some(warning) = manifest.lineage.volunteer_warning() {
         found.add_fact("volunteers", warning);
     }

@@ -4,9 +4,29 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_train::train::provenance::Lineage;
+
 use super::converted::ConvertedRun;
 use crate::job::Error;
 use crate::job::federation::NodeDir;
+
+/// Which weights of a federation are read from a member or an archive.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MemberWeights {
+    /// The newest that have no update which was proven false or conceded. It is an error if the
+    /// chain cannot confirm them, or an archive lacks its last rounds.
+    #[default]
+    LastClean,
+    /// The newest that are there: `--unchecked`.
+    Unchecked,
+}
+
+impl MemberWeights {
+    /// Those that an audit takes as the parent of a model with this `lineage`.
+    pub(crate) fn for_parent(lineage: &Lineage) -> Self {
+        if lineage.has_avoided_false_work() { Self::LastClean } else { Self::Unchecked }
+    }
+}
 
 /// A member's model, written as a run.
 #[derive(Debug)]
@@ -21,9 +41,9 @@ pub struct MemberModel {
 impl MemberModel {
     /// Writes the current model of the member in `dir` into that directory, whose disk has room for
     /// snapshots of it.
-    pub fn write(dir: &Path) -> Result<Self, Error> {
+    pub fn write(dir: &Path, weights: MemberWeights) -> Result<Self, Error> {
         let run = ConvertedRun::create_in(dir)?;
-        let rounds = NodeDir::new(dir).write_model(&run.path())?;
+        let rounds = NodeDir::new(dir).write_weights(&run.path(), weights)?;
         Ok(Self { run, dir: dir.to_owned(), rounds })
     }
 

@@ -43,6 +43,7 @@ pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
 pub(crate) use generate::{MAX_TOKENS, free_bytes};
 pub(crate) use locate::{checkpoints_of, did_you_mean, explain, run_of, similar_run};
 pub(crate) use member::MemberModel;
+pub use member::MemberWeights;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::{ChatTemplate, Tokenizer};
 use neuroshard_kernels::backend;
@@ -103,11 +104,19 @@ pub struct ModelOptions {
     /// The numerics profile. `f32` runs only on CPUs, and matches transformers in f32. Default:
     /// `f32` if the model's run has that, and otherwise `grid`.
     pub profile: Option<Profile>,
+    /// Which weights of a federation's member or archive. Default: the last clean ones.
+    pub member_weights: MemberWeights,
 }
 
 impl Default for ModelOptions {
     fn default() -> Self {
-        Self { step: None, device: backend::Config::cpu(), context: None, profile: None }
+        Self {
+            step: None,
+            device: backend::Config::cpu(),
+            context: None,
+            profile: None,
+            member_weights: MemberWeights::default(),
+        }
     }
 }
 
@@ -115,7 +124,7 @@ impl Model {
     /// Opens a model on the CPU. `path` is one of these, and an existing path wins:
     ///
     /// * a checkpoint, or a run for its latest complete checkpoint;
-    /// * a member's directory, for the current model of its federation;
+    /// * a member's directory, for the last clean model of its federation;
     /// * a Hugging Face directory, or `OWNER/MODEL[@REVISION]`, which is downloaded from the Hub;
     /// * a PEFT adapter in either place, or `BASE+ADAPTER` to choose its base model.
     ///
@@ -145,7 +154,7 @@ impl Model {
         options: &ModelOptions,
     ) -> Result<Self, ModelError> {
         let ModelFiles { checkpoint, dims, base, pretrained, member } =
-            ModelFiles::open(path, options.step)?;
+            ModelFiles::open(path, options.step, options.member_weights)?;
         if let Some(step) = options.step.filter(|&s| s != checkpoint.manifest().progress.step) {
             return Err(ModelError::NoSuchStep(path.to_owned(), step));
         }

@@ -15,7 +15,7 @@ use neuroshard_train::train::{BaseModel, expected_weights, saved_dims};
 
 use super::ModelError;
 use super::locate::{checkpoints_of, find_checkpoint};
-use super::member::MemberModel;
+use super::member::{MemberModel, MemberWeights};
 use super::pretrained::{Pretrained, PretrainedWeights};
 use super::source::ModelSource;
 
@@ -32,11 +32,15 @@ pub(super) struct ModelFiles {
 
 impl ModelFiles {
     /// Opens the model `name`. Of a run, it takes the checkpoint of `step` if there is one.
-    pub fn open(name: &Path, step: Option<u64>) -> Result<Self, ModelError> {
+    pub fn open(
+        name: &Path,
+        step: Option<u64>,
+        weights: MemberWeights,
+    ) -> Result<Self, ModelError> {
         match ModelSource::resolve(name)? {
             ModelSource::Run => Self::open_run(name, step),
             ModelSource::Member => {
-                let member = MemberModel::write(name)?;
+                let member = MemberModel::write(name, weights)?;
                 let files = Self::open_run(&member.run.path(), None)?;
                 Ok(Self { member: Some(member), ..files })
             }

@@ -209,6 +209,7 @@ fn damage_to_any_kind_of_file_is_repaired_or_named() {
     assert!(copy.status().unwrap().success());
     fs::copy(founder.path("bern/genesis.toml"), founder.path("archive/genesis.toml")).unwrap();
     founder.ok("ledger export bern archive/chain");
+    check_truncated_archive(&founder, &newest);
     each_damage(&founder.path("archive"), is_chosen, |damaged| {
         check_export(&founder, "archive", damaged, &weights);
         let verified = founder.run("verify archive --trust bern/genesis.toml");
@@ -225,6 +226,17 @@ fn damage_to_any_kind_of_file_is_repaired_or_named() {
     });
 }
 
+/// Earlier weights must not pass for the model.
+fn check_truncated_archive(founder: &Founder, newest: &[String]) {
+    let paths = newest[..3].iter().map(|name| founder.path("archive").join(name));
+    let removed = Vec::from_iter(paths.map(|path| (fs::read(&path).unwrap(), path)));
+    removed.iter().for_each(|(_, path)| fs::remove_file(path).unwrap());
+    let (exported, printed) = founder.export("archive");
+    assert!(exported.is_none() && printed.contains("of the chain's"), "{printed}");
+    assert!(founder.export("archive --unchecked").0.is_some());
+    removed.iter().for_each(|(bytes, path)| fs::write(path, bytes).unwrap());
+}
+
 /// The weights are the true ones, or the command says what is wrong.
 fn check_export(founder: &Founder, dir: &str, damaged: &Damaged<'_>, weights: &[u8]) {
     let (exported, printed) = founder.export(dir);
@@ -234,6 +246,10 @@ fn check_export(founder: &Founder, dir: &str, damaged: &Damaged<'_>, weights: &[
         // A changed setting shows only in that nothing else fits the file.
         None if damaged.name() == "genesis.toml" => {}
         None if is_in("bundles") || damaged.name() == "chain" => damaged.assert_named(&printed),
+        None if damaged.name() == "chain.redb" => {
+            assert!(printed.contains("cannot be compared with the chain"), "{printed}");
+            assert!(founder.export(&format!("{dir} --unchecked")).0.unwrap() == weights);
+        }
         None => panic!("no weights, although the other files have them: {printed}"),
     }
 }

@@ -12,11 +12,22 @@ use crate::program::{ok, program};
 impl Federation {
     /// Starts all members, of which the last runs an attack. Every span has an audit rate of 100%.
     fn with_cheater(number: usize, members: usize, attack: &str, sets: &[&str]) -> Self {
+        Self::with_cheater_and_flags(number, members, attack, sets, &[])
+    }
+
+    /// Every node gets these `flags`.
+    fn with_cheater_and_flags(
+        number: usize,
+        members: usize,
+        attack: &str,
+        sets: &[&str],
+        flags: &[&str],
+    ) -> Self {
         let sets = [&["federation.audit_percent=100"], sets].concat();
         let mut federation = Self::with(number, members, &sets);
-        federation.start_node_with(0, &[&federation.publish_flag()]);
+        federation.start_node_with(0, &[&[federation.publish_flag().as_str()], flags].concat());
         for index in 1..members {
-            federation.start_node(index);
+            federation.start_node_with(index, flags);
         }
         for index in 0..members - 1 {
             federation.start_trainer(index);
@@ -52,7 +63,7 @@ impl Federation {
             String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
         };
         let export = self.file("with-false-work");
-        let warning = printed(&["export", &self.dir(0), &export]);
+        let warning = printed(&["export", &self.dir(0), &export, "--unchecked"]);
         let card = fs::read_to_string(format!("{export}/README.md")).expect(&warning);
         let of_node = [printed(&["status", &self.dir(0)]), self.get("/")];
         for text in of_node.iter().chain([&warning, &card]) {
@@ -62,6 +73,35 @@ impl Federation {
         for text in of_node {
             assert!(text.contains(" --rollback "), "{text}");
         }
+    }
+
+    /// Neither the running first member nor its site hands out weights with the `false_round`.
+    fn check_that_only_clean_weights_are_offered(&self, false_round: u64) {
+        let output = program(&["export", &self.dir(0), &self.file("clean"), "--json"]).output();
+        let output = output.unwrap();
+        let warning = String::from_utf8(output.stderr).unwrap();
+        if output.status.success() {
+            let result: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+            assert!(result["rounds"].as_u64().unwrap() <= false_round, "{result}");
+            assert!(warning.contains("Taking the last clean weights"), "{warning}");
+        } else {
+            assert!(warning.contains("no clean weights are left"), "{warning}");
+        }
+        for entry in fs::read_dir(self.site().join("weights")).unwrap() {
+            let name = entry.unwrap().file_name().into_string().unwrap();
+            let rounds = name.split('-').nth(1).and_then(|it| it.parse::<u64>().ok());
+            assert!(rounds.is_none_or(|rounds| rounds <= false_round), "{name}");
+        }
+    }
+
+    /// Waits until the first member's model is clean after so many `rollbacks`.
+    #[track_caller]
+    fn wait_for_clean_model(&self, rollbacks: usize) {
+        let is_clean = |status: NodeStatus| {
+            let history = status.model_history();
+            history.rollbacks.len() == rollbacks && history.false_work(status.round).is_empty()
+        };
+        self.wait("the nodes roll back", |this| this.shows(0, is_clean));
     }
 
     /// The slashings that `verify` finds in the first node's chain.
@@ -84,7 +124,8 @@ fn offences(convictions: &[ConvictionStatus]) -> Vec<(Offence, bool)> {
 
 #[test]
 fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
-    let mut federation = Federation::with_cheater(6, 4, "fewer_steps", &[]);
+    let opt_out = ["--no-rollback"];
+    let mut federation = Federation::with_cheater_and_flags(6, 4, "fewer_steps", &[], &opt_out);
     let convictions = federation.wait_for_removal();
     assert_eq!(offences(&convictions), [(Offence::FalseTraining, true)]);
     assert!(convictions[0].lost.0 > 0, "{convictions:?}");
@@ -113,7 +154,7 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
 
     // The page of a node that has restarted still tells all this.
     federation.stop_node(0);
-    federation.start_node(0);
+    federation.start_node_with(0, &opt_out);
     federation.wait_for_rounds(0, 1);
     let frauds = FederationRecord::read(&federation.path(0)).unwrap().frauds();
     let [fraud] = &frauds[..] else { panic!("{frauds:?}") };
@@ -122,6 +163,7 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
     assert_eq!(fraud.headline, headline);
     assert!(fraud.proof.is_some() && federation.get("/").contains(&headline));
     federation.check_that_all_tell_of_the_conviction();
+    federation.check_that_only_clean_weights_are_offered(round);
     federation.stop_node(0);
     let record = federation.check_picture();
     assert_eq!(record.picture().rows[3].state, "removed for fraud");
@@ -173,6 +215,7 @@ fn a_conceder_is_reinstated_only_once() {
     // A slashing ends all its spans, so it has trained again in between.
     assert!(convictions[0].round < convictions[1].round, "{convictions:?}");
     assert!(convictions.iter().all(|it| it.lost.0 > 0), "{convictions:?}");
+    federation.wait_for_clean_model(2);
     federation.wait_for_rounds(0, 2);
 }
 

@@ -215,6 +215,14 @@ impl Scenario {
         assert!(proof.finding.contains("the gradient of attention"), "{}", proof.finding);
         copy(&JENA.path(&proof.path), "fraud.proof".as_ref());
         self.lab.wait_for_exit(self.patience(), MALLORY, Trainer);
+        self.wait("the nodes' own rollback is over", || {
+            HONEST.iter().all(|site| self.lab.status(*site).due_rollback().is_none())
+        });
+        let status = self.lab.status(BERN);
+        // In a short run, the dispute can outlast a tenth of it.
+        if let Some(update) = status.model_history().false_work(status.round).first() {
+            self.amend(BERN, &format!("--rollback={}", update.round));
+        }
     }
 
     /// At the default rate a draw can take hundreds of rounds, so the members raise it for a while.

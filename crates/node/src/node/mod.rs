@@ -70,6 +70,7 @@ pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};
 pub use status::page::{
     FederationRecord, PageServer, ProofFile, VolunteerPageServer, VolunteerView,
 };
+pub use status::rollback::FraudStatus;
 pub use status::storage::{ArchiveStatus, LostFile};
 pub use status::work::{WORK_FILE, WorkTotals};
 pub use status::{

@@ -64,6 +64,7 @@ pub(super) fn example() -> NodeStatus {
         convictions: Vec::new(),
         convicted_work: Vec::new(),
         rounds_in_model: Vec::new(),
+        fraud: None,
         work: WorkTotals::default(),
         contribution: CONTRIBUTION,
         funds: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },

@@ -266,6 +266,11 @@ impl Ledger {
         self.restore_points.all()
     }
 
+    /// The restore point that a slashing, or the backers of a rollback, have pinned.
+    pub fn pinned_point(&self) -> Option<u64> {
+        self.restore_points.pinned()
+    }
+
     pub fn convictions(&self) -> &Convictions {
         &self.convictions
     }

@@ -13,6 +13,7 @@ mod follower;
 mod host;
 mod orders;
 mod policy;
+mod rollback;
 mod storage;
 mod stragglers;
 
@@ -32,6 +33,7 @@ pub use orders::{
     UpdateKey, WorkAssignment,
 };
 pub use policy::Policy;
+pub use rollback::BackedRollbacks;
 use storage::Storage;
 pub(crate) use stragglers::StragglerTimer;
 
@@ -55,6 +57,7 @@ pub struct Participant {
     /// The snapshot that is being downloaded to catch up.
     target: Option<u64>,
     follower: Follower,
+    rollbacks: BackedRollbacks,
 }
 
 impl Participant {
@@ -71,6 +74,7 @@ impl Participant {
             lots: BTreeMap::new(),
             target: None,
             follower: Follower::default(),
+            rollbacks: BackedRollbacks::default(),
         }
     }
 
@@ -82,6 +86,16 @@ impl Participant {
     /// Continues the turns that were saved before a restart.
     pub fn restore_turns(&mut self, turns: Turns) {
         self.host.turns = turns;
+    }
+
+    /// The rollbacks that it has backed by itself. Save them before sending its statements.
+    pub fn backed_rollbacks(&self) -> &BackedRollbacks {
+        &self.rollbacks
+    }
+
+    /// Continues with those that were saved before a restart.
+    pub fn restore_rollbacks(&mut self, rollbacks: BackedRollbacks) {
+        self.rollbacks = rollbacks;
     }
 
     /// What to do at the monotonic time `now`. Call this whenever the ledger or the inventory has
@@ -110,16 +124,34 @@ impl Participant {
             if !self.in_flight.iter().any(|(sent, _)| matches!(sent, Payload::Host { .. })) {
                 wanted.extend(places);
             }
-            // A block takes one `Back` per member.
-            if !self.in_flight.iter().any(|(sent, _)| matches!(sent, Payload::Back { .. })) {
-                wanted.extend(inventory.policy.next_backing(ledger, own.seat));
-            }
+            wanted.extend(self.backing(ledger, own, inventory, &mut orders));
         }
         wanted.extend(self.draws(ledger, own, inventory));
         wanted.extend(audits::order_moves(own.seat, &storage, &mut orders));
         wanted.extend(inventory.testimonies.values().cloned().map(Payload::Audited));
         audits::order_replays(own.seat, &storage, &mut orders);
         self.state(now, ledger, wanted, orders)
+    }
+
+    /// A validator's next `Back`. A sanction comes before its rollback, which would otherwise give
+    /// the cheater's votes a say.
+    fn backing(
+        &mut self,
+        ledger: &Ledger,
+        own: &Member,
+        inventory: &Inventory,
+        orders: &mut Orders,
+    ) -> Option<Payload> {
+        self.rollbacks.prune(ledger, own);
+        let due = inventory.policy.due_rollback(ledger, &inventory.model_history);
+        let ready = due.filter(|to| rollback::has_or_fetches(*to, ledger, inventory, orders));
+        // A block takes one `Back` per member.
+        if self.in_flight.iter().any(|(sent, _)| matches!(sent, Payload::Back { .. })) {
+            return None;
+        }
+        let withdrawal = self.rollbacks.withdrawal(ledger, own, due);
+        let other = withdrawal.or_else(|| inventory.policy.next_backing(ledger, own.seat));
+        other.or_else(|| self.rollbacks.back(ledger, own, ready?))
     }
 
     /// Completes `orders` with the `wanted` statements that are valid and not on their way.

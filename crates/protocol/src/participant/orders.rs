@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Policy;
 use crate::{
-    AcceptedUpdate, BlobRef, DataShare, DisputeId, Grant, Move, Payload, RoundPlan, SpanId,
-    Testimony, Transcript, UpdateReceipt, UpdateScale,
+    AcceptedUpdate, BlobRef, DataShare, DisputeId, Grant, ModelHistory, Move, Payload, RoundPlan,
+    SpanId, Testimony, Transcript, UpdateReceipt, UpdateScale,
 };
 
 /// What a node has. The node keeps this up to date as its background work finishes.
@@ -23,6 +23,8 @@ pub struct Inventory {
     pub batch_time: Option<Duration>,
     /// Which amendments the node backs without asking its operator.
     pub policy: Policy,
+    /// The false updates and the rollbacks that it knows of, up to the current ledger.
+    pub model_history: ModelHistory,
     /// The volunteers whose updates have failed a check by this host; see
     /// [`Checks::failed_keys`](super::Checks::failed_keys).
     pub failed_checks: BTreeSet<PeerId>,

@@ -32,6 +32,7 @@ use volunteers::Volunteers;
 use crate::cli::events::report;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
+use crate::job::MemberWeights;
 use crate::job::federation::{AgreedModel, NodeDir};
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -50,7 +51,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let present = remaining_members(&genesis, host);
     out.show(&view::opening(&genesis, &present, &attacks, &dir)?)?;
     let mut model = AgreedModel::new(&genesis)?;
-    model.read(host)?;
+    model.read(host, MemberWeights::Unchecked)?;
     let earlier = NodeStatus::read(host);
     let mut operators =
         Operators::new(&genesis, &attacks, !args.no_rollback, NodeDir::new(host), &stop);
@@ -97,6 +98,7 @@ fn start_member(
     if genesis.max_growths() > 0 {
         node.push("--auto-back=growth".to_owned());
     }
+    node.extend(args.no_rollback.then(|| "--no-rollback".to_owned()));
     let text = args.private_text.iter().find(|text| text.name == member.name);
     let mut trainer =
         Vec::from_iter(text.map(|text| format!("--private-text={}", text.dir.display())));

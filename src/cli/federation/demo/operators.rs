@@ -1,5 +1,5 @@
-//! What people would decide in a real federation: nodes neither remove a member for a timeout, nor
-//! roll back.
+//! What people would decide in a real federation: nodes do not remove a member for a timeout, and
+//! roll back no further than to the span that was proven false.
 
 use std::time::{Duration, Instant};
 
@@ -28,6 +28,8 @@ pub struct Operators {
     archive: NodeDir,
     /// The number of amendments at the last accepted vote. An older status is no reason to vote.
     decided_at: Option<u64>,
+    /// The rollbacks that have been told of, from the first status on.
+    rollbacks: Option<usize>,
     retry_at: Instant,
     stop: StopSignal,
 }
@@ -56,7 +58,15 @@ impl Operators {
             }
         }
         let retry_at = Instant::now();
-        Self { cheaters, to_undo, archive, decided_at: None, retry_at, stop: stop.clone() }
+        Self {
+            cheaters,
+            to_undo,
+            archive,
+            decided_at: None,
+            rollbacks: None,
+            retry_at,
+            stop: stop.clone(),
+        }
     }
 
     /// Whether `status` is after all removals, and after the rollback.
@@ -71,6 +81,7 @@ impl Operators {
 
     /// Casts the votes that `status` calls for. One that fails is tried again later.
     pub fn follow(&mut self, members: &[LocalMember], status: &NodeStatus) -> Result<(), Failure> {
+        self.announce_rollbacks(status);
         let are_nodes_running = members.iter().all(LocalMember::is_node_running);
         if !self.is_current(status) || !are_nodes_running || Instant::now() < self.retry_at {
             return Ok(());
@@ -84,7 +95,7 @@ impl Operators {
             None => {
                 let Some(round) = self.find_rollback(status)? else { return Ok(()) };
                 let cheaters = join_names(self.to_undo.iter().map(|key| status.name(key)));
-                let why = format!("the work of {cheaters} is still in the model");
+                let why = format!("work of {cheaters} is still in the model");
                 announce_vote(&why, &format!("--rollback {round}"));
                 Changes { rollback: Some(round), ..Changes::default() }
             }
@@ -92,6 +103,7 @@ impl Operators {
         let honest = members.iter().filter(|member| !self.cheaters.contains(&member.id));
         if vote(honest, &changes, &self.stop) {
             self.decided_at = Some(status.amendments);
+            self.rollbacks = self.rollbacks.map(|it| it + usize::from(changes.rollback.is_some()));
         } else {
             self.retry_at = Instant::now() + RETRY_PAUSE;
         }
@@ -101,7 +113,8 @@ impl Operators {
     /// Once all cheaters are removed, the first round with their work. An audit is only a sample,
     /// so their spans before the convicted one are not trusted either.
     pub fn find_rollback(&mut self, status: &NodeStatus) -> Result<Option<u64>, Failure> {
-        if !self.are_rolling_back(status) {
+        // The nodes go first, and may leave nothing to decide.
+        if !self.are_rolling_back(status) || status.due_rollback().is_some() {
             return Ok(None);
         }
         let round = self.archive.first_round_with(&self.to_undo)?;
@@ -109,6 +122,18 @@ impl Operators {
             self.to_undo.clear();
         }
         Ok(round)
+    }
+
+    /// Tells of the rollbacks that the demo has not voted for.
+    fn announce_rollbacks(&mut self, status: &NodeStatus) {
+        let rollbacks = status.model_history().rollbacks;
+        let told = self.rollbacks.get_or_insert(rollbacks.len());
+        for undone in rollbacks.iter().skip(*told) {
+            let text =
+                format!("the nodes have rolled back to round {} by themselves", undone.start);
+            report(&Notice::info(text).detail("that removes the work which was proven false"));
+        }
+        *told = rollbacks.len().max(*told);
     }
 
     fn have_removed_all(&self, status: &NodeStatus) -> bool {

@@ -24,6 +24,7 @@ use crate::cli::output::Stdout;
 use crate::cli::terminal::{ScreenLine, count, short_hash};
 use crate::cli::{CommandStatus, Failure};
 use crate::hub;
+use crate::job::MemberWeights;
 use crate::job::federation::{AgreedModel, NodeDir, node_history};
 
 /// What has come of a demo.
@@ -63,7 +64,7 @@ impl Outcome {
             current.or_else(|| model.hash_in(dir, rounds))
         };
         let states = statuses.iter().zip(dirs).map(state).collect();
-        model.read(observer)?;
+        model.read(observer, MemberWeights::Unchecked)?;
         Ok(Self {
             rounds,
             states,
@@ -77,13 +78,17 @@ impl Outcome {
         })
     }
 
-    /// Writes the model to `dir` as a run, and beside it the page of the member in `host`.
+    /// Writes the last clean model to `dir` as a run, and beside it the page of the member in `host`.
     pub fn save(&mut self, dir: &Path, host: &Path) -> Result<(), Failure> {
         let run = dir.join(MODEL);
         if run.exists() {
             files::remove_dir(&run)?;
         }
-        self.model.write_run(&run)?;
+        if self.model.is_clean() {
+            self.model.write_run(&run)?;
+        } else {
+            NodeDir::new(host).write_model(&run)?;
+        }
         if self.status.is_some() {
             let path = dir.join("index.html");
             match self.save_page(host, &path) {

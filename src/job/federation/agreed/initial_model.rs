@@ -21,7 +21,7 @@ use crate::job::federation::error::FederationError;
 use crate::job::inherit::warn_of_short_context;
 use crate::job::lora_tokens::TokenSearch;
 use crate::job::model::TextKind;
-use crate::job::{Error, Model, ModelOptions, TOKENIZER_FILE, attachments};
+use crate::job::{Error, MemberWeights, Model, ModelOptions, TOKENIZER_FILE, attachments};
 
 /// Anything that [`Model::open`] takes, or a snapshot of another federation.
 pub struct InitialModel {
@@ -42,15 +42,16 @@ enum Source {
 pub struct FrozenWeights(pub InitialWeights, pub Precision);
 
 impl InitialModel {
-    pub fn open(path: &Path) -> Result<Self, Error> {
-        let model = Model::open(path)?;
+    pub fn open(path: &Path, member_weights: MemberWeights) -> Result<Self, Error> {
+        let model = Model::open_with(path, &ModelOptions { member_weights, ..Default::default() })?;
         model.check_text_settings(TextKind::DocumentsOrChats)?;
         Self::from_model(model)
     }
 
     /// For an audit, which repeats a founding whether that was wise or not.
-    pub fn open_as_recorded(path: &Path) -> Result<Self, Error> {
-        Self::from_model(Model::open_as_recorded(path, &ModelOptions::default())?)
+    pub fn open_as_recorded(path: &Path, member_weights: MemberWeights) -> Result<Self, Error> {
+        let options = ModelOptions { member_weights, ..Default::default() };
+        Self::from_model(Model::open_as_recorded(path, &options)?)
     }
 
     fn from_model(model: Model) -> Result<Self, Error> {

@@ -11,20 +11,21 @@ use neuroshard_diloco::history::{History, InitialWeights, OuterModel, OuterSetup
 use neuroshard_diloco::spool::Spool;
 use neuroshard_kernels::backend;
 use neuroshard_node::node::SPOOL;
-use neuroshard_protocol::{DataSource, VolunteerTotals};
+use neuroshard_protocol::{DataSource, ModelHistory, VolunteerTotals};
 use neuroshard_train::checkpoint::{Attachment, TensorGroup};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::provenance::{FederationOrigin, Lineage};
 use neuroshard_train::train::{EvalOutcome, Evaluation, Plan, StopSignal, Trainer};
 use neuroshard_train::{export, model, train};
 
+use super::clean::inherited_convictions;
 use super::initial_model::model_files;
 use super::job::{FederatedJob, federation_settings};
-use super::signed::{is_archive, load_newest};
+use super::signed::{LoadedModel, ModelLoader, is_archive};
 use crate::job::federation::error::FederationError;
 use crate::job::model::initial_state::{write_base, write_step_zero};
 use crate::job::sample::sample_text;
-use crate::job::{Error, attachments, open_device, plan_for};
+use crate::job::{Error, MemberWeights, attachments, open_device, plan_for};
 
 /// The history of the node in `dir`, or `dir` itself if it is an archive.
 pub fn node_history(dir: &Path) -> History {
@@ -69,6 +70,7 @@ pub struct AgreedModel {
     trainer: Trainer,
     rounds: u64,
     hash: Option<Hash>,
+    known: ModelHistory,
     /// The files that came with the initial model, and those for the manifest of an export.
     kept: Vec<Attachment>,
     /// With LoRA, the base model.
@@ -92,14 +94,17 @@ impl AgreedModel {
             trainer,
             rounds: 0,
             hash: None,
+            known: ModelHistory::default(),
             kept: Vec::new(),
             frozen: None,
         })
     }
 
-    /// Loads the newest weights of the archive or the member in `dir`. Its node may be running.
-    pub fn read(&mut self, dir: &Path) -> Result<(), Error> {
-        let (history, outer) = load_newest(dir, node_history(dir), &self.genesis, &self.outer)?;
+    /// Loads these `weights` of the archive or the member in `dir`. Its node may be running.
+    pub fn read(&mut self, dir: &Path, weights: MemberWeights) -> Result<(), Error> {
+        let loader = ModelLoader { dir, genesis: &self.genesis, setup: &self.outer, weights };
+        let LoadedModel { history, outer, known } = loader.load(node_history(dir))?;
+        self.known = known;
         self.load(&history, &outer, newest_mixture(&history)?.as_ref())
     }
 
@@ -120,7 +125,9 @@ impl AgreedModel {
         mixture: Option<&RoundMixture>,
     ) -> Result<(), Error> {
         self.kept = model_files(&self.genesis, history)?;
-        lineage_of(&self.kept, history.volunteer_totals()?)?.attach(&mut self.kept);
+        let convictions = inherited_convictions(self.genesis.hash(), &self.known, outer.next());
+        let lineage = lineage_of(&self.kept, history.volunteer_totals()?)?;
+        lineage.with_convictions(convictions).attach(&mut self.kept);
         let origin = origin_of(&self.genesis, outer.next(), mixture);
         super::training_texts(&self.genesis, history, &self.kept)?.attach(&mut self.kept);
         let bytes = serde_json::to_vec(&origin).unwrap_or_default();
@@ -164,6 +171,11 @@ impl AgreedModel {
     /// The number of rounds that the weights include.
     pub fn rounds(&self) -> u64 {
         self.rounds
+    }
+
+    /// Whether the weights are without an update that was proven false or conceded.
+    pub fn is_clean(&self) -> bool {
+        self.known.false_work(self.rounds).is_empty()
     }
 
     /// What the model writes. Empty if it has an adapter, or there is no memory for a copy of it.

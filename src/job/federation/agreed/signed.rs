@@ -4,6 +4,7 @@
 //! file that it does not name is read, and none is used before it has matched its hash.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
@@ -13,12 +14,13 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{
     self, History, OuterModel, OuterSetup, OuterSource, SignedRounds, verify_blob,
 };
-use neuroshard_node::node::{self, ChainFile, ChainFileError, SPOOL};
-use neuroshard_protocol::{BlobRef, ClosedRound, Ledger, SnapshotRef};
+use neuroshard_node::node::{self, ChainFile, ChainFileError, NodeStatus, SPOOL};
+use neuroshard_protocol::{BlobRef, ClosedRound, Ledger, LedgerEvent, ModelHistory, SnapshotRef};
 
 use super::chain::verify_chain;
-use crate::job::Error;
+use super::clean::last_clean_rounds;
 use crate::job::federation::error::{ChainError, FederationError};
+use crate::job::{Error, MemberWeights};
 
 /// The name of the chain in an archive.
 pub const CHAIN_FILE: &str = "chain";
@@ -35,6 +37,7 @@ pub(crate) struct SignedHistory {
     /// The rounds that rollbacks have cancelled.
     pub cancelled: BTreeSet<u64>,
     snapshots: BTreeMap<u64, SnapshotRef>,
+    model_history: ModelHistory,
 }
 
 /// Whether `dir` is a copy of a history, and not a member's directory.
@@ -42,47 +45,100 @@ pub(crate) fn is_archive(dir: &Path) -> bool {
     History::is_in(dir) && !dir.join(SPOOL).exists()
 }
 
-/// The newest outer state of the archive or the member in `dir`, and the view of its `history`
-/// that leads to it.
-pub(super) fn load_newest(
-    dir: &Path,
-    history: History,
-    genesis: &Genesis,
-    setup: &OuterSetup,
-) -> Result<(History, OuterModel), Error> {
-    if is_archive(dir) {
-        let chain = dir.join(CHAIN_FILE);
-        if !chain.is_file() {
-            let text =
-                format!("{} is missing, so nothing vouches for this archive", chain.display());
-            let remedy = "write it with `neuroshard ledger export MEMBER FILE`";
-            return Err(Diagnostic::new(text).with_remedy(remedy).into());
+/// An outer state, and how it has come about.
+pub(super) struct LoadedModel {
+    /// The view of the history that leads to it.
+    pub history: History,
+    pub outer: OuterModel,
+    pub known: ModelHistory,
+}
+
+/// Loads an outer state of the archive or the member in `dir`.
+pub(super) struct ModelLoader<'a> {
+    pub dir: &'a Path,
+    pub genesis: &'a Genesis,
+    pub setup: &'a OuterSetup,
+    pub weights: MemberWeights,
+}
+
+impl ModelLoader<'_> {
+    pub fn load(&self, history: History) -> Result<LoadedModel, Error> {
+        let Self { dir, genesis, setup, weights } = *self;
+        if is_archive(dir) {
+            let chain = dir.join(CHAIN_FILE);
+            if !chain.is_file() {
+                let text =
+                    format!("{} is missing, so nothing vouches for this archive", chain.display());
+                let remedy = "write it with `neuroshard ledger export MEMBER FILE`";
+                return Err(Diagnostic::new(text).with_remedy(remedy).into());
+            }
+            let signed = SignedHistory::read(&chain, genesis)?;
+            let known = signed.model_history.clone();
+            return signed.load(history.only_updates(), known, self);
         }
-        let signed = SignedHistory::read(&chain, genesis)?;
-        let open = signed.ledger.open_round();
-        let (history, model) = signed.load(history.only_updates(), genesis, setup)?;
-        if model.next() < open {
-            let path = history.round_path(model.next());
-            tracing::warn!(
-                "{} is missing, so these weights have only {} of the chain's {open} rounds",
-                path.display(),
-                model.next()
-            );
-        }
-        return Ok((history, model));
+        let signed = SignedHistory::read_from_member(dir, genesis, weights)?;
+        let Range { start, end } = history.newest_rounds()?;
+        let known = match &signed {
+            Some(signed) => signed.complete_history(read_status(dir, genesis).as_ref()),
+            None => read_model_history(dir, genesis, end),
+        };
+        let has_updates = history.source()? == OuterSource::Updates;
+        let signed = match signed {
+            // After a state sync, the files may be older than all that the chain tells.
+            Some(signed) if has_updates && signed.reaches(start) => {
+                return signed.load(history, known, self);
+            }
+            signed => signed.filter(|_| !has_updates),
+        };
+        // Of a volunteer's earlier states, its node has compared only the snapshots.
+        let rounds = history.rounds()?;
+        let has_round = |round| has_updates && rounds.binary_search(&round).is_ok();
+        let outer = match self.choose(&known, end, &history.snapshots()?, has_round)? {
+            Some(clean) => history.load(setup, clean)?,
+            None => history.load_newest(setup)?,
+        };
+        signed.map_or(Ok(()), |signed| signed.check_state(&outer, weights))?;
+        Ok(LoadedModel { history, outer, known })
     }
-    match SignedHistory::read_from_member(dir, genesis)? {
-        Some(signed) if history.source()? == OuterSource::Steps => {
-            let model = history.load_newest(setup)?;
-            signed.check_state(&model)?;
-            Ok((history, model))
+
+    /// The rounds to load instead of those up to `end`, if there are such.
+    fn choose(
+        &self,
+        known: &ModelHistory,
+        end: u64,
+        snapshots: &[u64],
+        has_round: impl Fn(u64) -> bool,
+    ) -> Result<Option<Range<u64>>, Error> {
+        match self.weights {
+            MemberWeights::LastClean => last_clean_rounds(known, end, snapshots, has_round),
+            MemberWeights::Unchecked => Ok(None),
         }
-        // After a state sync, the files may be older than all that the chain tells.
-        Some(signed) if signed.reaches(history.newest_rounds()?.start) => {
-            signed.load(history, genesis, setup)
-        }
-        _ => Ok((history.clone(), history.load_newest(setup)?)),
     }
+}
+
+/// What the member in `dir` knows of false work in the weights before round `end`. Its node may be
+/// running. A long chain takes minutes to read, so a status that shows none is enough.
+pub(crate) fn read_model_history(dir: &Path, genesis: &Genesis, end: u64) -> ModelHistory {
+    let status = read_status(dir, genesis);
+    let stated = status.as_ref().map(NodeStatus::model_history);
+    let read_chain = || {
+        let scratch = ScratchDir::create().ok()?;
+        let path = scratch.path().join(CHAIN_FILE);
+        node::export_chain(dir, &genesis.to_toml(), &path).ok()?;
+        SignedHistory::read(&path, genesis).ok()
+    };
+    match stated {
+        Some(stated) if stated.false_work(end).is_empty() => stated,
+        // Without the chain, whatever is in doubt counts as false work.
+        _ => match read_chain() {
+            Some(signed) => signed.complete_history(status.as_ref()),
+            None => stated.unwrap_or_default(),
+        },
+    }
+}
+
+fn read_status(dir: &Path, genesis: &Genesis) -> Option<NodeStatus> {
+    NodeStatus::read(dir).filter(|status| status.federation == genesis.hash())
 }
 
 impl SignedHistory {
@@ -102,10 +158,21 @@ impl SignedHistory {
             closed: BTreeMap::new(),
             cancelled: BTreeSet::new(),
             snapshots: base.restore_points().iter().map(|(n, it)| (*n, it.snapshot)).collect(),
+            model_history: ModelHistory { seen_from: base.open_round(), ..ModelHistory::default() },
         };
         signed.add(&base);
-        let verified = verify_chain(&mut chain, genesis, |_, _, ledger| {
+        signed.model_history.add_ledger(&base);
+        let verified = verify_chain(&mut chain, genesis, |_, events, ledger| {
             signed.add(ledger);
+            for event in events {
+                match *event {
+                    LedgerEvent::RolledBack { cancelled, to } => {
+                        signed.model_history.rollbacks.push(to..cancelled);
+                    }
+                    LedgerEvent::Convicted(_) => signed.model_history.add_ledger(ledger),
+                    _ => {}
+                }
+            }
             Ok(())
         });
         signed.ledger = verified.map_err(|error| match error {
@@ -116,9 +183,13 @@ impl SignedHistory {
     }
 
     /// The chain in a member's database. `None` while its node runs, which has compared its files
-    /// with that chain itself. Also `None` if the chain is of no use: that must not keep the owner
-    /// from rescuing the weights, and `verify` passes no such member.
-    fn read_from_member(dir: &Path, genesis: &Genesis) -> Result<Option<Self>, Error> {
+    /// with that chain itself. Also `None` if the chain is of no use, and the owner rescues the
+    /// weights unchecked.
+    fn read_from_member(
+        dir: &Path,
+        genesis: &Genesis,
+        weights: MemberWeights,
+    ) -> Result<Option<Self>, Error> {
         let scratch = ScratchDir::create_in(dir).or_else(|_| ScratchDir::create())?;
         let path = scratch.path().join(CHAIN_FILE);
         let why = match node::export_stored_chain(dir, &genesis.to_toml(), &path) {
@@ -138,8 +209,18 @@ impl SignedHistory {
         if why.is_from_other_release() {
             return Err(why.into());
         }
-        tracing::warn!("the weights are not compared with the chain: {}", why.summary());
-        Ok(None)
+        let problem = format!("the weights cannot be compared with the chain: {}", why.summary());
+        weights.tolerate(problem, "use another member's directory").map(|()| None)
+    }
+
+    /// With what a node's `status` remembers from before this chain, which may have been pruned.
+    fn complete_history(&self, status: Option<&NodeStatus>) -> ModelHistory {
+        let Some(status) = status.filter(|_| self.base_height > 0) else {
+            return self.model_history.clone();
+        };
+        let mut known = status.model_history();
+        known.merge(status.round, self.model_history.clone());
+        known
     }
 
     fn add(&mut self, ledger: &Ledger) {
@@ -175,13 +256,14 @@ impl SignedHistory {
         Ok((here, absent.into_keys().collect()))
     }
 
-    /// The newest state that follows from an agreed snapshot in `history` and the rounds since.
+    /// The chosen state, from an agreed snapshot in `history` and the rounds since.
     fn load(
         mut self,
         history: History,
-        genesis: &Genesis,
-        setup: &OuterSetup,
-    ) -> Result<(History, OuterModel), Error> {
+        known: ModelHistory,
+        loader: &ModelLoader<'_>,
+    ) -> Result<LoadedModel, Error> {
+        let ModelLoader { genesis, setup, .. } = *loader;
         let (snapshots, _) = self.find_snapshots(&history)?;
         let listed = history.rounds()?;
         // A record shows that the updates have been here, so a missing one is then an error.
@@ -203,6 +285,20 @@ impl SignedHistory {
         if self.closed.range(end..).any(|(round, _)| listed.binary_search(round).is_ok()) {
             return Err(history::Error::Missing { path: history.round_path(end) }.into());
         }
+        let rounds = Vec::from_iter(snapshots.keys().copied());
+        let has_round = |round| self.closed.get(&round).is_some_and(is_here);
+        let open = self.ledger.open_round();
+        match loader.choose(&known, end, &rounds, has_round)? {
+            Some(clean) => end = clean.end,
+            None if end < open && is_archive(loader.dir) => {
+                let problem = format!(
+                    "{} is missing, so these weights have only {end} of the chain's {open} rounds",
+                    history.round_path(end).display()
+                );
+                loader.weights.tolerate(problem, "copy the member's history again")?;
+            }
+            None => {}
+        }
         self.closed.split_off(&end);
         let volunteer_totals = self.ledger.volunteer_totals();
         let history = history.with_rounds(SignedRounds { closed: self.closed, volunteer_totals });
@@ -214,13 +310,12 @@ impl SignedHistory {
             let weights = genesis.federation.initial_weights.filter(|_| is_initial);
             weights.or(genesis.frozen_weights()).map_or(Ok(()), |id| history.verify_bundle(id))
         };
-        let rounds = Vec::from_iter(snapshots.keys().copied());
-        let model = history.load_from_any(setup, &rounds, end, check)?;
-        Ok((history, model))
+        let outer = history.load_from_any(setup, &rounds, end, check)?;
+        Ok(LoadedModel { history, outer, known })
     }
 
     /// Compares a volunteer's weights with the agreed ones. Nobody signs its files.
-    fn check_state(&self, model: &OuterModel) -> Result<(), history::Error> {
+    fn check_state(&self, model: &OuterModel, weights: MemberWeights) -> Result<(), Error> {
         let round = model.next();
         let named = || self.closed.get(&round)?.outer_state();
         let in_snapshot = || Some(self.snapshots.get(&round)?.state);
@@ -228,12 +323,14 @@ impl SignedHistory {
             self.ledger.agreed_state(round).or_else(named).or_else(in_snapshot);
         match agreed {
             Some(agreed) if agreed != model.hash() => {
-                return Err(history::Error::NotAgreed { round });
+                Err(history::Error::NotAgreed { round }.into())
             }
-            None if round > 0 => tracing::warn!("the chain names no weights before round {round}"),
-            _ => {}
+            None if round > 0 => {
+                let problem = format!("the chain names no weights before round {round}");
+                weights.tolerate(problem, "run the volunteer until it has caught up")
+            }
+            _ => Ok(()),
         }
-        Ok(())
     }
 }
 

@@ -12,10 +12,10 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{self, ChainFile};
 use neuroshard_protocol::{
     Amendment, BlobRef, Block, CodeKind, Conviction, DataSource, Ledger, LedgerEvent, Payload,
-    Seat, SpanId, UpdateScale, VolunteerTotals,
+    Seat, SpanId, UpdateScale, VolunteerTotals, rounds_in_model,
 };
 use neuroshard_train::train::provenance::{
-    AgreedSnapshot, ChainSummary, ConvictedWork, DatasetShare, rounds_in_model,
+    AgreedSnapshot, ChainSummary, ConvictedWork, DatasetShare,
 };
 
 use super::model::RoundMixture;

@@ -24,7 +24,7 @@ use crate::job::federation::archiving::{ARCHIVE_MARKER, Archiving, AskArchiving}
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::{DatasetEvent, DatasetObserver, PreparedText, check_name};
 use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir};
-use crate::job::{DirectoryKind, Error, HubSelection, LocatedText, TextOptions};
+use crate::job::{DirectoryKind, Error, HubSelection, LocatedText, MemberWeights, TextOptions};
 
 /// The members and settings of a new federation: the arguments of `neuroshard federation create`.
 /// docs/reference/configuration.md lists all settings.
@@ -41,6 +41,8 @@ pub struct GenesisConfig {
     /// gets the key of the old node unless it has one. Members keep the grants of their keys,
     /// unless `overrides` or `speeds` set others.
     pub predecessor: Option<Predecessor>,
+    /// Which weights it starts from, if the founder's model is another federation's member.
+    pub member_weights: MemberWeights,
     /// A config file in the format of a genesis file, without members.
     pub file: Option<PathBuf>,
     /// Settings as `section.key=value`.
@@ -179,7 +181,7 @@ impl GenesisConfig {
 
     fn initial_model(&self, trained: Option<&Path>) -> Result<Option<InitialModel>, Error> {
         let Some(predecessor) = &self.predecessor else {
-            return trained.map(InitialModel::open).transpose();
+            return trained.map(|it| InitialModel::open(it, self.member_weights)).transpose();
         };
         if self.founder.is_none() || trained.is_some() {
             let reason = "needs --dir with a new directory, and cannot be combined with --from";

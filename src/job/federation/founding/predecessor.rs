@@ -9,19 +9,23 @@ use neuroshard_diloco::history::{OuterSetup, verify_blob};
 use neuroshard_node::node::MemberList;
 use neuroshard_protocol::{Amount, ByzantineFraction, DataSource, Ledger, Member, RestorePoint};
 use neuroshard_train::optim::{self, Schedule};
+use neuroshard_train::train::provenance::{InheritedConviction, Lineage};
 
 use super::inheritance::{balance_differences, grant_differences, largest_balances};
-use crate::job::Error;
 use crate::job::federation::agreed::{
-    FrozenWeights, InitialModel, model_files, node_history, with_local_data,
+    FrozenWeights, InitialModel, inherited_convictions, last_clean_rounds, model_files,
+    node_history, read_model_history, with_local_data,
 };
 use crate::job::federation::governance::{LedgerView, Names};
 use crate::job::federation::node_dir::NodeDir;
+use crate::job::{Error, MemberWeights};
 
 /// The last agreed state of a federation, as one of its nodes knows it.
 ///
-/// A successor starts from the weights of the last agreed snapshot, and has the remaining token
-/// budget. Its settings are the old ones with all amendments, its learning-rate schedule continues
+/// A successor starts from the weights of the last agreed snapshot that is clean, and has the
+/// remaining token budget.
+///
+/// Its settings are the old ones with all amendments, its learning-rate schedule continues
 /// where that snapshot was taken, and a new seed reshuffles the data. Balances and deposits become
 /// its initial balances, and the volunteers' totals and the privacy budget go on. The outer
 /// momentum starts from zero.
@@ -33,6 +37,7 @@ pub struct Predecessor {
     names: Names,
     /// The last agreed snapshot, and the round before which it was taken.
     snapshot: Option<(u64, RestorePoint)>,
+    convictions: Vec<InheritedConviction>,
     may_drop_balances: bool,
 }
 
@@ -40,11 +45,37 @@ impl Predecessor {
     /// Reads the state of the node in `dir`, which may be running.
     ///
     /// # Errors
-    /// If `dir` has no node, or the node has never run.
+    /// If `dir` has no node, the node has never run, or no clean snapshot is left.
     pub fn open(dir: &NodeDir) -> Result<Self, Error> {
+        Self::open_with(dir, MemberWeights::default())
+    }
+
+    /// Like [`Self::open`], with a choice of `weights`.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_with(dir: &NodeDir, weights: MemberWeights) -> Result<Self, Error> {
         let LedgerView { genesis, ledger, names, .. } = LedgerView::open(dir)?;
-        let snapshot = ledger.restore_points().last_key_value().map(|(round, it)| (*round, *it));
-        Ok(Self { dir: dir.clone(), genesis, ledger, names, snapshot, may_drop_balances: false })
+        let points = Vec::from_iter(ledger.restore_points().keys().copied());
+        let mut round = points.last().copied().unwrap_or(0);
+        let mut known = read_model_history(dir.path(), &genesis, round);
+        known.add_ledger(&ledger);
+        if weights == MemberWeights::LastClean
+            && let Some(clean) = last_clean_rounds(&known, round, &points, |_| false)?
+        {
+            round = clean.start;
+        }
+        let snapshot = ledger.restore_points().get(&round).map(|point| (round, *point));
+        let convictions = inherited_convictions(genesis.hash(), &known, round);
+        Ok(Self {
+            dir: dir.clone(),
+            genesis,
+            ledger,
+            names,
+            snapshot,
+            convictions,
+            may_drop_balances: false,
+        })
     }
 
     /// Whether a successor may leave out the smallest balances, if its genesis file has no room for
@@ -211,6 +242,10 @@ impl Predecessor {
         let mut files = model_files(&self.genesis, &history)?;
         crate::job::federation::agreed::training_texts(&self.genesis, &history, &files)?
             .attach(&mut files);
+        if !self.convictions.is_empty() {
+            let lineage = Lineage::from_attachments(&files)?;
+            lineage.with_convictions(self.convictions.iter().copied()).attach(&mut files);
+        }
         Ok(InitialModel::from_snapshot(weights, frozen, files, self.dataset_dir()?))
     }
 

@@ -168,6 +168,11 @@ impl NodeDir {
             )
             .into());
         }
+        let fraud = self.live_status().and_then(|status| status.fraud);
+        if fraud.is_some_and(|fraud| fraud.backed_rollbacks.contains(amendment)) {
+            let failure = Diagnostic::new("your node backs this rollback by itself, after fraud");
+            return Err(failure.with_remedy("restart it with --no-rollback").into());
+        }
         let payload = |height| Payload::Back {
             amendment: Box::new(amendment.clone()),
             is_backed: false,

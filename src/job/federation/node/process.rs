@@ -313,7 +313,7 @@ impl NodeConfig {
         let is_first_start = !self.dir.has_genesis();
         let genesis = self.find_genesis(joiner)?;
         if let Some(previous) = self.previous_dir.as_ref().filter(|_| is_first_start) {
-            match Predecessor::open(previous) {
+            match Predecessor::open_with(previous, crate::job::MemberWeights::Unchecked) {
                 Ok(predecessor) => predecessor.compare_with(&genesis)?,
                 Err(error) => tracing::warn!("--continue: nothing was compared: {error}"),
             }

@@ -33,7 +33,9 @@ use neuroshard_train::train::StopSignal;
 pub use settings::Publishing;
 pub(crate) use settings::SETTINGS_FILE as SITE_SETTINGS_FILE;
 use settings::SiteSettings;
-use weights::{PublishedWeights, WEIGHTS_DIR, WeightsExport, due_rounds};
+use weights::{
+    PublishedWeights, WEIGHTS_DIR, WeightsExport, clean_rounds, due_rounds, withdraw_false_work,
+};
 
 use crate::job::Error;
 use crate::job::federation::agreed::{newest_sources, node_history};
@@ -149,6 +151,7 @@ impl SiteWriter {
             empty => empty.insert(SiteDir::claim(path, self.dir.path())?),
         };
         let weights_dir = site.subdirectory(WEIGHTS_DIR)?;
+        withdraw_false_work(&weights_dir, &self.genesis, &record.status.model_history())?;
         let weights = PublishedWeights::newest(&weights_dir, &self.genesis)?;
         let page = PublicPage {
             record: &record,
@@ -195,7 +198,7 @@ impl SiteWriter {
         if is_early || self.export.is_some() || self.stop.is_requested() {
             return Ok(());
         }
-        let available = self.history.newest_rounds()?;
+        let available = clean_rounds(&self.history, &status.model_history())?;
         let Some(rounds) = due_rounds(status, available, current.as_ref()) else { return Ok(()) };
         let export = WeightsExport {
             genesis: self.genesis.clone(),

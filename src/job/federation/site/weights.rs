@@ -15,13 +15,16 @@ use neuroshard_base::units::format_bytes;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_node::node::{NodeStatus, RoundWait};
+use neuroshard_protocol::ModelHistory;
 use neuroshard_train::train::StopSignal;
 use neuroshard_train::train::provenance::ChainSummary;
 
 use super::content::{PAGE_FILE, weights_page};
 use super::directory::{make_public, retain};
 use crate::job::Error;
-use crate::job::federation::agreed::{ModelWork, StreamedModel, newest_mixture};
+use crate::job::federation::agreed::{
+    ModelWork, StreamedModel, last_clean_snapshot, newest_mixture,
+};
 
 /// A version of the weights that is on the site.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,6 +70,27 @@ impl PublishedWeights {
     }
 }
 
+/// Removes the versions in `dir` that have turned out not to be clean.
+pub(super) fn withdraw_false_work(
+    dir: &Path,
+    genesis: &Genesis,
+    known: &ModelHistory,
+) -> Result<(), Error> {
+    let suffix = version_suffix(genesis);
+    let is_clean = |rounds| known.false_work(rounds).is_empty();
+    Ok(retain(dir, |name| rounds_of(name, &suffix).is_none_or(is_clean))?)
+}
+
+/// [`History::newest_rounds`] if their weights are clean, and else the last snapshot that is.
+pub(super) fn clean_rounds(history: &History, known: &ModelHistory) -> Result<Range<u64>, Error> {
+    let newest = history.newest_rounds()?;
+    if known.false_work(newest.end).is_empty() {
+        return Ok(newest);
+    }
+    let snapshot = last_clean_snapshot(known, newest.end, &history.snapshots()?);
+    Ok(snapshot..snapshot)
+}
+
 /// The name and the bytes of each file in `dir`, by name.
 fn list_files(dir: &Path) -> Result<Vec<(String, u64)>, files::Error> {
     let mut names = files::list_names(dir)?;
@@ -83,7 +107,7 @@ fn list_files(dir: &Path) -> Result<Vec<(String, u64)>, files::Error> {
 }
 
 /// The rounds whose weights should replace the `current` version now, if any should. `available`
-/// is [`History::newest_rounds`].
+/// is [`clean_rounds`].
 ///
 /// During a run, only snapshots are published, which merely have to be copied. The final weights
 /// are worth applying the updates since the last one.
@@ -94,7 +118,9 @@ pub(super) fn due_rounds(
 ) -> Option<Range<u64>> {
     let published = current.map_or(0, |current| current.rounds);
     if status.wait == RoundWait::Nothing {
-        return (available.end == status.round && available.end > published).then_some(available);
+        let is_final = available.end == status.round
+            || !status.model_history().false_work(status.round).is_empty();
+        return (is_final && available.end > published).then_some(available);
     }
     let snapshot = available.start;
     // Weights from before a rollback may be the reason for it.

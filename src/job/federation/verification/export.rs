@@ -180,7 +180,7 @@ impl ArchivedExport<'_> {
     /// The true lineage. A node's count of volunteers' updates runs ahead of its weights, so a
     /// manifest may state more of them, but never fewer.
     fn lineage(&self, work: &ModelWork) -> Result<Lineage, Error> {
-        let claimed = self.export.manifest.lineage;
+        let claimed = &self.export.manifest.lineage;
         let earlier = self.genesis.federation.volunteer_totals.unwrap_or_default();
         let mut totals = work.volunteer_totals();
         totals.updates = totals.updates.saturating_add(earlier.updates);

@@ -9,7 +9,7 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, BundleFile, History};
 use neuroshard_protocol::BlobRef;
 use neuroshard_train::export::{BaseModelName, KeptFile};
-use neuroshard_train::train::provenance::{CARD_FILE, TrainingTexts};
+use neuroshard_train::train::provenance::{CARD_FILE, Lineage, TrainingTexts};
 
 use super::export::ArchivedExport;
 use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
@@ -161,12 +161,14 @@ impl ArchivedExport<'_> {
             check_bundle(history, id)?;
         }
         let Some(name) = find_parent(named, None, report)? else { return Ok(None) };
-        let parent = InitialModel::open_as_recorded(&name)?;
+        let inherited = Lineage::from_attachments(&model_files(genesis, history)?)?;
+        let weights = crate::job::MemberWeights::for_parent(&inherited);
+        let parent = InitialModel::open_as_recorded(&name, weights)?;
         let mut attempt = report.clone();
         self.compare_parent(&parent, scratch, &mut attempt)?;
         if attempt.has_difference() && PathKind::detect(&name).ok() == Some(PathKind::Member) {
             // `federation create --continue` starts from the last agreed snapshot instead.
-            let parent = Predecessor::open(&NodeDir::new(&name))?.model()?;
+            let parent = Predecessor::open_with(&NodeDir::new(&name), weights)?.model()?;
             self.compare_parent(&parent, scratch, report)?;
             return Ok(Some(parent));
         }
@@ -213,8 +215,16 @@ impl ArchivedExport<'_> {
         report: &mut AuditReport,
     ) -> Result<(), Error> {
         let by_name = |genesis, history| -> Result<BTreeMap<_, _>, Error> {
-            Ok(model_files(genesis, history)?.into_iter().map(|it| (it.name, it.bytes)).collect())
+            let mut files = model_files(genesis, history)?;
+            let lineage = Lineage::from_attachments(&files)?;
+            Lineage { convictions: Vec::new(), ..lineage }.attach(&mut files);
+            Ok(files.into_iter().map(|it| (it.name, it.bytes)).collect())
         };
+        // The parent may have had more convictions since, and earlier releases passed on none.
+        let inherited = Lineage::from_attachments(&model_files(derived, own)?)?;
+        for conviction in inherited.convictions {
+            report.fact("convicted", conviction.describe());
+        }
         let claimed = by_name(self.genesis, self.history)?;
         let derived = by_name(derived, own)?;
         let format = self.export.manifest.export;

@@ -82,6 +82,8 @@ pub struct AutoBack {
     pub invitations: bool,
     /// A growth of the model, once enough trainers report the capacity for it.
     pub growth: bool,
+    /// Whether it does not back the short rollback that follows proven fraud.
+    pub no_rollback: bool,
 }
 
 impl NodeSetup {

@@ -8,7 +8,9 @@ use std::time::Duration;
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_diloco::spool::CheckOrders;
 use neuroshard_protocol::Ledger;
-use neuroshard_protocol::participant::{Inventory, Orders, Participant, Policy, Turns};
+use neuroshard_protocol::participant::{
+    BackedRollbacks, Inventory, Orders, Participant, Policy, Turns,
+};
 
 use super::AutoBack;
 
@@ -26,14 +28,17 @@ pub(crate) struct Planner {
 }
 
 impl Planner {
-    pub fn new(key: Arc<SigningKey>, auto_back: AutoBack) -> Self {
+    pub fn new(key: Arc<SigningKey>, auto_back: AutoBack, backed: BackedRollbacks) -> Self {
         let policy = Policy {
             backs_invitations: auto_back.invitations,
             backs_growth: auto_back.growth,
+            declines_rollbacks: auto_back.no_rollback,
             ..Policy::default()
         };
+        let mut participant = Participant::new(key);
+        participant.restore_rollbacks(backed);
         Self {
-            participant: Participant::new(key),
+            participant,
             inventory: Inventory { policy, ..Inventory::default() },
             orders: Orders::default(),
             checks: CheckOrders::default(),
@@ -64,6 +69,10 @@ impl Planner {
         let before = self.inventory.policy.clone();
         change(&mut self.inventory.policy);
         self.has_changed |= self.inventory.policy != before;
+    }
+
+    pub fn backed_rollbacks(&self) -> &BackedRollbacks {
+        self.participant.backed_rollbacks()
     }
 
     /// How long each of this host's volunteers has had its place.

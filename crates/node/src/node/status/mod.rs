@@ -18,7 +18,7 @@ pub(super) mod overview;
 pub(super) mod page;
 mod pool;
 pub(super) mod reporter;
-mod rollback;
+pub(super) mod rollback;
 mod round_log;
 mod stalls;
 mod stop_time;
@@ -52,6 +52,7 @@ use neuroshard_base::metrics::StepRecord;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::{Seat, VolunteerTotals};
 use neuroshard_train::train::provenance::ConvictedWork;
+use rollback::FraudStatus;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use storage::{ArchiveStatus, LostFile};
@@ -147,6 +148,9 @@ pub struct NodeStatus {
     pub convicted_work: Vec<ConvictedWork>,
     /// The closed rounds that no rollback has undone.
     pub rounds_in_model: Vec<Range<u64>>,
+    /// Whether the model is clean, and what the node does if not. Earlier releases have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fraud: Option<FraudStatus>,
     /// How much work has counted, and how much of it was checked.
     pub work: WorkTotals,
     /// This member's total contribution.

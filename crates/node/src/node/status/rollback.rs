@@ -2,12 +2,47 @@
 
 use neuroshard_base::event::{Event, Notice};
 use neuroshard_page::count;
-use neuroshard_protocol::Offence;
+use neuroshard_protocol::participant::BackedRollbacks;
+use neuroshard_protocol::{FalseUpdate, ModelHistory, Offence};
 use neuroshard_train::train::provenance::ConvictedWork;
+use serde::{Deserialize, Serialize};
 
 use crate::node::{ConvictionStatus, Fact, NodeStatus, Severity, Standing, StartCommands};
 
+/// What a node knows of false updates, and does about them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FraudStatus {
+    pub history: ModelHistory,
+    /// The restore point to which its policy rolls back without the operator.
+    pub due_rollback: Option<u64>,
+    /// The backings that it has made for that reason, and will withdraw by itself.
+    pub backed_rollbacks: BackedRollbacks,
+}
+
 impl NodeStatus {
+    /// The false updates and the rollbacks that the node knows of.
+    pub fn model_history(&self) -> ModelHistory {
+        if let Some(fraud) = &self.fraud {
+            return fraud.history.clone();
+        }
+        let proven = self.convictions.iter().filter(|it| it.proves_round_false());
+        let between = self.rounds_in_model.iter().zip(self.rounds_in_model.iter().skip(1));
+        let has_seen_all = self.work.missed_rounds == 0 && !self.rounds_in_model.is_empty();
+        ModelHistory {
+            false_updates: proven
+                .map(|it| FalseUpdate { round: it.round, author: it.id })
+                .collect(),
+            rollbacks: between.map(|(a, b)| a.end..b.start.saturating_sub(1)).collect(),
+            seen_from: if has_seen_all { 0 } else { self.round },
+            ..ModelHistory::default()
+        }
+    }
+
+    /// The restore point to which the node rolls back without its operator, if it does.
+    pub fn due_rollback(&self) -> Option<u64> {
+        self.fraud.as_ref()?.due_rollback
+    }
+
     /// What a `conviction` has left in the model.
     pub fn work_of(&self, conviction: &ConvictionStatus) -> Option<&ConvictedWork> {
         let index = self.convictions.iter().position(|other| other.is_same(conviction))?;
@@ -26,7 +61,8 @@ impl NodeStatus {
         })
     }
 
-    /// Removing a cheater leaves its work in the model, and only the operators can undo that.
+    /// Removing a cheater leaves its work in the model. The nodes undo only a recent false span by
+    /// themselves.
     pub(super) fn rollback_notice(&self, commands: &StartCommands) -> Option<Fact> {
         let mut sentences = Vec::new();
         let mut first = u64::MAX;
@@ -38,6 +74,14 @@ impl NodeStatus {
         }
         if sentences.is_empty() {
             return None;
+        }
+        if let Some(point) = self.due_rollback() {
+            sentences.push(format!(
+                "Nodes back a rollback to round {point} by themselves. It needs more than two \
+                 thirds of the votes"
+            ));
+            let fact = Fact::new("rollback", "is being voted on").detail(sentences.join(". "));
+            return Some(fact.with_severity(Severity::Warning));
         }
         // A restore point that an earlier rollback has undone could bring back false work.
         let points = self.losses.restore_points.iter().map(|point| point.round);

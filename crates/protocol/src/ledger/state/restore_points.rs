@@ -45,6 +45,10 @@ impl RestorePoints {
         &self.points
     }
 
+    pub fn pinned(&self) -> Option<u64> {
+        self.pinned.map(|pin| pin.round)
+    }
+
     /// Keeps the snapshot before `round`, unless an older one was pinned within the last audit
     /// window. The initial state needs no pin, and must not displace that of a snapshot.
     pub fn pin(&mut self, round: u64, clocks: &Clocks) {

@@ -28,6 +28,7 @@ mod node;
 mod proposer;
 mod recordings;
 mod recovery;
+mod rollbacks;
 mod routing;
 mod scenario;
 mod script;
@@ -122,7 +123,7 @@ fn every_invariant_has_a_planted_bug_that_still_applies() {
         }
         invariants.insert(path.file_name().unwrap().to_str().unwrap()[..2].to_owned());
     }
-    assert_eq!(Vec::from_iter(invariants), ["i1", "i2", "i3", "i4", "i5", "i6", "i7", "i8"]);
+    assert_eq!(Vec::from_iter(invariants), Vec::from_iter((1..=9).map(|n| format!("i{n}"))));
 }
 
 fn search(seeds: impl IntoIterator<Item = u64>) -> Coverage {

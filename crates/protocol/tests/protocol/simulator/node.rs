@@ -9,7 +9,9 @@ use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_protocol::participant::{
     Inventory, Orders, OuterOrder, Participant, ProofOrder, StoredUpdate, UpdateKey,
 };
-use neuroshard_protocol::{BlobRef, ClosedRound, DisputeId, Ledger, Payload, SnapshotRef, SpanId};
+use neuroshard_protocol::{
+    Amendment, BlobRef, ClosedRound, DisputeId, Ledger, Payload, SnapshotRef, SpanId,
+};
 
 use super::checks::Checking;
 use super::links::{Download, Item};
@@ -117,7 +119,9 @@ impl Node {
 
     /// Loses everything in memory. The trainer goes on with the orders that it has.
     pub fn crash(&mut self, until: Millis) {
+        let saved = self.participant.backed_rollbacks().clone();
         self.participant = Participant::new(self.key.clone());
+        self.participant.restore_rollbacks(saved);
         self.inventory.states.clear();
         self.inventory.working_state = None;
         self.downloads.clear();
@@ -172,6 +176,17 @@ impl Node {
             Item::Snapshot(_, blob) if *blob == SnapshotRef::initial_blob() => true,
             Item::Snapshot(_, blob) => self.inventory.snapshots.values().any(|it| it == blob),
         }
+    }
+
+    /// Whether it has a restore point to which it will back a rollback.
+    pub fn will_back_rollback(&self) -> bool {
+        let Self { inventory, ledger, .. } = self;
+        let Some(to) = inventory.policy.due_rollback(ledger, &inventory.model_history) else {
+            return false;
+        };
+        let seat = ledger.members().by_key(&self.id).unwrap().seat;
+        (to == 0 || inventory.snapshots.contains_key(&to))
+            && !ledger.proposals().is_backed_by(&Amendment::rollback(to), seat)
     }
 
     fn is_volunteer(&self) -> bool {
@@ -248,6 +263,9 @@ impl Node {
         self.inventory.testimonies.retain(|span, _| self.ledger.spans().get(span).is_some());
         let batch = context.scenario.work_time(self.index, 1, self.ledger.charter().model_size);
         self.inventory.batch_time = self.is_honest.then(|| Duration::from_millis(batch));
+        let seen = context.truth.rollbacks.iter().filter(|it| it.end < self.ledger.open_round());
+        self.inventory.model_history.rollbacks = seen.cloned().collect();
+        self.inventory.model_history.add_ledger(&self.ledger);
         self.observe_checks();
         self.orders = self.participant.step(now, &self.ledger, &self.inventory);
         let transfer = self.plan_checks(context);

@@ -1,6 +1,7 @@
 //! Training as a hash function of public data, and the ground truth about what was computed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use borsh::BorshSerialize;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey};
@@ -61,6 +62,8 @@ pub struct Truth {
     pub closed: Vec<ClosedRound>,
     /// The rounds that rollbacks have cancelled.
     pub cancelled: BTreeSet<u64>,
+    /// From the round that each of them has restored to the one that it has cancelled.
+    pub rollbacks: Vec<Range<u64>>,
     /// The outer state before each round, and the size of its model.
     pub states: Vec<Hash>,
     sizes: Vec<u8>,
@@ -78,6 +81,7 @@ impl Truth {
             rules: rules.clone(),
             closed: Vec::new(),
             cancelled: BTreeSet::new(),
+            rollbacks: Vec::new(),
             states: vec![rules.outer_state],
             sizes: vec![0],
             replays: BTreeMap::new(),
@@ -182,11 +186,23 @@ impl Truth {
     /// Records a cancelled round as one without updates, which leads to an earlier state.
     pub fn roll_back(&mut self, plan: &RoundPlan, to: u64) {
         self.cancelled.insert(plan.round);
+        self.rollbacks.push(to..plan.round);
         self.states.push(self.states[to as usize]);
         self.sizes.push(self.size(to));
         let plan = plan.clone();
         let updates = Vec::new();
         self.closed.push(ClosedRound { plan, grows: false, byzantine_weight: 0, updates });
+    }
+
+    /// The rounds that have led to the outer state before round `end`.
+    pub fn rounds_in_weights(&self, mut end: u64) -> BTreeSet<u64> {
+        let mut rounds = BTreeSet::new();
+        while let Some(last) = end.checked_sub(1) {
+            let rollback = self.rollbacks.iter().find(|undone| undone.end == last);
+            rounds.extend(rollback.is_none().then_some(last));
+            end = rollback.map_or(last, |undone| undone.start);
+        }
+        rounds
     }
 
     fn replay(&mut self, plan: &RoundPlan, update: &AcceptedUpdate, outer_state: Hash) {

@@ -50,6 +50,8 @@ pub struct World {
     pub events: Vec<(Millis, LedgerEvent)>,
     /// What the trainers had used when the last round closed.
     pub usage: Vec<Usage>,
+    /// The batches that rollbacks have taken from the schedule.
+    pub undone_batches: u64,
     pub operators: Operators,
     /// Everybody who applies for a place, and the line of each host.
     pub line: Vec<Entry>,
@@ -98,6 +100,8 @@ impl World {
         let Some(Commit { ledger, events }) = commit else { return false };
         let before = std::mem::replace(&mut self.ledger, ledger);
         self.record_block(&events);
+        let counted = self.ledger.rounds().counted_batches();
+        self.undone_batches += before.rounds().counted_batches().saturating_sub(counted);
         if !self.is_sound(self.ledger.charter()) {
             // Honest members have left or were removed. No invariant applies from here on.
             checker.check_safety(self, &before, &events);
@@ -132,6 +136,7 @@ impl World {
             coverage: Coverage::new(),
             events: Vec::new(),
             usage: Vec::new(),
+            undone_batches: 0,
             random: Random::new(!scenario.seed),
             coalition_height: 0,
             coalition_turn: None,
@@ -235,6 +240,7 @@ impl World {
                 && node.inbox.is_empty()
                 && node.inventory.states.contains_key(&ledger.open_round())
                 && node.inventory.policy.wanted(ledger).is_empty()
+                && !node.will_back_rollback()
         };
         ledger.is_finished()
             && ledger.spans().iter().next().is_none()

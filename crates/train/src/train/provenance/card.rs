@@ -33,6 +33,7 @@ pub(super) fn render(manifest: &ExportManifest, parent_card: &str) -> String {
         parts.push("This adapter needs a base model that includes an earlier adapter.".to_owned());
     }
     parts.extend(lineage.volunteer_warning());
+    parts.extend(manifest.inherited_warning().map(|text| format!("**Warning.** {text}")));
     parts.push(describe_checks(manifest));
     // Otherwise each conversion would add a layer to the card.
     let body = match body.trim_start().strip_prefix(CONVERTED) {

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use neuroshard_base::crypto::PeerId;
+use neuroshard_base::crypto::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
 /// A conviction, and the updates of that member which are still in the weights.
@@ -20,6 +20,43 @@ pub struct ConvictedWork {
     pub is_proven_false: bool,
     /// The rounds in the model that have counted an update of that member, under any of its keys.
     pub rounds_in_model: Vec<Range<u64>>,
+}
+
+/// An update that was proven false or conceded, in a federation from which a model descends. Audits
+/// are a sample, so the author's other updates are in doubt even if this one was rolled back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct InheritedConviction {
+    pub federation: Hash,
+    /// The member's key at the time of the conviction.
+    pub author: PeerId,
+    pub round: u64,
+    /// Whether the model descends from weights with that update, or cannot rule that out.
+    pub is_in_weights: bool,
+}
+
+impl InheritedConviction {
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        (self.federation, self.author, self.round) == (other.federation, other.author, other.round)
+    }
+
+    /// The conviction, and whether its update is in the model.
+    pub fn describe(&self) -> String {
+        let remains = match self.is_in_weights {
+            true => "This model descends from weights with that update",
+            false => {
+                "This model descends from weights without that update, which may have others \
+                      of that member"
+            }
+        };
+        format!(
+            "In the federation {:.16}, the member {:.16} was convicted because its update of round \
+             {} was proven false. {remains}.",
+            self.federation.to_string(),
+            self.author.to_string(),
+            self.round
+        )
+    }
 }
 
 impl ConvictedWork {
@@ -41,7 +78,7 @@ impl ConvictedWork {
         self.rounds_in_model.first().map(|range| range.start)
     }
 
-    /// Whether the update that was proven false is itself in the model.
+    /// Whether these rounds include the update that was proven false.
     pub fn has_false_update(&self) -> bool {
         // A late update counts in the round after its own.
         let counted = [self.round, self.round.saturating_add(1)];
@@ -66,22 +103,6 @@ impl ConvictedWork {
             rounds => format!("the weights still have its work of {}", describe_rounds(rounds)),
         }
     }
-}
-
-/// The rounds that lead to the model before round `end`, in order. Each range starts from the state
-/// in which the one before it ends. Each of the `rollbacks` reaches from the round that it has
-/// restored to the one that it has cancelled.
-pub fn rounds_in_model(rollbacks: &[Range<u64>], mut end: u64) -> Vec<Range<u64>> {
-    let mut ranges = Vec::new();
-    for undone in rollbacks.iter().rev() {
-        if undone.end < end {
-            ranges.push(undone.end + 1..end);
-            end = undone.start;
-        }
-    }
-    ranges.push(0..end);
-    ranges.reverse();
-    ranges
 }
 
 /// Ascending ranges of rounds in words, such as "rounds 0 to 3, 5". Very many are only counted.
@@ -111,21 +132,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rollback_may_undo_an_earlier_one_or_restore_what_that_has_undone() {
-        assert_eq!(rounds_in_model(&[4..9, 12..15], 20), [0..4, 10..12, 16..20]);
-        assert_eq!(rounds_in_model(&[4..9, 2..15], 20), [0..2, 16..20]);
-        assert_eq!(rounds_in_model(&[4..9, 8..19], 20), [0..8, 20..20]);
-    }
-
-    #[test]
     fn undoing_the_false_round_leaves_the_earlier_ones_of_its_author() {
         let after = |to| {
             let author = PeerId::from_index(1);
             let rounds_in_model = Vec::new();
             let work = ConvictedWork { author, round: 5, is_proven_false: true, rounds_in_model };
-            let rollbacks = [Range { start: to, end: 9 }];
             let counted = [0, 1, 2, 4, 5].into_iter();
-            let work = work.with_rounds(counted, &super::rounds_in_model(&rollbacks, 20));
+            let work = work.with_rounds(counted, &[0..to, 10..20]);
             (work.has_false_update(), work.rounds_in_model)
         };
         assert_eq!(after(8), (true, vec![0..3, 4..6]));

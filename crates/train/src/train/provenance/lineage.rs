@@ -7,14 +7,14 @@ use neuroshard_base::format::json_in_order;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{ExportLocation, ExportManifest};
+use super::{ExportLocation, ExportManifest, ExportWriter, InheritedConviction, ModelOrigin};
 use crate::checkpoint::{Attachment, SavedCheckpoint};
 use crate::export;
 use crate::train::{Error, PrivacyStatement};
 
 /// What the users of a model should know about it and its ancestors. A checkpoint has it in its
 /// attachments, and an export in its manifest.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Lineage {
     /// At most this many updates came from volunteers.
@@ -25,10 +25,14 @@ pub struct Lineage {
     pub has_merged_adapter: bool,
     /// The guarantee of differential privacy, rounded up.
     pub privacy: Option<PrivacyStatement>,
+    /// The proven fraud in the federations that it comes from.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub convictions: Vec<InheritedConviction>,
 }
 
 impl Lineage {
-    pub(super) const FILE: &str = "neuroshard-lineage.json";
+    /// Its file among the attachments.
+    pub const FILE: &str = "neuroshard-lineage.json";
 
     /// # Errors
     /// If an attachment is damaged.
@@ -54,7 +58,7 @@ impl Lineage {
         let location = ExportLocation::new(dir);
         match location.has_manifest().then(|| location.read_manifest()) {
             // The export is a base model in its own right.
-            Some(Ok(manifest)) => Ok(Self { has_merged_adapter: false, ..manifest.lineage }),
+            Some(Ok(manifest)) => Ok(Self { has_merged_adapter: false, ..manifest.full_lineage() }),
             Some(Err(error)) if is_foreign(&location.manifest_path()) => {
                 tracing::warn!("left out: {error}");
                 Ok(Self::default())
@@ -72,6 +76,25 @@ impl Lineage {
             anonymous_updates: self.anonymous_updates.max(adapter.anonymous_updates),
             ..adapter
         }
+        .with_convictions(self.convictions)
+    }
+
+    /// Adds the convictions that it lacks.
+    #[must_use]
+    pub fn with_convictions(mut self, more: impl IntoIterator<Item = InheritedConviction>) -> Self {
+        for conviction in more {
+            match self.convictions.iter_mut().find(|known| known.is_same(&conviction)) {
+                Some(known) => known.is_in_weights |= conviction.is_in_weights,
+                None => self.convictions.push(conviction),
+            }
+        }
+        self
+    }
+
+    /// Whether it names convictions, but has none of their false updates. It may then come from a
+    /// member's last clean weights, and not from its newest.
+    pub fn has_avoided_false_work(&self) -> bool {
+        !self.convictions.is_empty() && self.convictions.iter().all(|it| !it.is_in_weights)
     }
 
     /// Stores it among the attachments of a checkpoint.
@@ -99,6 +122,46 @@ impl Lineage {
                  planted a backdoor."
             )
         })
+    }
+}
+
+impl ExportManifest {
+    /// Its lineage, with the convictions that it states only in the summary of its chain.
+    fn full_lineage(&self) -> Lineage {
+        let ModelOrigin::Federation(origin) = &self.origin else { return self.lineage.clone() };
+        let all = origin.chain.iter().flat_map(|chain| &chain.convictions);
+        let proven = all.filter(|work| work.is_proven_false).map(|work| InheritedConviction {
+            federation: origin.hash,
+            author: work.author,
+            round: work.round,
+            is_in_weights: work.has_false_update(),
+        });
+        self.lineage.clone().with_convictions(proven)
+    }
+
+    /// Names the convictions of its lineage, unless the summary of a whole chain does that.
+    pub fn inherited_warning(&self) -> Option<String> {
+        let summarized = match &self.origin {
+            ModelOrigin::Federation(origin) => {
+                origin.chain.as_ref().filter(|chain| chain.first_round == 0).map(|_| origin.hash)
+            }
+            _ => None,
+        };
+        let others = self.lineage.convictions.iter().filter(|it| Some(it.federation) != summarized);
+        let sentences = Vec::from_iter(others.map(InheritedConviction::describe));
+        (!sentences.is_empty()).then(|| sentences.join(" "))
+    }
+
+    /// The `derived` lineage with the convictions that this manifest states, unless those hide
+    /// false work. More can follow an export at any time, and version 3 had no place for them.
+    pub fn with_stated_convictions(&self, derived: Lineage) -> Lineage {
+        let stated = &self.lineage.convictions;
+        let must_state = self.writer().is_some_and(|writer| writer != ExportWriter::Version3);
+        let is_hidden = |it: &InheritedConviction| it.is_in_weights && !stated.contains(it);
+        if must_state && derived.convictions.iter().any(is_hidden) {
+            return derived;
+        }
+        Lineage { convictions: stated.clone(), ..derived }
     }
 }
 

@@ -14,7 +14,7 @@ mod texts;
 use std::path::Path;
 
 pub use card::license_metadata;
-pub use convictions::{ConvictedWork, describe_rounds, rounds_in_model};
+pub use convictions::{ConvictedWork, InheritedConviction, describe_rounds};
 pub use lineage::Lineage;
 pub use location::{CARD_FILE, ExportLocation, is_fixed_path};
 pub use manifest::{

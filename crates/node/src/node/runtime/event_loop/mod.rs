@@ -136,6 +136,7 @@ impl Node {
         let ledger = chain.ledger();
         storage.recover(ledger, &mut planner.inventory)?;
         planner.inventory.batch_time = reporter.rounds.batch_time(ledger);
+        planner.inventory.model_history = reporter.work.model_history(ledger);
         let check = trainer.check.as_ref();
         self.checking.observe(ledger, check, &mut planner.inventory, &mut reporter.work);
         planner.step(now, ledger);
@@ -143,6 +144,10 @@ impl Node {
         planner.orders.statements.extend(transfer);
         storage.follow_orders(ledger, &planner.orders, &mut planner.inventory, tasks)?;
         trainer.write(ledger, planner, storage.lost_blobs(), tasks);
+        if reporter.note_rollbacks(planner.backed_rollbacks()) {
+            self.write_status(None);
+        }
+        let Self { chain, planner, reporter, .. } = self;
         // Last, because a member that is a quorum by itself may commit a block at once.
         chain.state(now, std::mem::take(&mut planner.orders.statements), reporter)
     }

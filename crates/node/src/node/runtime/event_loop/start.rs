@@ -57,13 +57,18 @@ impl Node {
         let sampler = DriftSampler::new(key.derive(Domain::DriftSample, &rules.federation.0));
         let genesis_file = public_genesis(genesis);
         let clock = Clock::start();
+        let reporter = Reporter::new(&setup, own, last, events)?;
         let node = Self {
             admissions: Admissions::open(dir, genesis_file.clone(), &own, clock)?,
-            reporter: Reporter::new(&setup, own, last, events)?,
             chain: Chain::new(&setup, replica, store, handover, network.clone(), clock),
             sync: StateSync::new(network.clone(), setup.archive, report.clone()),
             commands: LocalRequests::new(dir, genesis_file),
-            planner: Planner::new(key.clone(), setup.auto_back),
+            planner: Planner::new(
+                key.clone(),
+                setup.auto_back,
+                reporter.backed_rollbacks().clone(),
+            ),
+            reporter,
             storage: Storage::new(&setup, &own, sampler, spool.history(), &network, clock),
             trainer: TrainerLink::new(&setup, &own, sampler, spool.clone(), blobs, clock),
             membership: Membership::new(&setup, &own, book, network.clone(), clock),

@@ -1,6 +1,7 @@
 //! Collects what a node does, and writes its status.
 
 mod blocks;
+mod fraud;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,7 +17,7 @@ use neuroshard_base::units::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::consensus::Tendermint;
-use neuroshard_protocol::participant::{Inventory, Orders};
+use neuroshard_protocol::participant::{BackedRollbacks, Inventory, Orders};
 use neuroshard_protocol::replica::Replica;
 use neuroshard_protocol::{Amendment, BlobRef, Ledger, MAX_MEMBERS, Member, Seat};
 use neuroshard_train::model::Dims;
@@ -29,6 +30,7 @@ use super::events::states::StateWatch;
 use super::from_ledger::{counted_tokens, missing};
 use super::health::NodeProcess;
 use super::losses::LossStatus;
+use super::rollback::FraudStatus;
 use super::round_log::RoundLog;
 use super::watchdog::Watchdog;
 use super::work::WorkLog;
@@ -76,9 +78,11 @@ pub(crate) struct Reporter {
     audits: AuditsStatus,
     /// The amendments that the last block names.
     backed: Vec<Amendment>,
+    backed_rollbacks: BackedRollbacks,
     /// The members in the last status.
     members: Vec<MemberStatus>,
-    written_at: Instant,
+    /// `None` if the next status must not wait.
+    written_at: Option<Instant>,
     /// The last status, for the page.
     latest: watch::Sender<Option<Arc<NodeStatus>>>,
 }
@@ -133,13 +137,17 @@ impl Reporter {
         // The member list no longer has those who were removed.
         let convicted: Vec<_> = convictions.map(|it| (it.id, it.name.clone())).collect();
         events.records = earlier.iter().flat_map(|status| status.events.clone()).collect();
+        let FraudStatus { history, backed_rollbacks, .. } =
+            earlier.as_ref().and_then(|status| status.fraud.clone()).unwrap_or_default();
+        let mut work = WorkLog::open(dir, federation, own.key)?;
+        work.undone = history.undone;
         let (rounds, contribution, audits, members, losses) = earlier
             .map(|it| (it.rounds, it.contribution, it.audits, it.members, it.losses))
             .unwrap_or_default();
         let names = genesis.members.iter().map(|member| (member.key, member.name.clone()));
         Ok(Self {
             curves: CurveLog::open(dir),
-            work: WorkLog::open(dir, federation, own.key)?,
+            work,
             process: NodeProcess::current(dir),
             dir: dir.clone(),
             federation,
@@ -167,7 +175,8 @@ impl Reporter {
             audits,
             backed: Vec::new(),
             members,
-            written_at: Instant::now(),
+            backed_rollbacks,
+            written_at: Some(Instant::now()),
             latest: watch::Sender::default(),
         })
     }
@@ -248,10 +257,10 @@ impl Reporter {
     pub fn write(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) {
         // Its size grows with the members.
         let interval = WRITE_INTERVAL * view.replica.ledger().pace_factor();
-        if end.is_none() && self.written_at.elapsed() < interval {
+        if end.is_none() && self.written_at.is_some_and(|at| at.elapsed() < interval) {
             return;
         }
-        self.written_at = Instant::now();
+        self.written_at = Some(Instant::now());
         let mut status = self.status(view, end);
         self.report_waiting(end.is_some());
         for change in self.states.follow(&status, &self.commands) {
@@ -324,6 +333,7 @@ impl Reporter {
             convictions: self.work.convictions(ledger, view.proofs, |id| name_in(&self.names, id)),
             convicted_work: self.work.convicted_work(ledger),
             rounds_in_model: self.work.rounds_in_model(ledger),
+            fraud: Some(self.fraud_status(view)),
             work: self.work.totals(ledger),
             contribution: self.rounds.contribution(ledger),
             funds: FundsStatus::new(ledger, &self.member),

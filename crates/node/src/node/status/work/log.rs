@@ -1,6 +1,6 @@
 //! Turns what a node learns into entries, and appends them to its log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 
@@ -10,10 +10,10 @@ use neuroshard_base::json_lines::LineCursor;
 use neuroshard_diloco::history::OuterStep;
 use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 use neuroshard_protocol::{
-    AcceptedUpdate, AuditState, BlobRef, ClosedRound, Conviction, Ledger, LedgerEvent, Member,
-    Offence, Party, PlaceId, Seat, SpanId,
+    AcceptedUpdate, AuditState, BlobRef, ClosedRound, Conviction, FalseUpdate, Ledger, LedgerEvent,
+    Member, ModelHistory, Offence, Party, PlaceId, Seat, SpanId, rounds_in_model,
 };
-use neuroshard_train::train::provenance::{ConvictedWork, rounds_in_model};
+use neuroshard_train::train::provenance::ConvictedWork;
 
 use super::repair::repair;
 use super::{
@@ -26,6 +26,8 @@ use crate::node::{ConvictionStatus, Error, KeptProof, MemberStatus, short_id};
 pub(crate) struct WorkLog {
     /// The convictions that are new, and again those whose proofs are, until they are reported.
     pub news: Vec<ConvictionStatus>,
+    /// [`ModelHistory::undone`], which the ledger tells only for a while.
+    pub undone: BTreeSet<FalseUpdate>,
     pub(super) history: WorkHistory,
     file: Option<AppendFile>,
     /// This node's key.
@@ -47,7 +49,7 @@ impl WorkLog {
         let warn =
             |error: &_| tracing::warn!("cannot record rounds in {}: {error}", path.display());
         let (history, file) = opened.inspect_err(warn).unwrap_or_default();
-        let mut log = Self { news: Vec::new(), history, file, own };
+        let mut log = Self { news: Vec::new(), undone: BTreeSet::new(), history, file, own };
         log.add(&Entry::Header { version: VERSION, federation });
         Ok(log)
     }
@@ -79,9 +81,10 @@ impl WorkLog {
                 }
             }
             LedgerEvent::RolledBack { cancelled, to } => {
-                self.add_round(before, cancelled, None, |_| true);
                 let tokens = counted_tokens(before).saturating_sub(counted_tokens(after));
                 self.add(&Entry::Rollback { to, cancelled, tokens });
+                // Last, so that a crash leaves a gap, and not a round without its rollback.
+                self.add_round(before, cancelled, None, |_| true);
             }
             // The span may have settled in this block, and its rounds may be forgotten with it.
             LedgerEvent::SpanAttested { span, .. } => {
@@ -271,6 +274,24 @@ impl WorkLog {
     /// The closed rounds that no rollback has undone.
     pub fn rounds_in_model(&self, ledger: &Ledger) -> Vec<Range<u64>> {
         rounds_in_model(&self.history.rollbacks, ledger.open_round())
+    }
+
+    /// The false updates and the rollbacks up to `ledger`.
+    pub fn model_history(&mut self, ledger: &Ledger) -> ModelHistory {
+        let WorkHistory { convictions, rollbacks, next_round, seen_from, .. } = &self.history;
+        let proven = convictions.iter().filter(|it| it.proves_round_false());
+        let open = ledger.open_round();
+        let mut history = ModelHistory {
+            false_updates: proven
+                .map(|it| FalseUpdate { round: it.round, author: it.id })
+                .collect(),
+            rollbacks: rollbacks.clone(),
+            seen_from: if *next_round < open { open } else { *seen_from },
+            undone: self.undone.clone(),
+        };
+        history.add_ledger(ledger);
+        self.undone.clone_from(&history.undone);
+        history
     }
 
     /// What each of the [`Self::convictions`] has left in the model.

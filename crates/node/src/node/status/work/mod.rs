@@ -224,6 +224,8 @@ pub(super) struct WorkHistory {
     convictions: Vec<ConvictionStatus>,
     /// The round after the last one that was recorded.
     next_round: u64,
+    /// The first of the rounds that were recorded without a gap, up to that one.
+    seen_from: u64,
     seen_rounds: u64,
     counted: Counted,
     rolled_back_tokens: u64,
@@ -277,6 +279,9 @@ impl WorkHistory {
     fn add_round(&mut self, round: u64, cells: &str, counted: Counted) -> bool {
         if round < self.next_round || round == u64::MAX {
             return false;
+        }
+        if round > self.next_round {
+            self.seen_from = round;
         }
         self.next_round = round + 1;
         self.seen_rounds += 1;

@@ -8,9 +8,8 @@ use neuroshard_diloco::history::OuterStep;
 use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 use neuroshard_protocol::{
     AcceptedUpdate, Amendment, BlobRef, ClosedRound, Conviction, Ledger, LedgerEvent, Offence,
-    Payload, SpanId, UpdateReceipt, WorkResult,
+    Payload, SpanId, UpdateReceipt, WorkResult, rounds_in_model,
 };
-use neuroshard_train::train::provenance::rounds_in_model;
 use tempfile::TempDir;
 
 use super::*;
@@ -321,4 +320,27 @@ fn a_long_run_stays_small_on_disk_and_in_memory() {
         assert!(run.log.history.rows[0].marks.len() <= MAX_ROUNDS);
     }
     assert_eq!(run.log.history.rows[0].first_round, 1 << 60);
+}
+
+#[test]
+fn a_node_that_has_missed_rounds_does_not_know_whether_a_false_update_remains() {
+    let mut run = run_with_late_updates();
+    run.convict(1, 2, Offence::Conceded);
+    run.convict(2, 1, Offence::TimedOut);
+    run.restart();
+    let false_work = |run: &mut Run| {
+        let history = run.log.model_history(&run.ledger);
+        let updates = history.false_work(run.ledger.open_round());
+        Vec::from_iter(updates.iter().map(|it| (it.round, history.has_followed(it))))
+    };
+    assert_eq!(false_work(&mut run), [(2, true)]);
+    run.is_online = false;
+    run.close(&[(0, 4, 4), (1, 4, 4)]);
+    assert_eq!(false_work(&mut run), [(2, false)]);
+
+    // It misses the rollback too, but the ledger has the ID of that.
+    let amendment = Box::new(Amendment::rollback(0));
+    let height = run.ledger.next_height();
+    run.apply(&[(0, Payload::Back { amendment, is_backed: true, height })]);
+    assert_eq!(false_work(&mut run), []);
 }

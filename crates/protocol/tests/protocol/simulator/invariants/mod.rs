@@ -1,5 +1,5 @@
-//! The protocol's invariants I1 to I6 and I8, checked against the simulator's own records. `chain`
-//! checks that nodes decide the same blocks, and `inclusion` has I7.
+//! The protocol's invariants I1 to I6, I8 and I9, checked against the simulator's own records.
+//! `chain` checks that nodes decide the same blocks, and `inclusion` has I7.
 //!
 //! All of them assume that the coalition has less than a third of the votes and of the weight, in
 //! any number of seats. Those that promise progress also assume that faults end, that delays are
@@ -11,6 +11,7 @@ mod harm;
 mod hosts;
 mod places;
 mod progress;
+mod rollbacks;
 mod safety;
 mod storage;
 mod volunteers;
@@ -21,6 +22,7 @@ use hosts::Hosts;
 use neuroshard_protocol::{Ledger, LedgerEvent};
 use places::Places;
 use progress::Progress;
+use rollbacks::Rollbacks;
 use safety::Safety;
 pub use safety::check_votes;
 use volunteers::Volunteers;
@@ -37,6 +39,7 @@ pub struct Checker {
     books: Books,
     volunteers: Volunteers,
     hosts: Hosts,
+    rollbacks: Rollbacks,
 }
 
 impl Checker {
@@ -45,6 +48,7 @@ impl Checker {
         self.check_safety(world, before, events);
         self.volunteers.check_block(world, before, events);
         self.hosts.check_block(world, before, events);
+        self.rollbacks.check_block(world, before, events);
         harm::check_block(world, before, events);
         self.progress.check_block(world, before, events);
         self.books.check_block(world, before, events);

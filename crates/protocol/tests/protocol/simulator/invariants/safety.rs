@@ -18,7 +18,7 @@ use super::grace;
 pub struct Safety {
     /// When the current turn of each dispute began.
     turns: BTreeMap<DisputeId, Millis>,
-    /// The amendments that local policy may back: sanctions and requests to leave.
+    /// The amendments that local policy may back: sanctions, rollbacks and requests to leave.
     automatic: BTreeSet<Hash>,
     slashed: BTreeSet<Seat>,
     /// The IDs of all transactions in the chain, and whether each was a late receipt. A receipt
@@ -35,6 +35,12 @@ impl Safety {
             };
             let is_new = self.included.insert((transaction.id(), is_late));
             assert!(is_new, "I1: {transaction:?} was replayed");
+        }
+        for event in events {
+            // I9 checks these.
+            if let LedgerEvent::RolledBack { to, .. } = *event {
+                self.automatic.insert(Amendment::rollback(to).id());
+            }
         }
         for event in events {
             match *event {

@@ -171,6 +171,10 @@ impl FederationOrigin {
             let text =
                 "So this model contains work that was proven false, and will fail its audit.";
             sentences.push(text.to_owned());
+        } else if chain.convictions.iter().any(|it| it.is_proven_false && it.round >= self.rounds) {
+            let text = "These weights are from before that false update. A later model that still \
+                        has it will fail its audit.";
+            sentences.push(text.to_owned());
         }
         if chain.first_round > 0 {
             let first = chain.first_round;
