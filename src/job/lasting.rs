@@ -125,6 +125,7 @@ const MEMBER: &[LastingEntry] = &[
     inherited("line", Inheritance::Copy),
     inherited("trainer/pool", Inheritance::Pool),
     inherited("auditor/pool", Inheritance::Pool),
+    inherited("trainer/epsilon-limit.json", Inheritance::Copy),
     // A successor has other settings, and so other noise. Its genesis file has the spent budget.
     stays("trainer/privacy-secret"),
     stays("invitations"),

@@ -13,7 +13,7 @@ use neuroshard_kernels::backend::malloc;
 use neuroshard_train::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
 use neuroshard_train::export::{CONFIG_FILE, GENERATION_CONFIG, end_tokens};
 use neuroshard_train::model::{Dims, TokenSet, untrained_rows};
-use neuroshard_train::train::{BaseModel, saved_dims};
+use neuroshard_train::train::{BaseModel, Disclosure, saved_dims};
 
 use super::inputs::JobInputs;
 use super::model::initial_state::ReadWeight;
@@ -128,7 +128,8 @@ impl JobInputs {
             tokenizer: &parent.join(TOKENIZER_FILE),
             files: &saved.attachments()?,
             dataset,
-            seq_len: (!config.privacy.is_on()).then_some(config.train.seq_len),
+            seq_len: Some(config.train.seq_len)
+                .filter(|_| config.privacy.may_depend_on_text(Disclosure::Settings)),
         };
         if let Some(base) = BaseModel::open(&Storage::Shared, &BaseModel::path_for(parent), &dims)?
         {

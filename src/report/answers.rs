@@ -39,6 +39,11 @@ pub(super) fn learning(run: &TrainingRun, findings: &[Finding]) -> (Answer, [Ser
         training.points = training.points.iter().copied().filter(|it| it.y.is_finite()).collect();
     }
     let by_training = Answer::learning(&training);
+    if !run.shows_losses() {
+        let verdict = "Its losses are private".into();
+        let detail = "They have no noise, so only the terminal shows them.".into();
+        return (Answer { verdict, detail, ..by_training }, [training, held_out]);
+    }
     let mut answer = Answer::learning(&held_out);
     if let Some(eval) = run.steps.evals.last().filter(|eval| eval.step < run.step()) {
         answer.detail += &format!(" It was last measured after step {}.", format_count(eval.step));

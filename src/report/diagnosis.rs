@@ -40,7 +40,6 @@ pub(super) const WORSE_THAN_PARENT: &str = "Keep the earlier model";
 pub(super) fn diagnose(dir: &Path, steps: &Steps, settings: &FlatSettings) -> Vec<Finding> {
     let run = Curve::new(steps, settings);
     [
-        ("Keep this page private", run.private()),
         (DIVERGING, run.rising()),
         (OVERFITTING, run.by_heart().map(|text| text + &best_checkpoint(dir, steps))),
         (WORSE_THAN_PARENT, run.worse_than_parent()),
@@ -100,16 +99,6 @@ impl<'a> Curve<'a> {
 
     fn setting(&self, key: &str) -> &str {
         difference::value(self.settings, key)
-    }
-
-    /// Detects a private run whose logged losses are not covered by differential privacy.
-    fn private(&self) -> Option<String> {
-        let is_set = |key| self.settings.contains_key(key);
-        (is_set("privacy.epsilon") || is_set("privacy.noise")).then(|| {
-            "The model is private, but its training losses are not. Do not publish these \
-             curves."
-                .to_owned()
-        })
     }
 
     /// Divergence: the training loss rises and does not recover.

@@ -136,7 +136,7 @@ impl PageWriter {
             self.cursor = LineCursor::default();
             self.run.steps = Steps::default();
         }
-        self.cursor.read_new(path, |record| self.run.steps.push(record))
+        self.cursor.read_new(path, |record| self.run.steps.push(self.run.privacy.redact(record)))
     }
 
     /// Writes the page, and returns how long to wait before the next one.

@@ -10,6 +10,7 @@ use neuroshard_base::files::check_link;
 use neuroshard_base::json_lines::JsonLines;
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, StepRecord};
 use neuroshard_page::{Downsampled, Points};
+use neuroshard_train::train::PrivacyConfig;
 
 /// The metrics of a run, in bounded memory.
 #[derive(Debug, Default)]
@@ -55,17 +56,17 @@ pub(super) struct StepTotals {
 }
 
 impl Steps {
-    /// Reads every record of the file.
-    pub fn read(path: &Path) -> Result<Self, Diagnostic> {
+    /// Reads every record of the file, without the losses that an older private run has logged.
+    pub fn read(path: &Path, privacy: PrivacyConfig) -> Result<Self, Diagnostic> {
         let mut all = Self::default();
-        all.add_file(path).map_err(files::Error::new("read", path))?;
+        all.add_file(path, privacy).map_err(files::Error::new("read", path))?;
         if all.steps.is_empty() {
             all.warnings.push("metrics.jsonl: has no step".to_owned());
         }
         Ok(all)
     }
 
-    fn add_file(&mut self, path: &Path) -> io::Result<()> {
+    fn add_file(&mut self, path: &Path, privacy: PrivacyConfig) -> io::Result<()> {
         // The warning may quote the file.
         check_link(path)?;
         let mut lines = JsonLines::open(path, 0)?;
@@ -73,7 +74,7 @@ impl Steps {
         let mut first_damaged = None;
         for number in 1_u64.. {
             match lines.read()? {
-                Some(Ok(record)) => self.push(record),
+                Some(Ok(record)) => self.push(privacy.redact(record)),
                 Some(Err(why)) => {
                     damaged += 1;
                     first_damaged.get_or_insert((number, why));
@@ -183,7 +184,7 @@ mod tests {
             {\"step\":3}\n\
             {\"kind\":\"st";
         std::fs::write(&path, text).unwrap();
-        let steps = Steps::read(&path).unwrap();
+        let steps = Steps::read(&path, PrivacyConfig::OFF).unwrap();
         let [first, last] = steps.curves.loss_over_time[..] else { panic!("{steps:?}") };
         assert_eq!((first.x, first.y), (0.5, 5.0));
         assert!(last.x == 2.0 && last.y.is_nan());

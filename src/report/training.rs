@@ -8,6 +8,7 @@ use neuroshard_base::files::check_link;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::units::format_si;
 use neuroshard_page::{Axis, Chart, Points, Scale, Series};
+use neuroshard_train::train::{Disclosure, PrivacyConfig};
 use toml::Table;
 
 use super::diagnosis::Finding;
@@ -32,6 +33,8 @@ pub(super) struct TrainingRun {
     pub text: Option<String>,
     /// The settings in it.
     pub settings: FlatSettings,
+    /// Off for a member, whose metrics are about the public text.
+    pub privacy: PrivacyConfig,
     /// Why they could not be read.
     settings_problem: Option<String>,
 }
@@ -44,8 +47,9 @@ impl TrainingRun {
 
     /// Reads the whole directory.
     pub fn read(dir: &Path, name: String) -> Result<Self, Diagnostic> {
-        let mut run = Self::new(dir, name, Steps::read(&RunDir::new(dir).metrics())?);
+        let mut run = Self::new(dir, name, Steps::default());
         run.read_settings();
+        run.steps = Steps::read(&RunDir::new(dir).metrics(), run.privacy)?;
         Ok(run)
     }
 
@@ -61,8 +65,14 @@ impl TrainingRun {
         let table = table
             .and_then(|t| bounded_toml::from_str::<Table>(t).map_err(|e| e.message().to_owned()));
         self.settings = table.as_ref().map(difference::flatten).unwrap_or_default();
+        let privacy = table.as_ref().ok().and_then(|it| it.get("privacy")?.clone().try_into().ok());
+        self.privacy = privacy.filter(|_| !self.is_member).unwrap_or_default();
         self.settings_problem = table.err().map(|why| format!("{}: {why}", self.file));
         self.text = text.ok();
+        if !self.privacy.may_depend_on_text(Disclosure::Provenance) {
+            self.text = None;
+            self.settings.retain(|key, _| !ABOUT_TEXT.iter().any(|start| key.starts_with(start)));
+        }
     }
 
     /// What could not be read.
@@ -85,8 +95,21 @@ impl TrainingRun {
         let curves = &self.steps.curves;
         [
             Series { name: "training loss".into(), points: if_logged(&curves.loss) },
-            Series { name: "held-out loss".into(), points: curves.held_out_loss.clone() },
+            Series { name: "held-out loss".into(), points: self.held_out_loss() },
         ]
+    }
+
+    /// Whether its page may show losses.
+    pub fn shows_losses(&self) -> bool {
+        self.privacy.may_depend_on_text(Disclosure::Losses)
+    }
+
+    fn held_out_loss(&self) -> Points {
+        if self.shows_losses() {
+            self.steps.curves.held_out_loss.clone()
+        } else {
+            Points::default()
+        }
     }
 
     /// Describes each growth of its model, with the tokens until then.
@@ -173,3 +196,6 @@ fn source_losses(run: &TrainingRun) -> impl Iterator<Item = Series> {
         points: points.clone(),
     })
 }
+
+/// How the keys begin whose values name the text, or follow from its size.
+const ABOUT_TEXT: [&str; 3] = ["data.", "privacy.delta", "privacy.noise"];

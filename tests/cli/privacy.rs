@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use crate::golden_runs::copy_golden;
 use crate::process::state_hash;
 use crate::starts::{run_in, train_args};
 use crate::transcript::Transcript;
@@ -35,6 +36,8 @@ fn a_private_run_is_rank_independent_and_keeps_its_secret() {
         })
         .collect();
     assert!(spent.is_sorted() && spent.len() >= 2 && *spent.last().unwrap() <= 8.0, "{spent:?}");
+    // It feeds the page, TensorBoard and W&B.
+    assert!(metrics.lines().all(|line| line.contains("\"loss\":null")), "{metrics}");
     let says = |args: &[&str]| run_in(dir, args).ok().stdout;
     let shown = says(&["status", "r"]);
     assert!(
@@ -81,4 +84,17 @@ fn settings_that_would_leak_more_are_refused() {
         run_in(temp.path(), &train_args(&["r"], &sets)).refused(1);
         assert!(!temp.path().join("r").exists());
     }
+}
+
+#[test]
+fn the_page_of_a_stored_private_run_has_nothing_about_its_text() {
+    let temp = copy_golden("private-run");
+    let dir = temp.path();
+    let metrics = fs::read_to_string(dir.join("metrics.jsonl")).unwrap();
+    let marked = metrics.replace("\"loss\":", "\"loss\":7.7177,\"old\":");
+    fs::write(dir.join("metrics.jsonl"), marked).unwrap();
+    run_in(dir, &["status", ".", "--out", "page.html"]).ok();
+    let page = fs::read_to_string(dir.join("page.html")).unwrap();
+    assert!(page.contains("Its losses are private"), "{page}");
+    assert!(["7.718", "7.7177", "7.72 ", "delta"].iter().all(|it| !page.contains(it)), "{page}");
 }

@@ -22,8 +22,8 @@ use crate::cli::{CommandStatus, Failure};
 use crate::config::RunConfig;
 use crate::job::StopSignal;
 use crate::job::federation::{
-    AnyInvitation, Condition, LocalMachine, MachineOptions, NodeAddress, NodeConfig, NodeDir,
-    NodeEntry, NodeNetwork, TrainerConfig,
+    AnyInvitation, Condition, EpsilonLimit, LocalMachine, MachineOptions, NodeAddress, NodeConfig,
+    NodeDir, NodeEntry, NodeNetwork, TrainerConfig,
 };
 
 /// Arguments of `join`.
@@ -76,6 +76,14 @@ pub struct Args {
     /// --dir must be a new one. It gets a copy of the old key, which owns your old funds.
     #[arg(long = "continue", value_name = "OLD_DIR", help_heading = MEMBERS)]
     previous_dir: Option<PathBuf>,
+    /// The prepared dataset on which a private member trains. See
+    /// docs/train/differential-privacy.md.
+    #[arg(long, value_name = "DIR", conflicts_with = "no_start", help_heading = MEMBERS)]
+    private_text: Option<PathBuf>,
+    /// Refuse to train if the federation would spend a larger epsilon on that text. `unlimited`
+    /// also allows updates without noise. Later starts and successors remember it. Default: 8.
+    #[arg(long, value_name = "EPSILON", requires = "private_text", help_heading = MEMBERS)]
+    max_epsilon: Option<EpsilonLimit>,
     /// Use at most this much memory, such as 6GiB; in a pool, that of the GPU if there is one.
     /// Default: all that is free.
     #[arg(long, value_name = "SIZE", value_parser = size, help_heading = LIMITS)]
@@ -148,7 +156,8 @@ fn role(invitation: &AnyInvitation) -> JoinRole {
 * You trust your inviter to name the right federation and its validators, the members who vote.
 * You trust the validators with the settings, the data and the membership.
 * Other members see your address and your updates, but not your key or your files.",
-            flags: "--dir --name --set --trust --advertise --no-start --continue --cheat",
+            flags: "--dir --name --set --trust --advertise --no-start --continue --cheat \
+                    --private-text",
         },
         AnyInvitation::Founder(_) => JoinRole {
             name: "a founder of a federation",
@@ -156,7 +165,7 @@ fn role(invitation: &AnyInvitation) -> JoinRole {
 * You trust the author of the genesis file with all that it says; `neuroshard status FILE` shows it.
 * You trust its validators, the members who vote, with the settings, the data and the membership.
 * Other members see your address and your updates, but not your key or your files.",
-            flags: "--dir --set --advertise --no-start --continue --cheat",
+            flags: "--dir --set --advertise --no-start --continue --cheat --private-text",
         },
         AnyInvitation::Volunteer(_) => VOLUNTEER,
         AnyInvitation::Pool(_) => JoinRole {
@@ -188,7 +197,8 @@ fn join_member(
     };
     let stop = StopSignal::with_signal_handlers()?;
     let path = dir.path().display().to_string();
-    let start = command_line(["federation", "start", &path]);
+    let text = args.private_text.as_ref().map(|text| format!("--private-text={}", text.display()));
+    let start = command_line(["federation", "start", &path].into_iter().chain(text.as_deref()));
     if args.no_start {
         if let Some(set) = args.overrides.iter().find(|set| !is_local_dataset(set)) {
             return Err(format!("--set {set} has no effect with --no-start").into());
@@ -203,7 +213,12 @@ fn join_member(
     let Some(node) = node_report::start_node(&config, Listener::Member, &stop)? else {
         return Ok(CommandStatus::Stopped);
     };
-    let trainer = TrainerConfig { overrides: args.settings(), ..TrainerConfig::new(dir) };
+    let trainer = TrainerConfig {
+        overrides: args.settings(),
+        private_text: args.private_text.clone(),
+        max_epsilon: args.max_epsilon,
+        ..TrainerConfig::new(dir)
+    };
     trainer.checked_settings()?;
     if is_founder {
         node.wait_for_founders(&stop, FIRST_CONTACT)?;
@@ -259,6 +274,7 @@ impl Args {
             self.advertise.first().map(|_| "--advertise"),
             self.no_start.then_some("--no-start"),
             self.previous_dir.as_ref().map(|_| "--continue"),
+            self.private_text.as_ref().map(|_| "--private-text"),
             self.memory.map(|_| "--memory"),
             self.disk.map(|_| "--disk"),
             self.mbit.map(|_| "--mbit"),

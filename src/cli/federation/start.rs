@@ -16,7 +16,7 @@ use crate::cli::settings::key_of;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
-    AutoBack, IdleLimit, NodeConfig, NodeDir, Publishing, TrainerConfig, TrainerRole,
+    AutoBack, EpsilonLimit, IdleLimit, NodeConfig, NodeDir, Publishing, TrainerConfig, TrainerRole,
 };
 
 /// Arguments of `federation start`.
@@ -83,6 +83,10 @@ pub struct Args {
     /// docs/train/differential-privacy.md.
     #[arg(long, value_name = "DIR", help_heading = "Advanced")]
     private_text: Option<PathBuf>,
+    /// Refuse to train if the federation would spend a larger epsilon on that text. `unlimited`
+    /// also allows updates without noise. Later starts and successors remember it. Default: 8.
+    #[arg(long, value_name = "EPSILON", requires = "private_text", help_heading = "Advanced")]
+    max_epsilon: Option<EpsilonLimit>,
     /// Cheat, to test a federation.
     #[arg(long, value_name = "ATTACK", hide = true)]
     cheat: Option<MemberAttack>,
@@ -255,6 +259,7 @@ impl Args {
                 Some(seconds) => IdleLimit::After(std::time::Duration::from_secs(seconds)),
             },
             private_text: self.private_text.clone(),
+            max_epsilon: self.max_epsilon,
             ..TrainerConfig::new(dir)
         }
     }

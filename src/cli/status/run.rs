@@ -5,6 +5,7 @@ use std::path::Path;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_data::{Manifest, Report};
+use neuroshard_train::train::Disclosure;
 use serde_json::json;
 
 use super::StatusView;
@@ -56,6 +57,7 @@ pub fn summary(status: &RunStatus) -> String {
         return format!("a model of {size} parameters, not trained in this directory");
     }
     let loss = match (status.last_eval, status.last_step) {
+        _ if !has_losses(status) => String::new(),
         (Some(eval), _) if eval.step < status.step => {
             format!(", held-out loss {:.4} at step {}", eval.loss, eval.step)
         }
@@ -67,6 +69,11 @@ pub fn summary(status: &RunStatus) -> String {
         "{state}, step {} of {}{loss}, {size} parameters",
         status.step, status.config.train.steps
     )
+}
+
+/// A private run records none.
+fn has_losses(status: &RunStatus) -> bool {
+    status.config.privacy.may_depend_on_text(Disclosure::Losses)
 }
 
 fn state_name(state: &RunState) -> &'static str {
@@ -97,11 +104,13 @@ fn print(dir: &Path, status: &RunStatus, has_pool: bool, out: &mut Stdout) -> Re
         progress += &format!(", about {} left", format_duration(seconds));
     }
     row(out, "progress", progress)?;
-    if let Some((first, last)) = status.first_step.zip(status.last_step) {
+    if let Some((first, last)) = status.first_step.zip(status.last_step)
+        && has_losses(status)
+    {
         let start = format!("{:.4} at step {}", first.loss, first.step);
         row(out, "loss", format_args!("{:.4} at step {}; it was {start}", last.loss, last.step))?;
     }
-    if let Some(eval) = status.last_eval {
+    if let Some(eval) = status.last_eval.filter(|_| has_losses(status)) {
         row(out, "held-out loss", format_args!("{:.4} at step {}", eval.loss, eval.step))?;
     }
     row(out, "checkpoints", describe_checkpoints(&status.checkpoints))?;

@@ -6,6 +6,7 @@
 use neuroshard_data::Manifest;
 use neuroshard_train::defaults::Choice;
 use neuroshard_train::model::{self, Dims, PRESETS};
+use neuroshard_train::train::Disclosure;
 
 use super::{Derivation, Devices};
 
@@ -121,8 +122,8 @@ impl Derivation<'_> {
     /// The dataset that the run is fitted to. A private run keeps the constants that it was
     /// measured with, which also reveal nothing about its text.
     fn fitted_text(&self) -> Option<Manifest> {
-        let is_fitted = self.context.fit.is_some() && !self.config.privacy.is_on();
-        self.text.clone().filter(|_| is_fitted)
+        let may_fit = self.config.privacy.may_depend_on_text(Disclosure::Settings);
+        self.text.clone().filter(|_| may_fit && self.context.fit.is_some())
     }
 
     /// The tokens that the machine trains a model on in [`TARGET_S`], at its nominal speed.

@@ -1,6 +1,7 @@
 //! The reports that a new run shows about its datasets.
 
 use neuroshard_data::{Manifest, Report};
+use neuroshard_train::train::Disclosure;
 
 use super::is_stories;
 use crate::config::RunConfig;
@@ -21,7 +22,7 @@ pub(crate) fn dataset_reports(settings: &RunConfig) -> Vec<NamedReport> {
     for dir in settings.data.dirs().filter(|dir| !is_stories(dir)) {
         let Ok(manifest) = Manifest::load(dir) else { continue };
         let mut report = Report::load(dir, &manifest);
-        if settings.privacy.is_on() {
+        if !settings.privacy.may_depend_on_text(Disclosure::Quotations) {
             report = report.without_text();
         }
         reports.push(NamedReport { name: dir.display().to_string(), report });

@@ -72,7 +72,7 @@ pub use pool::Task;
 pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader, ServingPool};
 pub use site::Publishing;
 pub(crate) use site::SITE_SETTINGS_FILE;
-pub use trainer::{FederatedTrainer, IdleLimit, MemberEvent, TrainerConfig};
+pub use trainer::{EpsilonLimit, FederatedTrainer, IdleLimit, MemberEvent, TrainerConfig};
 pub(crate) use verification::{
     Archive, ArchiveAudit, ArchivedExport, ArchivedSpan, InvitationSummary, SpanVerdict,
     TrustedFederation, check_regular_files, verify_record,

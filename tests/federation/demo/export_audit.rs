@@ -291,7 +291,8 @@ fn every_amendment_is_printed(federation: &mut Federation) {
 fn no_sample_skips_private_spans(federation: &mut Federation) {
     federation.expect(0, "prepare other.txt --out secret --tokenizer hf/tokenizer.json");
     let secret = federation.file("secret");
-    federation.amend_and_train("--grant m0.private=true", 512, &["--private-text", &secret]);
+    let flags = ["--private-text", &secret, "--max-epsilon=unlimited"];
+    federation.amend_and_train("--grant m0.private=true", 512, &flags);
     federation.publish();
     let inputs = INPUTS.replace("first.txt", "second.txt first.txt");
     let report = federation.audit(2, &format!("export {inputs} --sample 1000000"));

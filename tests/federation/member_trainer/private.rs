@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 
 use rustix::process::Signal;
 
@@ -51,11 +52,15 @@ impl Texts {
         Member::new(&[&["model.vocab=270", &data][..], &private, sets].concat())
     }
 
-    /// Starts the private member's trainer.
-    fn start(&self, member: &Member, args: &[&str]) -> Vec<Process> {
+    /// The command of the private member's trainer.
+    fn command(&self, member: &Member, args: &[&str]) -> Command {
         let mut command = member.command(&[]);
         command.arg(self.argument("private")).args(args);
-        vec![member.start(command)]
+        command
+    }
+
+    fn start(&self, member: &Member, args: &[&str]) -> Vec<Process> {
+        vec![member.start(self.command(member, args))]
     }
 }
 
@@ -90,6 +95,20 @@ fn a_successor_goes_on_with_the_same_noise_until_the_same_budget_is_spent() {
     let first = spent(&[], 6);
     let inherited = ["federation.privacy_steps={total=18,spent=12}", "train.steps=12"];
     assert_eq!(spent(&inherited, 2), first[4..]);
+}
+
+#[test]
+fn a_private_member_refuses_a_weaker_budget_than_its_owner_has_named() {
+    let texts = Texts::new();
+    let weak = texts.member_with("privacy.epsilon=20", &[]);
+    refused(texts.command(&weak, &[]), "your limit is 8");
+    // A large delta makes a weak budget look strict.
+    let disguised = texts.member_with("privacy.epsilon=1", &["privacy.delta=0.05"]);
+    refused(texts.command(&disguised, &["--max-epsilon=1"]), "your limit is 1");
+    refused(texts.command(&disguised, &[]), "your limit is 1");
+    assert!(weak.spooled().is_none() && disguised.spooled().is_none());
+    let _trainer = texts.start(&weak, &["--max-epsilon=20"]);
+    weak.update();
 }
 
 #[test]
@@ -133,9 +152,7 @@ fn a_private_member_never_releases_two_updates_for_one_round() {
     // Without its secret, it must not go on: nothing accounts for what two secrets leak.
     let dir = member.dir().join("trainer");
     fs::remove_dir_all(&dir).unwrap();
-    let mut command = member.command(&[]);
-    command.arg(texts.argument("private"));
-    refused(command, "privacy-secret is lost; restore it from a backup");
+    refused(texts.command(&member, &[]), "privacy-secret is lost; restore it from a backup");
     fs::create_dir_all(&dir).unwrap();
     fs::write(dir.join("privacy-secret"), [7; 32]).unwrap();
     let _trainer = texts.start(&member, &[]);
@@ -168,7 +185,10 @@ fn an_amendment_makes_a_member_private_without_differential_privacy() {
     assert_eq!(member.wait("the end", || trainer.0.try_wait().unwrap()).code(), Some(1));
     member.wait_for_words("restart with --private-text");
     refused(member.command(&[]), "--private-text DIR");
-    let mut trainer = texts.start(&member, &[]);
+    refused(texts.command(&member, &[]), "--max-epsilon unlimited");
+    refused(texts.command(&member, &["--max-epsilon=1000"]), "--max-epsilon unlimited");
+    assert!(member.spooled().is_none());
+    let mut trainer = texts.start(&member, &["--max-epsilon=unlimited"]);
     let result = member.update().receipt.result;
     assert!(result.losses.is_empty() && result.epsilon_millionths.is_none());
     // Its private text must not enter a public span.

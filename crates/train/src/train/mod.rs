@@ -63,7 +63,8 @@ pub use persistence::receipts::{SegmentReceipt, SegmentReceiptHead, SegmentRecei
 pub use persistence::resume::{expected_weights, saved_dims, state_table};
 pub use persistence::run_dir::{check_unused, start_trainer};
 pub use private::{
-    PoissonSampler, PrivacyConfig, PrivacySecret, PrivacyStatement, PrivateBatch, PrivateTraining,
+    Disclosure, PoissonSampler, PrivacyConfig, PrivacySecret, PrivacyStatement, PrivateBatch,
+    PrivateTraining,
 };
 pub use run::{RunEnding, RunOutcome, run};
 pub use settings::config::{Config, Numerics, Profile, Run, default_seq_len};

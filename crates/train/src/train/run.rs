@@ -20,7 +20,7 @@ use super::persistence::receipts::SegmentReceiptWriter;
 use super::persistence::run_dir::{inherit, keep_parent, load_trainer, open_run_dir};
 use super::persistence::run_log::{open_events, open_log};
 use super::persistence::save::Saver;
-use super::private::{PrivacyStatement, PrivateTraining, open_private};
+use super::private::{Disclosure, PrivacyStatement, PrivateTraining, open_private};
 use super::settings::setup::RunSetup;
 use super::step::StepOutcome;
 use super::{Error, StartMode, StopReasons, Trainer};
@@ -244,7 +244,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             self.observer.observe(&TrainEvent::Skipped { step: outcome.step, what, deviations });
         }
         self.observer.observe(&TrainEvent::Step(&record));
-        self.append(&MetricsRecord::Step(record));
+        self.append(MetricsRecord::Step(record));
         Ok(())
     }
 
@@ -308,7 +308,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let (found, sources) = evaluate_run(&self.setup, step, &mut losses)?;
         for source in &sources {
             self.observer.observe(&TrainEvent::SourceEvaluated(source));
-            self.append(&MetricsRecord::SourceEval(source.clone()));
+            self.append(MetricsRecord::SourceEval(source.clone()));
         }
         let found = match found {
             EvalOutcome::Done(found) => found,
@@ -319,7 +319,9 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             }
         };
         self.evaluation = Some((found, sources));
-        self.saver.losses.add_evaluation(step, found.loss);
+        // Which checkpoint is kept as the best would tell about the held-out text.
+        let may_choose = self.setup.plan.privacy.may_depend_on_text(Disclosure::Losses);
+        self.saver.losses.add_evaluation(step, if may_choose { found.loss } else { f64::NAN });
         let dataset = self.setup.loader.dataset();
         let seq_len = self.setup.plan.train.seq_len;
         let text_bytes = dataset.heldout_bytes(found.sequences, seq_len)?;
@@ -333,7 +335,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             eval_ms: started.elapsed().as_secs_f64() * 1e3,
         };
         self.observer.observe(&TrainEvent::Evaluated(&record));
-        self.append(&MetricsRecord::Eval(record));
+        self.append(MetricsRecord::Eval(record));
         Ok(())
     }
 
@@ -423,9 +425,10 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
     }
 
-    fn append(&mut self, record: &MetricsRecord) {
+    fn append(&mut self, record: MetricsRecord) {
+        let record = self.setup.plan.privacy.redact(record);
         if let Some(log) = &mut self.log {
-            log.append(record);
+            log.append(&record);
         }
         if let Some(events) = &mut self.events {
             events.append(record.step(), &record.scalars());

@@ -151,6 +151,10 @@ impl Args {
             let problem = format!("{name} is not a member; the members are: {}", names.join(", "));
             return Err(format!("--private-text: {problem}").into());
         }
+        if !self.private_text.is_empty() && !genesis.privacy.is_on() {
+            let problem = "without a budget, updates could reveal the text";
+            return Err(format!("--private-text: {problem}; add --set privacy.epsilon=8").into());
+        }
         for GenesisMember { name, private, .. } in &genesis.members {
             let texts = self.private_text.iter().filter(|text| text.name == *name).count();
             let problem = match (private, texts) {

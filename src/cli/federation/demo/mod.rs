@@ -102,6 +102,8 @@ fn start_member(
     let text = args.private_text.iter().find(|text| text.name == member.name);
     let mut trainer =
         Vec::from_iter(text.map(|text| format!("--private-text={}", text.dir.display())));
+    // The owner of the text has chosen the federation's budget.
+    trainer.extend(text.map(|_| "--max-epsilon=unlimited".to_owned()));
     trainer.extend(attack.map(|attack| format!("--cheat={}", attack.name())));
     // All members share this host, and the demo's model is too small for a GPU's tensor cores.
     trainer.push("--set=device.kind=cpu".to_owned());

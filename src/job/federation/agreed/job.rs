@@ -93,6 +93,12 @@ impl FederatedJob {
         Ok(Self { config, plan, dataset, loader, private: None })
     }
 
+    /// The number of privacy units in its dataset. 0 without differential privacy.
+    pub fn privacy_units(&self) -> Result<u64, Error> {
+        let count = || self.dataset.num_privacy_units(self.plan.train.seq_len);
+        Ok(self.plan.privacy.is_on().then(count).transpose()?.unwrap_or(0))
+    }
+
     /// The same job on a mixture of datasets from `history`.
     pub fn on_mixture(&self, history: &History, sources: &[DataSource]) -> Result<Self, Error> {
         let mut config = self.config.clone();

@@ -173,7 +173,7 @@ impl GenesisConfig {
     fn install(&self, genesis: &Genesis) -> Result<(), Error> {
         let Some(Founder { dir, .. }) = &self.founder else { return Ok(()) };
         if let Some(predecessor) = &self.predecessor {
-            predecessor.check_privacy(genesis)?;
+            predecessor.check_privacy(genesis, dir)?;
             dir.vote_at_once_in_successor(predecessor.dir(), genesis.hash())?;
         }
         dir.set_genesis(genesis)

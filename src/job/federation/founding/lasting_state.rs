@@ -70,6 +70,7 @@ fn copy(from: &Path, to: &Path) -> Result<(), Error> {
             copy(&from.join(&name), &to.join(&name))?;
         }
     } else if let Some(bytes) = files::read(from)?.filter(|_| !files::exists(to)) {
+        files::create_dir(to.parent().unwrap_or(to), 0o700)?;
         files::replace_private(to, &bytes)?;
     }
     Ok(())
@@ -92,7 +93,8 @@ mod tests {
             fs::write(path, text).unwrap();
         };
         let read = |name: &str| fs::read_to_string(new.path().join(name)).ok();
-        let copied = ["codes/alice.code", "trainer/pool/key", "trainer/pool/access.json"];
+        let limit = "trainer/epsilon-limit.json";
+        let copied = ["codes/alice.code", "trainer/pool/key", "trainer/pool/access.json", limit];
         let left = ["network.toml", "trainer/privacy-rounds.json"];
         for name in copied.iter().chain(&left).chain(&["line"]) {
             write(&old, name, "old");

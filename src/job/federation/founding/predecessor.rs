@@ -18,6 +18,7 @@ use crate::job::federation::agreed::{
 };
 use crate::job::federation::governance::{LedgerView, Names};
 use crate::job::federation::node_dir::NodeDir;
+use crate::job::federation::trainer::KeptLimit;
 use crate::job::{Error, MemberWeights};
 
 /// The last agreed state of a federation, as one of its nodes knows it.
@@ -174,8 +175,8 @@ impl Predecessor {
     ///
     /// # Errors
     /// Those of [`Self::check_privacy`].
-    pub(crate) fn compare_with(&self, successor: &Genesis) -> Result<(), Error> {
-        self.check_privacy(successor)?;
+    pub(crate) fn compare_with(&self, successor: &Genesis, dir: &NodeDir) -> Result<(), Error> {
+        self.check_privacy(successor, dir)?;
         for GenesisMember { name, key, .. } in &successor.members {
             if let Some(why) = self.ledger.members().by_key(key).and_then(|it| self.exclusion(it)) {
                 tracing::warn!("{name} is a member again, although it {why}");
@@ -192,7 +193,8 @@ impl Predecessor {
     }
 
     /// Fails if this node's member was private, and `successor` does not continue its budget.
-    pub(super) fn check_privacy(&self, successor: &Genesis) -> Result<(), Error> {
+    /// If it is not private in both, its new `dir` has no budget left, in case it becomes so.
+    pub(super) fn check_privacy(&self, successor: &Genesis, dir: &NodeDir) -> Result<(), Error> {
         let Some(key) = self.genesis.privacy_breach(self.begun_steps(), successor) else {
             return Ok(());
         };
@@ -201,7 +203,7 @@ impl Predecessor {
         let is_private = self.ledger.members().by_key(&own).is_some_and(|it| it.grant.is_private);
         if !is_private || successor.members.iter().any(|it| it.key == own && !it.private) {
             tracing::warn!("{message}, so private members refuse it");
-            return Ok(());
+            return KeptLimit::new(dir.path()).exhaust_after(self.dir.path());
         }
         Err(Diagnostic::new(format!("{message} of this private member"))
             .with_remedy(

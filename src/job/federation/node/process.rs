@@ -30,6 +30,7 @@ use crate::job::federation::founding::Predecessor;
 use crate::job::federation::governance::check_name;
 use crate::job::federation::node_dir::{NodeDir, read_genesis};
 use crate::job::federation::site::{Publisher, Publishing};
+use crate::job::federation::trainer::KeptLimit;
 use crate::job::federation::verification::verifier_kernels;
 
 /// How a [`Node`] starts: the node's arguments of `neuroshard join` and `federation start`.
@@ -314,8 +315,11 @@ impl NodeConfig {
         let genesis = self.find_genesis(joiner)?;
         if let Some(previous) = self.previous_dir.as_ref().filter(|_| is_first_start) {
             match Predecessor::open_with(previous, crate::job::MemberWeights::Unchecked) {
-                Ok(predecessor) => predecessor.compare_with(&genesis)?,
-                Err(error) => tracing::warn!("--continue: nothing was compared: {error}"),
+                Ok(predecessor) => predecessor.compare_with(&genesis, &self.dir)?,
+                Err(error) => {
+                    tracing::warn!("--continue: nothing was compared: {error}");
+                    KeptLimit::new(self.dir.path()).exhaust_after(previous.path())?;
+                }
             }
         }
         let dir = self.dir.path();

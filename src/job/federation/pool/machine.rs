@@ -159,6 +159,7 @@ fn work(
                 role,
                 idle,
                 private_text: None,
+                max_epsilon: None,
                 attack,
                 stop,
                 started,

@@ -88,24 +88,28 @@ impl<'a> JobCatalog<'a> {
         })
     }
 
-    /// Opens a private member's dataset `text` and, with differential privacy, the secret in its
-    /// trainer's `dir`. It `has_published` if the last update that it has handed its node was a
-    /// private one. Collective.
-    pub(super) fn add_private_text(
+    /// The job on a private member's dataset `text`. Collective.
+    pub(super) fn open_private_text(&self, text: &Path) -> Result<FederatedJob, Error> {
+        self.rank.agree(self.public.on_private_text(self.genesis, text))
+    }
+
+    /// Adds that `job` and, with differential privacy, opens the secret in the trainer's `dir`. The
+    /// member `has_published` if the last update that it has handed its node was a private one.
+    /// Collective.
+    pub(super) fn add_private_job(
         &mut self,
-        text: &Path,
+        mut job: FederatedJob,
         dir: &Path,
         has_published: bool,
     ) -> Result<(), Error> {
         let genesis = self.genesis;
         let rank = self.rank;
-        let mut job = rank.agree(self.public.on_private_text(genesis, text))?;
         if genesis.privacy.is_on() {
             let file = RunDir::new(dir).privacy_secret();
             let needs_secret = rank.is_rank_zero() && !files::exists(&file);
             rank.agree(needs_secret.then(|| make_secret(dir, &file, has_published)).transpose())?;
             let secret = PrivacySecret::share(rank.world.as_ref(), || PrivacySecret::read(&file))?;
-            let units = job.loader.dataset().num_privacy_units(job.loader.seq_len())?;
+            let units = job.privacy_units()?;
             let training = PrivateTraining::new(secret, job.plan(), units);
             self.begun_rounds = Some(rank.agree(BegunRounds::open(dir, training.name()))?);
             job.private = Some(training);

@@ -19,6 +19,7 @@ use neuroshard_protocol::{Grant, MAX_BATCHES};
 use neuroshard_train::train::{StopSignal, Timeouts};
 
 use super::catalog::JobCatalog;
+use super::epsilon_limit::{EpsilonLimit, KeptLimit};
 use crate::config::RunConfig;
 use crate::job::federation::agreed::missing_dataset;
 use crate::job::{Error, Rank, RankMesh, deadline};
@@ -36,6 +37,8 @@ pub struct MemberRun {
     pub idle: Option<Duration>,
     /// The directory of a private member's dataset.
     pub private_text: Option<PathBuf>,
+    /// The limit that its owner has named for this start.
+    pub max_epsilon: Option<EpsilonLimit>,
     pub attack: Option<MemberAttack>,
     pub stop: StopSignal,
     /// The time limit counts from here.
@@ -236,7 +239,17 @@ impl MemberRun {
         };
         let receipt = rank.agree(rank.is_rank_zero().then(|| spool.receipt()).transpose())?;
         let has_published = receipt.flatten().is_some_and(|it| it.result.execution_key.is_none());
-        catalog.add_private_text(text, &self.config.run.dir, has_published)
+        let job = catalog.open_private_text(text)?;
+        let enforce = || {
+            KeptLimit::new(&self.dir).enforce(
+                &self.genesis,
+                job.plan(),
+                job.privacy_units()?,
+                self.max_epsilon,
+            )
+        };
+        rank.agree(rank.is_rank_zero().then(enforce).transpose())?;
+        catalog.add_private_job(job, &self.config.run.dir, has_published)
     }
 
     /// The member's grant according to its node, or else the one with which it has probably begun.

@@ -12,6 +12,7 @@ use neuroshard_node::node::KEY_FILE;
 use neuroshard_node::node::access::{self, AUDITOR, STATE};
 use neuroshard_train::train::StopSignal;
 
+use super::epsilon_limit::{EpsilonLimit, KeptLimit};
 use super::member_run::{MemberEvent, MemberRun};
 use crate::config::RunConfig;
 use crate::job::federation::agreed::{FederatedJob, federation_settings};
@@ -37,6 +38,9 @@ pub struct TrainerConfig {
     pub idle: IdleLimit,
     /// The directory of a private member's prepared dataset.
     pub private_text: Option<PathBuf>,
+    /// What the federation may spend on that text. The member's directory keeps it. Default: the
+    /// one that is kept, or else an epsilon of 8.
+    pub max_epsilon: Option<EpsilonLimit>,
 }
 
 /// How long a trainer waits with nothing to train or audit.
@@ -79,6 +83,7 @@ impl FederatedTrainer {
             role: config.role,
             idle: config.idle_limit(Some(&genesis)),
             private_text: config.private_text.clone(),
+            max_epsilon: config.max_epsilon,
             attack: None,
             stop: options.stop,
             started: options.started.unwrap_or_else(Instant::now),
@@ -110,6 +115,7 @@ impl TrainerConfig {
             role: TrainerRole::Trainer,
             idle: IdleLimit::default(),
             private_text: None,
+            max_epsilon: None,
         }
     }
 
@@ -157,6 +163,9 @@ impl TrainerConfig {
         let (genesis, settings) = self.load()?;
         // The node may not have the dataset yet, and any hash will do.
         FederatedJob::check_settings(&genesis, &settings, genesis.hash())?;
+        if self.private_text.is_some() {
+            KeptLimit::new(self.dir.path()).check_noise(&genesis, self.max_epsilon)?;
+        }
         Ok(settings)
     }
 

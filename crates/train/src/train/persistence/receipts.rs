@@ -21,7 +21,7 @@ use crate::checkpoint::StateRoots;
 use crate::collective::agree;
 use crate::train::observer::{Observer, TrainEvent};
 use crate::train::settings::identity::{arithmetic_of, hash_settings};
-use crate::train::{Error, Plan, RunSetup, Trainer};
+use crate::train::{Disclosure, Error, Plan, RunSetup, Trainer};
 
 /// The first line.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -256,7 +256,7 @@ impl SegmentReceiptWriter {
     ) -> Result<Option<Self>, Error> {
         let plan = setup.plan;
         let world = setup.mesh.world().as_ref();
-        if plan.privacy.is_on() {
+        if !plan.privacy.may_depend_on_text(Disclosure::Provenance) {
             return Ok(None);
         }
         let path = setup.dir.receipts();

@@ -15,6 +15,7 @@
 
 mod clipping;
 mod config;
+mod disclosure;
 mod gradients;
 mod noise;
 mod run;
@@ -26,6 +27,7 @@ mod training;
 
 pub(super) use clipping::{Clipping, ClippingPass};
 pub use config::PrivacyConfig;
+pub use disclosure::Disclosure;
 pub use noise::PrivacySecret;
 pub(super) use run::{SECRET_NAME_FILE, open_private};
 pub use sampling::PoissonSampler;
