@@ -52,6 +52,10 @@ pub struct Args {
     /// model's context or 8192.
     #[arg(long, value_name = "TOKENS")]
     seq_len: Option<u64>,
+    /// Prepare the text for differential privacy: hold out only validation files, and learn no
+    /// tokenizer. Without --tokenizer, each byte is a token.
+    #[arg(long, conflicts_with_all = ["vocab_size", "heldout_one_in", "keep_duplicates"])]
+    private: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -133,7 +137,7 @@ impl Args {
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let options = args.options();
+    let options = if args.private { args.options().for_private_text() } else { args.options() };
     let selection = args.hub.selection();
     let text = job::LocatedText::find(&args.inputs, &selection, &options.text, args.tokens)?;
     if args.tokens.is_some() && text.paths == args.inputs {

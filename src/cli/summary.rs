@@ -179,7 +179,7 @@ fn training_lines(job: &Job) -> Result<Vec<ScreenLine>, Failure> {
             epsilon.map_or_else(String::new, |epsilon| format!("epsilon {epsilon} at most, ")),
             delta.unwrap_or(0.0),
             noise.unwrap_or(0.0),
-            job.loader.dataset().privacy_unit_name(),
+            job.loader.dataset().privacy_unit_name(plan.privacy.unit()),
             plan.privacy.clip()
         );
         lines.push(ScreenLine::field("privacy", text));
@@ -198,7 +198,7 @@ fn training_lines(job: &Job) -> Result<Vec<ScreenLine>, Failure> {
 fn repetitions(job: &Job) -> Result<String, Failure> {
     let plan = job.plan();
     let per_epoch = if plan.privacy.is_on() {
-        job.loader.dataset().num_privacy_units(plan.train.seq_len)?
+        job.loader.dataset().num_privacy_units(plan.privacy.unit(), plan.train.seq_len)?
     } else {
         job.loader.num_train()
     };

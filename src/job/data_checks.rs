@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
-use neuroshard_data::{Corpus, Dataset, InputList, PASSAGE, RepeatedText, open_validation_sets};
+use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_data::{Corpus, Dataset, InputList, open_validation_sets};
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::train::Plan;
+use neuroshard_train::train::provenance::{Lineage, TrainingTexts};
 
+use super::data::is_stories;
 use super::inputs::{FirstState, JobInputs};
 use super::little_data::warn_of_little_data;
 use super::model::check_tokenizer_of;
+use super::private_text::PrivateText;
 use super::{Error, PreparationLevel, check_vocab};
 
 impl JobInputs {
@@ -26,11 +30,7 @@ impl JobInputs {
             }
             opened => opened?,
         };
-        if let Some(checkpoint) = self.parent_checkpoint() {
-            let saved = match &self.pretrained {
-                Some(model) => model.describe()?,
-                None => SavedCheckpoint::open(checkpoint)?,
-            };
+        if let Some(saved) = self.open_parent()? {
             check_tokenizer_of(&saved, &dataset, dir)?;
         }
         check_vocab(vocab, &dataset)?;
@@ -66,48 +66,61 @@ impl JobInputs {
     fn check_privacy(&mut self, dataset: &Dataset) -> Result<(), Error> {
         if !dataset.sources().is_empty() {
             let reason =
-                "private training samples all sequences alike; prepare one dataset of them";
+                "private training samples all documents alike; prepare one dataset of them";
             return Err(Error::invalid("data.mixture", reason));
         }
         if let Some(problem) = dataset.corpus().manifest().split_chats() {
             return Err(Error::invalid("data.dir", problem));
         }
-        self.check_noise(dataset)?;
-        // Duplicated text is less private than epsilon implies.
-        if self.is_new()
-            && let Some(RepeatedText { sequences, most }) =
-                dataset.repeated_text(self.config.train.seq_len)?
-        {
-            let unit = dataset.privacy_unit_name();
-            tracing::warn!(
-                "{sequences} training {unit}s share passages of {PASSAGE} tokens or more with \
-                 other {unit}s; one passage is in {most} {unit}s. Text that occurs k times is only \
-                 protected with k times epsilon. Deduplicate the text"
-            );
+        let privacy = self.config.privacy;
+        let seq_len = self.config.train.seq_len;
+        if let FirstState::Resumed(None) = self.state {
+            // No checkpoint keeps its settings from changing.
+            let units = dataset.num_privacy_units(privacy.unit(), seq_len)?;
+            self.config.calibrate_noise(units, 0)?;
         }
-        Ok(())
+        if !self.is_new() {
+            return Ok(());
+        }
+        let text = PrivateText::open(dataset, privacy)?;
+        self.check_private_parent(&text, dataset)?;
+        // The built-in stories are public, and only for trials.
+        if is_stories(dataset.corpus().dir()) {
+            return Ok(());
+        }
+        text.check_preparation(self.config.given.contains("train.seq_len").then_some(seq_len), None)
     }
 
-    /// Checks what the noise of a private run cannot make up for. Its parent must not have read the
-    /// same dataset without noise, and a run that starts over must still have enough noise.
-    fn check_noise(&mut self, dataset: &Dataset) -> Result<(), Error> {
-        match &self.state {
-            FirstState::Parent(path, manifest)
-                if manifest.plan.get("data") == Some(&dataset.hash().to_string()) =>
-            {
-                let reason = format!(
-                    "{} has read the same text without noise; start from a new model, or from one \
-                     trained on other text",
-                    path.display()
-                );
-                Err(Error::invalid("privacy.epsilon", reason))
-            }
-            // No checkpoint keeps its settings from changing.
-            FirstState::Resumed(None) => {
-                let sequences = dataset.num_privacy_units(self.config.train.seq_len)?;
-                Ok(self.config.calibrate_noise(sequences, 0)?)
-            }
-            _ => Ok(()),
+    /// Checks that the parent has not spent anything on the private `text` in `dataset`.
+    fn check_private_parent(&self, text: &PrivateText<'_>, dataset: &Dataset) -> Result<(), Error> {
+        let Some((saved, name)) = self.open_parent()?.zip(self.request.from.as_ref()) else {
+            return Ok(());
+        };
+        let mut has_read = saved.manifest().plan.get("data") == Some(&dataset.hash().to_string())
+            || text.is_among(&TrainingTexts::from_checkpoint(&saved)?)?;
+        let parent = self.new_run.as_ref().and_then(|run| run.parent.as_ref());
+        for dir in parent.iter().flat_map(|it| it.config.data.dirs()) {
+            has_read |= text.is_in_dataset(dir)?;
         }
+        let problem = if has_read {
+            "or an ancestor of it has read the same text without noise"
+        } else if Lineage::from_checkpoint(&saved)?.has_private_work {
+            "was trained by a private member, whose text may be this one and would get a second \
+             budget"
+        } else {
+            return Ok(());
+        };
+        Err(Diagnostic::new(format!("{} {problem}", name.display()))
+            .with_remedy("start from a new model, or from one that was trained on other text")
+            .into())
+    }
+
+    /// The checkpoint that a new run starts from. It may lack its tensors.
+    fn open_parent(&self) -> Result<Option<SavedCheckpoint>, Error> {
+        let Some(checkpoint) = self.parent_checkpoint() else { return Ok(None) };
+        Ok(Some(match &self.pretrained {
+            Some(model) => model.describe()?,
+            None => SavedCheckpoint::open(checkpoint)?,
+        }))
     }
 }

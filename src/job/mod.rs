@@ -41,6 +41,7 @@ mod model;
 mod open;
 mod parent_pin;
 mod preview;
+mod private_text;
 mod ranks;
 mod request;
 mod resolve;

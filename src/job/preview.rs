@@ -30,7 +30,8 @@ pub struct RunPreview {
 #[derive(Debug, Serialize)]
 pub struct DataUse {
     pub name: String,
-    /// What the run draws its batches from: `sequence` or, in a private run, `chat`.
+    /// What the run draws its batches from: `sequence` or, in a private run, `document` or
+    /// `chat`.
     pub unit: &'static str,
     /// The number of such units. `None` for the built-in stories, which a preview does not prepare.
     pub count: Option<u64>,
@@ -99,7 +100,7 @@ impl RunPreview {
 
 impl PrivacyBudget {
     fn new(plan: &Plan, units: u64) -> Result<Self, Error> {
-        let sampling_rate = plan.train.batch_sequences as f64 / units as f64;
+        let sampling_rate = plan.privacy.sampling_rate(plan.train.batch_sequences, units);
         let noise = plan.privacy.noise.unwrap_or(0.0);
         let delta = plan.privacy.delta(units);
         let steps = plan.train.steps.saturating_sub(plan.parent.map_or(0, |parent| parent.step));
@@ -114,11 +115,11 @@ impl PrivacyBudget {
     }
 }
 
-/// The number of sequences, or of chats, that the run draws its batches from.
+/// The number of sequences, or of privacy units, that the run draws its batches from.
 fn count_units(config: &RunConfig, dataset: &Dataset) -> Result<u64, Error> {
     let seq_len = config.train.seq_len;
     if config.privacy.is_on() {
-        Ok(dataset.num_privacy_units(seq_len)?)
+        Ok(dataset.num_privacy_units(config.privacy.unit(), seq_len)?)
     } else {
         Ok(dataset.num_train_sequences(seq_len)?)
     }
@@ -135,8 +136,8 @@ fn data_uses(job: &ResolvedJob, plan: &Plan, units: Option<u64>) -> Result<Vec<D
     };
     // It includes what the runs that this one continues have read.
     let read = plan.next_sequence(plan.train.stop_after) as f64;
-    let unit =
-        dataset.filter(|_| plan.privacy.is_on()).map_or("sequence", Dataset::privacy_unit_name);
+    let private = dataset.filter(|_| plan.privacy.is_on());
+    let unit = private.map_or("sequence", |it| it.privacy_unit_name(plan.privacy.unit()));
     let data_use = |name: String, count: u64, share: f64| {
         let epochs = share * read / count.max(1) as f64;
         DataUse { name, unit, count: Some(count), epochs: Some(epochs) }

@@ -172,7 +172,8 @@ fn the_mask_is_proven_trained_evaluated_and_audited() {
     let found: Value = serde_json::from_str(&ok(&["eval", "one", "--json"])).unwrap();
     let heldout = Dataset::from(corpus).heldout_sequence(0, 64).unwrap();
     assert_eq!(found["tokens"], heldout.iter().filter(|&token| token & MASKED == 0).count());
-    let private = ["data.dir=chats", "train.seq_len=64", "train.steps=1", "privacy.noise=1"];
+    crate::privacy::prepare_private_chats(dir);
+    let private = ["data.dir=secret", "train.seq_len=64", "train.steps=1", "privacy.noise=1"];
     ok(&train_args(&["private"], &private));
     run_in(dir, &train_args(&["cut"], &["data.dir=chats", "train.steps=1"])).warned();
 

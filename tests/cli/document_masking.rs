@@ -5,7 +5,8 @@ use std::fs;
 use std::path::Path;
 
 use neuroshard_data::{
-    Corpus, DOCUMENT_START, Dataset, MASKED, Manifest, Subset, check_proof, token_id,
+    Corpus, DOCUMENT_START, Dataset, MASKED, Manifest, PrivacyUnit, PrivacyUnits, Subset,
+    check_proof, token_id,
 };
 use serde_json::Value;
 
@@ -40,7 +41,9 @@ fn sorted_chats() -> (tempfile::TempDir, Dataset) {
 fn sorted_chats_are_shuffled_and_score_as_they_do_alone() {
     let (temp, dataset) = sorted_chats();
     let dir = temp.path();
-    let answer = |i| dataset.privacy_unit(i, 128).unwrap().into_iter().find(|it| it & MASKED == 0);
+    let chats = PrivacyUnits::new(&dataset, PrivacyUnit::Document, 128).unwrap();
+    let answer =
+        |i| chats.sequence(&dataset, i, 0.0).unwrap().into_iter().find(|it| it & MASKED == 0);
     let changes = (1..40).filter(|&i| answer(i) != answer(i - 1)).count();
     assert!(changes > 10, "{changes}");
 
@@ -62,8 +65,9 @@ fn the_unit_of_privacy_is_one_chat() {
     let _transcript = Transcript::start();
     let (temp, dataset) = sorted_chats();
     let dir = temp.path();
-    let units: HashSet<_> = (0..40).map(|i| dataset.privacy_unit(i, 128).unwrap()).collect();
-    assert!(units.len() == 40 && dataset.privacy_unit(40, 128).is_err());
+    let chats = PrivacyUnits::new(&dataset, PrivacyUnit::Document, 128).unwrap();
+    let units: HashSet<_> = (0..40).map(|i| chats.sequence(&dataset, i, 0.0).unwrap()).collect();
+    assert!(units.len() == 40 && chats.sequence(&dataset, 40, 0.0).is_err());
     // One answer, and the end of its turn.
     assert!(units.iter().all(|unit| unit.iter().filter(|&it| it & MASKED == 0).count() == 2));
     let train = |run, seq_len| {

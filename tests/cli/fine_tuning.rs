@@ -247,7 +247,9 @@ fn a_run_on_chats_says_whether_answers_end() {
     assert_eq!(answers("eval good"), good);
     assert!(tune("--out=blind --steps=1 --set=train.eval_sequences=0").0.contains("not checked"));
     // Only the terminal learns about the held-out answers of a private run.
-    assert!(tune("--out=private --steps=1 --seq-len=64 --set=privacy.noise=1").1);
+    crate::privacy::prepare_private_chats(dir);
+    let flags = "--batch=2 --steps=1 --seq-len=64 --set=privacy.noise=1";
+    assert!(answers(&format!("train secret --from=r --out=private {flags}")).1);
     let private = dir.join("private").display().to_string();
     let search = format!("! grep -rE 'held-out answers|end where|answers_ended' {private}");
     crate::process::shell(&search, &[]).ok();

@@ -13,6 +13,7 @@ use crate::starts::run_in;
 use crate::transcript::Transcript;
 
 pub const TUNE: &str = "--from r --set model.lora_rank=4 --set data.dir=chats --set train.steps=6";
+const PRIVATE: &str = "--set data.dir=secret --set privacy.noise=1 --set train.batch_sequences=4";
 
 pub fn run(dir: &Path, command: &str) -> Ran {
     run_in(dir, &Vec::from_iter(command.split(' ')))
@@ -135,10 +136,8 @@ fn an_adapter_trains_the_chat_tokens_that_its_base_model_never_saw() {
     let end_of_turn = neuroshard_data::Dataset::open(&data).unwrap().stop_tokens()[0];
     assert!(chosen.len() < 6 && chosen.tokens().any(|token| token == end_of_turn as usize));
     // The template alone names them.
-    assert_eq!(
-        tokens("private", "--set privacy.noise=1 --set train.batch_sequences=4"),
-        Some(chosen)
-    );
+    crate::privacy::prepare_private_chats(dir);
+    assert_eq!(tokens("private", PRIVATE), Some(chosen));
     assert_eq!(tokens("none", "--set model.lora_tokens=[]"), None);
     run(dir, "train --out further --from none --steps 2").warned();
 }
@@ -252,11 +251,8 @@ fn a_private_adapter_keeps_its_privacy_statement() {
     let _transcript = Transcript::start();
     let temp = pretrained(&[]);
     let dir = temp.path();
-    run(
-        dir,
-        &format!("train --out tuned {TUNE} --set privacy.noise=1 --set train.batch_sequences=4"),
-    )
-    .ok();
+    crate::privacy::prepare_private_chats(dir);
+    run(dir, &format!("train --out tuned {TUNE} {PRIVATE}")).ok();
     run(dir, "export r base --dtype master").ok();
     run(dir, "export tuned peft --format adapter").ok();
     let check = |out: &str| {

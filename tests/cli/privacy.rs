@@ -1,10 +1,13 @@
 //! Runs with differential privacy.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use crate::chat_data::{messages, write_records};
 use crate::golden_runs::copy_golden;
-use crate::process::state_hash;
+use crate::lora::run;
+use crate::process::{Ran, state_hash};
 use crate::starts::{run_in, train_args};
 use crate::transcript::Transcript;
 
@@ -97,4 +100,106 @@ fn the_page_of_a_stored_private_run_has_nothing_about_its_text() {
     let page = fs::read_to_string(dir.join("page.html")).unwrap();
     assert!(page.contains("Its losses are private"), "{page}");
     assert!(["7.718", "7.7177", "7.72 ", "delta"].iter().all(|it| !page.contains(it)), "{page}");
+}
+
+/// A directory with 40 letters, of which one repeats a name, and 40 public records.
+pub fn with_letters() -> tempfile::TempDir {
+    let temp = tempfile::tempdir().unwrap();
+    let record = |text: String| format!("{{\"text\": \"{text}\"}}\n");
+    let public = (0..40).map(|i| record(format!("notice {i} ").repeat(9)));
+    fs::write(temp.path().join("public.jsonl"), String::from_iter(public)).unwrap();
+    let letters = (1..40).map(|i| format!("letter {i} ").repeat(9)).chain([NAME.repeat(30)]);
+    fs::write(temp.path().join("letters.jsonl"), String::from_iter(letters.map(record))).unwrap();
+    temp
+}
+
+/// Prepares the chats of `prepare_chats` as the private dataset `secret`, with validation chats.
+pub fn prepare_private_chats(dir: &Path) {
+    write_records(&dir.join("validation.jsonl"), 12, |question, answer| {
+        messages(&format!("do {question}"), answer)
+    });
+    let flags = "--private --tokenizer model/tokenizer.json --seq-len 64";
+    run(dir, &format!("prepare chats.jsonl validation.jsonl --out secret {flags}")).ok();
+}
+
+const NAME: &str = " Wojciechowska";
+const SMALL: &str = "--steps 1 --batch 2 --seq-len 16 --set model.layers=1 --set model.width=16 \
+                     --set model.heads=2 --set model.kv_heads=1 --set model.ffn=16";
+
+/// A private run `out` on these `inputs`.
+fn private(dir: &Path, inputs: &str, out: &str) -> Ran {
+    run(dir, &format!("train {inputs} --out {out} {SMALL} --set privacy.noise=1"))
+}
+
+fn assert_refused(ran: Ran, words: &str) {
+    let said = ran.exited(1).stderr;
+    assert!(said.contains(words), "{said}");
+}
+
+#[test]
+fn no_file_of_a_private_export_depends_on_the_text_but_the_weights() {
+    let temp = with_letters();
+    let dir = temp.path();
+    let letters = fs::read_to_string(dir.join("letters.jsonl")).unwrap();
+    let (without_name, _) = letters.trim_end().rsplit_once('\n').unwrap();
+    fs::write(dir.join("fewer.jsonl"), without_name).unwrap();
+    let [with, without] = ["letters", "fewer"].map(|name| {
+        private(dir, &format!("{name}.jsonl"), name).ok();
+        run(dir, &format!("export {name} {name}-hf")).ok();
+        let mut files = BTreeMap::new();
+        for entry in fs::read_dir(dir.join(format!("{name}-hf"))).unwrap() {
+            let path = entry.unwrap().path();
+            let name = path.file_name().unwrap().to_str().unwrap().to_owned();
+            let mut text = fs::read_to_string(&path).unwrap_or_default();
+            if name == "provenance.json" {
+                let mut manifest: serde_json::Value = serde_json::from_str(&text).unwrap();
+                // The hashes of the files that are compared here, and of the weights.
+                manifest["files"].take();
+                text = manifest.to_string();
+            }
+            files.insert(name, text);
+        }
+        files
+    });
+    assert!(with["provenance.json"].contains("\"unit\":\"document\""), "{with:?}");
+    assert_eq!(with, without);
+}
+
+#[test]
+fn a_dataset_that_would_leak_is_refused_with_the_command_that_mends_it() {
+    let temp = with_letters();
+    let dir = temp.path();
+    run(dir, "prepare letters.jsonl --out learned").ok();
+    assert_refused(private(dir, "learned", "r"), "prepare FILES --private --out learned-2");
+    // The tokenizer takes a detour through another text.
+    run(dir, "prepare public.jsonl --out detour --tokenizer learned").ok();
+    run(dir, "prepare letters.jsonl --private --out again --tokenizer detour/tokenizer.json").ok();
+    assert_refused(private(dir, "again", "r"), "learned from the same files");
+    run(dir, "prepare letters.jsonl --out split --vocab-size 257").ok();
+    assert_refused(private(dir, "split", "r"), "held out depends on the others");
+    fs::write(dir.join("all.txt"), NAME.repeat(300)).unwrap();
+    assert_refused(private(dir, "all.txt", "r"), "split the text into one file");
+    assert!(!dir.join("r").exists());
+}
+
+#[test]
+fn a_parent_that_has_read_the_text_is_refused_in_every_form() {
+    let temp = with_letters();
+    let dir = temp.path();
+    run(dir, &format!("train public.jsonl --out clean {SMALL}")).ok();
+    let tune = |text: &str, from: &str, out: &str, more: &str| {
+        let small = "--steps 1 --batch 2 --seq-len 16";
+        run(dir, &format!("train {text} --from {from} --out {out} {small}{more}"))
+    };
+    tune("letters.jsonl", "clean", "trial", " --lora 2").ok();
+    run(dir, "export clean base --dtype master").ok();
+    run(dir, "export trial adapter --format adapter").ok();
+    run(dir, "export trial merged").ok();
+    tune("public.jsonl", "merged", "child", "").ok();
+    run(dir, "export child grandchild").ok();
+    let private = " --set privacy.noise=1";
+    for parent in ["trial", "base+adapter", "merged", "child", "grandchild"] {
+        assert_refused(tune("letters.jsonl", parent, "r", private), "same text without noise");
+    }
+    tune("letters.jsonl", "base", "r", private).ok();
 }

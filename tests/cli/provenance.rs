@@ -320,14 +320,20 @@ fn a_fine_tuned_model_is_audited_against_its_parent_and_keeps_its_card() {
 #[test]
 fn a_private_run_reveals_only_its_rounded_guarantee() {
     let _transcript = Transcript::start();
-    let temp = pretrained(&["privacy.epsilon=8", "privacy.delta=0.000321"]);
+    let temp = crate::privacy::with_letters();
     let dir = temp.path();
+    run(dir, "prepare letters.jsonl --private --out text").ok();
+    let sets = ["data.dir=text", "train.steps=2", "privacy.epsilon=8", "privacy.delta=0.000321"];
+    run_in(dir, &train_args(&["r"], &sets)).ok();
     run(dir, "export r hf").warned();
     let manifest = read_manifest(&dir.join("hf"));
     assert_eq!(manifest["origin"], json!({ "private": { "parent": null } }));
-    assert_eq!(manifest["lineage"]["privacy"], json!({ "epsilon": 8.0, "delta": 0.001 }));
+    assert_eq!(
+        manifest["lineage"]["privacy"],
+        json!({ "epsilon": 8.0, "delta": 0.001, "unit": "document" })
+    );
     assert!(!manifest["files"].to_string().contains("privacy"), "{manifest}");
-    assert!(fs::read_to_string(dir.join("hf/README.md")).unwrap().contains("not a tokenizer"));
+    assert!(fs::read_to_string(dir.join("hf/README.md")).unwrap().contains("is one document"));
     run(dir, "verify hf").shown();
     run(dir, "audit hf --data text").refused(2);
     run(dir, "export hf again").ok();

@@ -17,8 +17,11 @@ inputs() {
 import json, random
 r = random.Random(1)
 words = ["".join(r.choices("etaoinshrdlu", k=r.randint(2, 7))) for _ in range(200)] + ["naïve", "東京", "It's", "2027"]
-for name in "book.txt", "letters.txt", "records.txt":
+for name in "book.txt", "letters.txt":
     open(name, "w", encoding="utf-8").write("\n".join(" ".join(r.choices(words, k=12)) + "." for _ in range(200)))
+with open("records.jsonl", "w") as file:
+    for _ in range(200):
+        print(json.dumps({"text": " ".join(r.choices(words, k=12)) + "."}), file=file)
 with open("chats.jsonl", "w") as file:
     for n in range(120):
         turns = [("user", f"{n}+{n % 7}"), ("assistant", str(n + n % 7))]
@@ -43,7 +46,7 @@ datasets() {
   ns key publisher
   ns prepare book.txt --out data/book --vocab-size 300 --sign publisher --inputs-info sources.toml
   ns prepare letters.txt --out data/letters --tokenizer data/book
-  ns prepare records.txt --out data/records --tokenizer data/book
+  ns prepare records.jsonl --private --out data/records --tokenizer data/book
   ns prepare chats.jsonl --out data/chats --tokenizer data/book --chat-template chatml --seq-len 32
   ns prove data/book 7 sequence.proof --seq-len 16
 }

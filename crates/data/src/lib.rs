@@ -33,7 +33,7 @@ pub use loading::eval_data::EvalData;
 pub use loading::loader::{Config, Dataset, Loader};
 pub use loading::mixture::{MixtureSource, WeightedDir, mixture_hash};
 pub use loading::permutation::Permutation;
-pub use loading::repeated_text::{PASSAGE, RepeatedText};
+pub use loading::privacy_units::{PrivacyUnit, PrivacyUnits};
 pub use loading::validation::{ValidationSet, open_validation_sets};
 pub use preparation::attribution::Attribution;
 pub use preparation::glance::{check_inputs, rows_for_text};

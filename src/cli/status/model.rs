@@ -69,7 +69,8 @@ pub fn print_provenance(saved: &SavedCheckpoint, out: &mut Stdout) -> Result<(),
         row(out, "began from", format_args!("step {step}, state {state}, of plan {plan}"))?;
         model.map(|smaller| row(out, "grew from", describe_dims(&smaller))).transpose()?;
     }
-    if let Some(PrivacyStatement { epsilon, delta }) = PrivacyStatement::from_checkpoint(saved)? {
+    if let Some(PrivacyStatement { epsilon, delta, .. }) = PrivacyStatement::from_checkpoint(saved)?
+    {
         let epsilon = epsilon.map_or_else(|| "unbounded".to_owned(), |x| format!("{x:.3}"));
         row(out, "privacy", format_args!("epsilon {epsilon}, delta {delta:.1e}"))?;
     }

@@ -5,7 +5,7 @@ use neuroshard_train::defaults::{Choice, OptimizerRules, is_small_model};
 use neuroshard_train::parallel::{
     DEFAULT_SHARDS, can_divide_shards, default_shards, largest_divisor,
 };
-use neuroshard_train::train::{self, MAX_STEPS, Profile};
+use neuroshard_train::train::{self, Disclosure, MAX_STEPS, Profile};
 
 use super::{Derivation, Devices, Hardware, Origin, ParentRun, RunConfig, RunLength};
 
@@ -13,7 +13,11 @@ impl Derivation<'_> {
     pub(super) fn derive_seq_len(&mut self) {
         let usual = self.usual_seq_len();
         let wanted = usual.as_ref().map_or(self.config.train.seq_len, |(tokens, _)| *tokens);
-        let longest = self.text.as_ref().map(|text| text.longest_default_seq_len() as usize);
+        // A federation's dataset is public, and chats have the length that they were packed for.
+        let may_fit = self.context.federation.is_some()
+            || self.config.privacy.may_depend_on_text(Disclosure::Settings);
+        let text = self.text.as_ref().filter(|text| may_fit || text.is_masked());
+        let longest = text.map(|text| text.longest_default_seq_len() as usize);
         let choice = match (longest.filter(|longest| *longest < wanted), usual) {
             (Some(longest), _) => {
                 Choice::announced(longest, "The dataset has no longer sequences.")
@@ -292,7 +296,7 @@ impl Derivation<'_> {
         let chats = self.chats.as_ref().filter(|_| data.mixture.is_empty())?;
         // A private run has one chat in each sequence. A federation's public members do not.
         let sequences = if privacy.is_on() && self.context.federation.is_none() {
-            2 * chats.training_documents
+            2 * privacy.public_size(chats.training_documents)
         } else {
             chats.fine_tuning_tokens().div_ceil((train.seq_len as u64).saturating_add(1))
         };

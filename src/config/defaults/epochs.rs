@@ -18,9 +18,10 @@ impl RunConfig {
     /// the job reports.
     pub(crate) fn tokens_for_epochs(&self, epochs: f64) -> Option<u64> {
         let text = Manifest::load(self.data.first_dir()?).ok()?;
-        // A private run has one chat in each sequence.
-        let sequences = if self.privacy.is_on() && text.is_masked() {
-            text.training_documents
+        // A private run has one chat or document in each sequence.
+        let has_units = text.is_masked() || self.privacy.unit.is_some();
+        let sequences = if self.privacy.is_on() && has_units {
+            self.privacy.public_size(text.training_documents)
         } else {
             text.epoch_sequences(self.train.seq_len)?
         };

@@ -125,6 +125,7 @@ pub(super) fn derive(
     errors: &mut ValidationErrors,
 ) -> Derived {
     let mut run = Derivation::new(config, context);
+    run.derive_privacy_unit();
     run.derive_size();
     run.derive_model();
     run.derive_arithmetic();

@@ -1,6 +1,7 @@
 //! The defaults of a differentially private run, other than those of its optimizer.
 
 use neuroshard_base::validation::ValidationErrors;
+use neuroshard_data::PrivacyUnit;
 use neuroshard_train::defaults::Choice;
 use neuroshard_train::privacy::{self, DpSgd};
 use neuroshard_train::train::PrivacyConfig;
@@ -8,6 +9,13 @@ use neuroshard_train::train::PrivacyConfig;
 use super::{Derivation, RunConfig};
 
 impl Derivation<'_> {
+    pub(super) fn derive_privacy_unit(&mut self) {
+        if self.config.privacy.is_on() {
+            let unit = Choice::new(PrivacyUnit::Document, "A record or a file is protected whole.");
+            self.choices.apply("privacy.unit", &mut self.config.privacy.unit, unit.some());
+        }
+    }
+
     pub(super) fn derive_privacy(&mut self) -> Result<(), ValidationErrors> {
         // In a federation, each private member calibrates the noise for its own dataset.
         if !self.config.privacy.is_on() || self.context.federation.is_some() {
@@ -24,11 +32,12 @@ impl Derivation<'_> {
         else {
             return Ok(());
         };
-        let sequences = dataset.num_privacy_units(config.train.seq_len);
+        let sequences = dataset.num_privacy_units(config.privacy.unit(), config.train.seq_len);
         let sequences = sequences.map_err(|error| ValidationErrors::single("data.dir", error))?;
-        let delta = PrivacyConfig::OFF.delta(sequences);
-        let unit = dataset.privacy_unit_name();
-        let reason = format!("It is a tenth of 1 / {sequences}, the number of {unit}s.");
+        let delta = PrivacyConfig { delta: None, ..config.privacy }.delta(sequences);
+        let unit = dataset.privacy_unit_name(config.privacy.unit());
+        let size = config.privacy.public_size(sequences);
+        let reason = format!("It is a tenth of 1 / {size}, the rounded number of {unit}s.");
         choices.apply("privacy.delta", &mut config.privacy.delta, Choice::new(Some(delta), reason));
         let is_noise_open = config.privacy.noise.is_none();
         config.calibrate_noise(sequences, public_steps)?;
@@ -42,7 +51,7 @@ impl Derivation<'_> {
 }
 
 impl RunConfig {
-    /// Calibrates the noise of a private run on a dataset of `sequences` sequences, whose first
+    /// Calibrates the noise of a private run on a dataset of `sequences` units, whose first
     /// `public_steps` steps were not private. Fails if that is impossible, or if the configured
     /// noise is too small for the configured epsilon.
     pub(crate) fn calibrate_noise(
@@ -56,13 +65,17 @@ impl RunConfig {
             return Ok(());
         }
         if batch > sequences {
-            let reason = format!(
-                "the batch has {batch} sequences, but the dataset has only {sequences}; a private \
-                 run needs a dataset far larger than its batch"
+            let mut reason = format!(
+                "a batch reads {batch} units of privacy, but the text has only {sequences}; a \
+                 private run needs far more than a batch"
             );
+            if self.privacy.unit() == PrivacyUnit::Document {
+                reason += ". Each file or record is one unit, so split the text into one file, or \
+                           one line of a JSON Lines file, for each person";
+            }
             return Err(ValidationErrors::single("train.batch_sequences", reason));
         }
-        let rate = batch as f64 / sequences as f64;
+        let rate = self.privacy.sampling_rate(self.train.batch_sequences, sequences);
         let delta = self.privacy.delta(sequences);
         let wrong = |error: privacy::Error| ValidationErrors::single("privacy", error);
         if let Some(target) = self.privacy.epsilon {
@@ -70,7 +83,7 @@ impl RunConfig {
             let noise = self.privacy.noise.map_or_else(least, Ok)?;
             if noise == 0.0 {
                 let reason = format!(
-                    "{delta} allows a whole sequence to be revealed; use less than 1 / {sequences}"
+                    "{delta} allows a whole unit to be revealed; use less than 1 / {sequences}"
                 );
                 return Err(ValidationErrors::single("privacy.delta", reason));
             }

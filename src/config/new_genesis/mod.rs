@@ -79,11 +79,14 @@ fn complete(genesis: &mut Genesis, given: &BTreeSet<String>, founding: Founding)
     };
     let context = Context { federation: Some(federation), ..Context::default() };
     let mut errors = ValidationErrors::new();
-    let RunConfig { numerics, train, optim, .. } = derive(config, &context, &mut errors).config;
+    let RunConfig { numerics, train, optim, privacy, .. } =
+        derive(config, &context, &mut errors).config;
+    // A successor goes on with the mechanism that has begun the budget.
+    let privacy = genesis.federation.privacy_steps.map_or(privacy, |_| genesis.privacy);
     // Only the token budget can fail here. If it stays in the file, validation rejects it.
     let tokens = genesis.train.tokens.filter(|_| !errors.is_empty());
     let train = train::Config { tokens, ..train };
-    *genesis = Genesis { numerics, train, optim, ..with_rounds.into_inner() };
+    *genesis = Genesis { numerics, train, optim, privacy, ..with_rounds.into_inner() };
 }
 
 /// The outer loop of `genesis`, if its members trained as `train` says.

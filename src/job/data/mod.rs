@@ -17,6 +17,7 @@ use neuroshard_data::{
     Recipe, TextOptions,
 };
 use neuroshard_train::checkpoint;
+use neuroshard_train::train::Disclosure;
 
 use self::cache::prepare_cached;
 pub(super) use self::cache::show_progress;
@@ -29,6 +30,7 @@ pub use self::stories::prepare_stories;
 pub(crate) use self::stories::{is_stories, prepare_stories_for_model, restore_stories};
 pub(crate) use self::unrecorded::likely_options;
 use super::inputs::newest_checkpoint;
+use super::private_text::record_tokenizer_history;
 use super::{Error, JobConfig, TOKENIZER_FILE, tokenizer_file};
 use crate::config::{GivenSettings, RunConfig};
 
@@ -45,7 +47,12 @@ pub fn prepare(
     observer: impl Fn(PrepareProgress) + Sync,
 ) -> Result<Manifest, Error> {
     let tokenizer = options.tokenizer.as_deref().map(find_tokenizer).transpose()?;
-    Ok(data::prepare(inputs, out, &Options { tokenizer, ..options.clone() }, &observer)?)
+    let options = Options { tokenizer, ..options.clone() };
+    let manifest = data::prepare(inputs, out, &options, &observer)?;
+    if let Some(tokenizer) = &options.tokenizer {
+        record_tokenizer_history(tokenizer, out)?;
+    }
+    Ok(manifest)
 }
 
 /// The `tokenizer.json` that `--tokenizer` names: that file, or the one of a model or a dataset.
@@ -188,15 +195,11 @@ impl JobConfig {
         let settings = GivenSettings::load(self.file.as_deref(), &self.overrides)?.config;
         let model = self.from.as_deref();
         let tokenizer = model.map(|model| tokenizer_of("--from", model)).transpose()?;
-        if tokenizer.is_none() && settings.privacy.is_on() {
-            tracing::warn!(
-                "the vocabulary is learned from the text, and differential privacy does not cover \
-                 it; start from a public model, or use `prepare --tokenizer`"
-            );
-        }
         let seq_len = settings.given.contains("train.seq_len").then_some(settings.train.seq_len);
         let options = options_for_text(tokenizer, settings.model.vocab, seq_len);
-        Ok(Options { text: self.text.clone(), ..options })
+        let options = Options { text: self.text.clone(), ..options };
+        let may_learn = settings.privacy.may_depend_on_text(Disclosure::Tokenizer);
+        Ok(if may_learn { options } else { options.for_private_text() })
     }
 }
 

@@ -17,16 +17,17 @@ impl Texts {
         let texts = Self(tempfile::tempdir().unwrap());
         texts.prepare("public", 1, &["--vocab-size", "270"]);
         let tokenizer = texts.dir("public").join("tokenizer.json");
-        texts.prepare("private", 2, &["--tokenizer", tokenizer.to_str().unwrap()]);
+        texts.prepare("private", 2, &["--private", "--tokenizer", tokenizer.to_str().unwrap()]);
         texts
     }
 
-    /// A text of made-up words.
+    /// Records of made-up words.
     fn prepare(&self, name: &str, seed: u64, args: &[&str]) {
-        let file = self.0.path().join(format!("{name}.txt"));
+        let file = self.0.path().join(format!("{name}.jsonl"));
         let number = |i: u64| (i * i * 31 + i * seed * 7) % 9973;
         let words: Vec<_> = (0..6000).map(|i| format!("word{}", number(i))).collect();
-        fs::write(&file, words.join(" ")).unwrap();
+        let record = |words: &[String]| format!("{{\"text\": \"{}\"}}\n", words.join(" "));
+        fs::write(&file, String::from_iter(words.chunks(10).map(record))).unwrap();
         let dir = self.dir(name);
         let prepare = ["prepare", file.to_str().unwrap(), "--out", dir.to_str().unwrap()];
         ok(&[&prepare, args].concat());
@@ -171,6 +172,9 @@ fn private_members_need_their_text_and_the_same_tokenizer() {
     let mut command = member.command(&[]);
     command.arg(other.argument("own"));
     refused(command, "prepare it again with --tokenizer");
+    let mut command = member.command(&[]);
+    command.arg(texts.argument("public"));
+    refused(command, "has read files of this text without noise");
 }
 
 #[test]

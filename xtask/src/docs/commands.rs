@@ -29,9 +29,10 @@ mkdir -p .config/fish/completions .local/share/bash-completion/completions
 printf '[run]\ndir = "runs/file"\n[data]\ndir = "data/books"\n' >run.toml
 cat books/[a-f]*.txt >book.txt
 cp -r books public
-cp -r books records
+mkdir records
+split -n l/300 book.txt records/ --additional-suffix=.txt
 for n in $(seq 80); do echo "{\"instruction\": \"$n\", \"output\": \"$((n * n))\"}"; done >chats.jsonl
-cp chats.jsonl records.jsonl
+sed 's/"instruction": "/&patient /' chats.jsonl >records.jsonl
 neuroshard federation create --out federation.toml \
     --member bern=KEY@127.0.0.1:4919 --member jena=KEY@127.0.0.1:4929
 neuroshard prepare books --out data/books --vocab-size 600

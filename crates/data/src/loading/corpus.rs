@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use neuroshard_base::files;
 use neuroshard_base::files::{RemoteFiles, ScratchDir, Storage};
@@ -34,8 +34,6 @@ pub struct Corpus {
     remote: Option<Arc<dyn RemoteFiles>>,
     /// The first token of each shard, and the end of the last shard.
     starts: Vec<u64>,
-    /// The number of chats up to the end of each training block, once DP-SGD has needed it.
-    pub(super) chat_ends: OnceLock<Vec<u64>>,
 }
 
 impl Corpus {
@@ -116,7 +114,6 @@ impl Corpus {
             shards: Vec::new(),
             remote: None,
             starts,
-            chat_ends: OnceLock::new(),
         })
     }
 

@@ -7,5 +7,4 @@ pub(crate) mod loader;
 pub(crate) mod mixture;
 pub(crate) mod permutation;
 pub(crate) mod privacy_units;
-pub(crate) mod repeated_text;
 pub(crate) mod validation;

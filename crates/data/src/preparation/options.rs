@@ -146,6 +146,14 @@ impl Default for Options {
 }
 
 impl Options {
+    /// These options for a text that differential privacy will protect. Nothing is learned from it,
+    /// and no document affects the tokens of another.
+    #[must_use]
+    pub fn for_private_text(self) -> Self {
+        let vocab_size = if self.tokenizer.is_some() { 0 } else { MIN_VOCAB };
+        Self { vocab_size, split_special_tokens: true, heldout_one_in: 0, ..self }
+    }
+
     /// Checks the ranges of the numbers, which may come from a stranger's recipe.
     pub(super) fn check(&self) -> Result<(), DataError> {
         let is_used = self.tokenizer.is_none() && self.vocab_size > 0;

@@ -6,6 +6,7 @@ mod heldout;
 mod input_lists;
 mod inputs;
 mod integrity;
+mod privacy_units;
 mod recipes;
 mod saved_files;
 mod tokenizers;

@@ -201,6 +201,10 @@ impl InitialModel {
                 .attach(&mut kept);
         }
         if let Some(model) = self.model() {
+            if Lineage::from_checkpoint(&model.checkpoint)?.has_private_work {
+                Lineage { has_private_work: true, ..Lineage::from_attachments(&kept)? }
+                    .attach(&mut kept);
+            }
             warn_of_short_context(model.context_length()?, genesis.train.seq_len);
             train::keep_context(&mut kept, model.context_length()?, genesis.train.seq_len);
         }

@@ -86,7 +86,8 @@ impl FederatedJob {
         if genesis.privacy.is_on() {
             // A successor has the noise of the federation that began the budget.
             let steps = std::mem::replace(&mut config.train.steps, genesis.privacy_steps().total);
-            config.calibrate_noise(dataset.num_privacy_units(seq_len)?, 0)?;
+            config
+                .calibrate_noise(dataset.num_privacy_units(config.privacy.unit(), seq_len)?, 0)?;
             config.train.steps = steps;
         }
         let plan = plan_for(&config, &dataset)?;
@@ -95,7 +96,8 @@ impl FederatedJob {
 
     /// The number of privacy units in its dataset. 0 without differential privacy.
     pub fn privacy_units(&self) -> Result<u64, Error> {
-        let count = || self.dataset.num_privacy_units(self.plan.train.seq_len);
+        let count =
+            || self.dataset.num_privacy_units(self.plan.privacy.unit(), self.plan.train.seq_len);
         Ok(self.plan.privacy.is_on().then(count).transpose()?.unwrap_or(0))
     }
 

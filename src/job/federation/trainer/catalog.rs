@@ -17,14 +17,16 @@ use neuroshard_kernels::ops::Kernels;
 use neuroshard_protocol::DataSource;
 use neuroshard_train::parallel::{HostState, MemoryBudget, Placement, allocatable_bytes};
 use neuroshard_train::train;
+use neuroshard_train::train::provenance::{Lineage, TrainingTexts};
 use neuroshard_train::train::{
     Plan, PrivacySecret, PrivateTraining, StopSignal, Timeouts, Trainer,
 };
 
 use super::dispute_memory::dispute_memory_warning;
 use crate::config::{Devices, RunConfig};
-use crate::job::federation::agreed::{FederatedJob, with_local_data};
+use crate::job::federation::agreed::{FederatedJob, model_files, with_local_data};
 use crate::job::federation::error::FederationError;
+use crate::job::private_text::PrivateText;
 use crate::job::sample::{or_warn, sample_bytes, sample_text};
 use crate::job::{Error, Rank, RankMesh, check_gpu_heads, memory_of_ranks, place_in_memory};
 
@@ -90,7 +92,33 @@ impl<'a> JobCatalog<'a> {
 
     /// The job on a private member's dataset `text`. Collective.
     pub(super) fn open_private_text(&self, text: &Path) -> Result<FederatedJob, Error> {
-        self.rank.agree(self.public.on_private_text(self.genesis, text))
+        let job = self.rank.agree(self.public.on_private_text(self.genesis, text))?;
+        let is_checked = self.rank.is_rank_zero() && self.genesis.privacy.unit.is_some();
+        self.rank.agree(is_checked.then(|| self.check_private_text(&job)).transpose())?;
+        Ok(job)
+    }
+
+    /// Checks that nothing in the federation has read the text of `job` without noise.
+    fn check_private_text(&self, job: &FederatedJob) -> Result<(), Error> {
+        let text = PrivateText::open(&job.dataset, job.plan().privacy)?;
+        let public = self.public.dataset.corpus().dir();
+        let earlier = TrainingTexts::from_attachments(&model_files(self.genesis, &self.history)?)?;
+        if text.is_in_dataset(public)? || text.is_among(&earlier)? {
+            let reason = "the federation's dataset, tokenizer or first model has read files of \
+                          this text without noise; leave those out";
+            return Err(Error::invalid("--private-text", reason));
+        }
+        text.check_preparation(Some(job.plan().train.seq_len), Some(public))
+    }
+
+    /// Whether a private member has trained the first model, under a budget that this federation
+    /// does not go on with.
+    pub(super) fn renews_budget(&self) -> Result<bool, Error> {
+        let Genesis { privacy, federation, .. } = self.genesis;
+        if privacy.unit.is_none() || federation.privacy_steps.is_some() {
+            return Ok(false);
+        }
+        Ok(Lineage::from_attachments(&model_files(self.genesis, &self.history)?)?.has_private_work)
     }
 
     /// Adds that `job` and, with differential privacy, opens the secret in the trainer's `dir`. The
@@ -109,8 +137,8 @@ impl<'a> JobCatalog<'a> {
             let needs_secret = rank.is_rank_zero() && !files::exists(&file);
             rank.agree(needs_secret.then(|| make_secret(dir, &file, has_published)).transpose())?;
             let secret = PrivacySecret::share(rank.world.as_ref(), || PrivacySecret::read(&file))?;
-            let units = job.privacy_units()?;
-            let training = PrivateTraining::new(secret, job.plan(), units);
+            let training =
+                PrivateTraining::new(secret, job.plan(), &job.dataset, rank.world.as_ref())?;
             self.begun_rounds = Some(rank.agree(BegunRounds::open(dir, training.name()))?);
             job.private = Some(training);
         }

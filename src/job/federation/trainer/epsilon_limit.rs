@@ -102,7 +102,7 @@ impl KeptLimit {
         self.write(limit)?;
         self.check_noise(genesis, Some(limit))?;
         let problem = match limit {
-            SPENT => "this successor does not count what your text has spent already".to_owned(),
+            SPENT => "this federation does not count what its model has spent already".to_owned(),
             EpsilonLimit::AtMost(most) if needed > most => format!(
                 "this federation spends an epsilon of {:.2} on your text, but your limit is {most}",
                 round_up(needed)
@@ -134,6 +134,11 @@ impl KeptLimit {
         Ok(())
     }
 
+    /// The same, unless the member has begun to train in this federation.
+    pub fn exhaust_unless_begun(&self) -> Result<(), Error> {
+        if self.has_secret() { Ok(()) } else { self.write(SPENT) }
+    }
+
     fn has_secret(&self) -> bool {
         files::exists(&RunDir::new(&self.trainer).privacy_secret())
     }
@@ -157,8 +162,9 @@ impl KeptLimit {
 /// The epsilon of all steps that the budget covers. A large delta cannot make it look smaller.
 fn whole_epsilon(genesis: &Genesis, plan: &Plan, units: u64) -> Result<f64, Error> {
     let Some(noise) = plan.privacy.noise else { return Ok(f64::INFINITY) };
-    let delta = plan.privacy.delta(units).min(PrivacyConfig::OFF.delta(units));
-    let rate = plan.train.batch_sequences as f64 / units as f64;
+    let usual = PrivacyConfig { delta: None, ..plan.privacy }.delta(units);
+    let delta = plan.privacy.delta(units).min(usual);
+    let rate = plan.privacy.sampling_rate(plan.train.batch_sequences, units);
     DpSgd::new(rate, noise, genesis.privacy_steps().total)
         .and_then(|training| privacy::epsilon(&training, delta))
         .map(|bound| bound.epsilon)

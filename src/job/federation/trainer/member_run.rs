@@ -159,6 +159,9 @@ impl MemberRun {
         let weights = self.genesis.federation.initial_weights;
         let is_needed = || self.genesis.frozen_weights().is_some() || !has_snapshot();
         let weights = weights.filter(|id| !history.has_bundle(*id) && is_needed());
+        // They say what the first model has read.
+        let files = self.genesis.federation.model_files.filter(|_| self.private_text.is_some());
+        let weights = weights.or(files.filter(|id| !history.has_bundle(*id)));
         let is_given = self.config.given.contains("data.dir");
         match missing_dataset(&self.genesis, history, &self.config.data).filter(|_| !is_given) {
             Some(id) => Some(format!("the dataset ({})", history.bundle_state(id))),
@@ -241,12 +244,11 @@ impl MemberRun {
         let has_published = receipt.flatten().is_some_and(|it| it.result.execution_key.is_none());
         let job = catalog.open_private_text(text)?;
         let enforce = || {
-            KeptLimit::new(&self.dir).enforce(
-                &self.genesis,
-                job.plan(),
-                job.privacy_units()?,
-                self.max_epsilon,
-            )
+            let limit = KeptLimit::new(&self.dir);
+            if catalog.renews_budget()? {
+                limit.exhaust_unless_begun()?;
+            }
+            limit.enforce(&self.genesis, job.plan(), job.privacy_units()?, self.max_epsilon)
         };
         rank.agree(rank.is_rank_zero().then(enforce).transpose())?;
         catalog.add_private_job(job, &self.config.run.dir, has_published)

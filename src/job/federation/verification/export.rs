@@ -189,6 +189,7 @@ impl ArchivedExport<'_> {
         Ok(Lineage {
             volunteer_updates: least.volunteer_updates.max(claimed.volunteer_updates),
             anonymous_updates: least.anonymous_updates.max(claimed.anonymous_updates),
+            has_private_work: least.has_private_work || claimed.has_private_work,
             ..least
         })
     }

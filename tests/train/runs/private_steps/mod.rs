@@ -4,7 +4,7 @@ mod canary;
 
 use std::sync::Arc;
 
-use neuroshard_data::{Batch, Loader};
+use neuroshard_data::{Batch, Loader, PrivacyUnit, PrivacyUnits};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
@@ -61,6 +61,11 @@ fn gradient(trainer: &Trainer) -> Vec<f64> {
     all
 }
 
+/// The training sequences, or the chats.
+fn units(loader: &Loader) -> PrivacyUnits {
+    PrivacyUnits::new(loader.dataset(), PrivacyUnit::Sequence, loader.seq_len()).unwrap()
+}
+
 fn norm(values: &[f64]) -> f64 {
     values.iter().map(|x| x * x).sum::<f64>().sqrt()
 }
@@ -106,7 +111,7 @@ fn a_private_step_adds_the_clipped_gradients_of_all_sequences() {
         let private = ["privacy.noise=1e-9", &clip, &shards];
         let (mut trainer, loader) = trainer(&[&sets[..], &private].concat());
         let mesh = trainer.mesh().clone();
-        let batch = PrivateBatch::read(&sampler, step, &loader, 18, &mesh).unwrap();
+        let batch = PrivateBatch::read(&sampler, step, &loader, &units(&loader), &mesh).unwrap();
         let outcome = trainer.private_step(&batch, SECRET, StopReasons::NONE).unwrap();
         let found = gradient(&trainer);
         let error: Vec<_> = found.iter().zip(&expected).map(|(a, b)| a - b).collect();
@@ -123,14 +128,15 @@ fn a_private_step_has_the_mean_loss_of_one_chat_without_its_neighbors() {
     let sets = [&data, "model.vocab=512", "train.seq_len=10", "train.batch_sequences=1"];
     let sets = [&sets[..], &["numerics.profile=f32", "train.guard_deviations=0"]].concat();
     let (mut public, loader) = trainer(&sets);
-    let sampler = PoissonSampler::new(SECRET, loader.dataset().num_privacy_units(10).unwrap(), 1);
+    let sampler = PoissonSampler::new(SECRET, units(&loader).count(), 1);
     let step = (0..).find(|&step| sampler.draw(step).len() == 1).unwrap();
     let mut chat = Batch::default();
-    chat.push(&loader.dataset().privacy_unit(sampler.draw(step)[0], 10).unwrap());
+    chat.push(&units(&loader).sequence(loader.dataset(), sampler.draw(step)[0], 0.0).unwrap());
     let want = public.step(&chat, StopReasons::NONE).unwrap();
     let (mut private, _) =
         trainer(&[&sets[..], &["privacy.noise=1e-12", "privacy.clip=1e3"]].concat());
-    let batch = PrivateBatch::read(&sampler, step, &loader, 10, private.mesh()).unwrap();
+    let batch =
+        PrivateBatch::read(&sampler, step, &loader, &units(&loader), private.mesh()).unwrap();
     let got = private.private_step(&batch, SECRET, StopReasons::NONE).unwrap();
     assert_eq!(got.loss, want.loss);
     assert!((got.grad_norm / want.grad_norm - 1.0).abs() < 1e-5, "{got:?} {want:?}");
@@ -143,7 +149,7 @@ fn noise_has_the_configured_scale_even_for_empty_batches() {
     let sampler = PoissonSampler::new(SECRET, loader.num_train(), 1);
     let step = (0..).find(|&step| sampler.draw(step).is_empty()).unwrap();
     let mesh = trainer.mesh().clone();
-    let batch = PrivateBatch::read(&sampler, step, &loader, 18, &mesh).unwrap();
+    let batch = PrivateBatch::read(&sampler, step, &loader, &units(&loader), &mesh).unwrap();
     let outcome = trainer.private_step(&batch, SECRET, StopReasons::NONE).unwrap();
     let weights = trainer.plan().dims.parameters() as f64;
     let expected = 3.0 * 0.5 / 6.0 * weights.sqrt();

@@ -1,9 +1,8 @@
 //! Differentially private run: DP-SGD (Abadi et al. 2016, arXiv:1607.00133).
 //!
-//! Sequences are Poisson-sampled, each one's gradient is clipped, and Gaussian noise hides whether
-//! it took part. docs/internals/privacy-accounting.md states the guarantee, and
-//! docs/internals/arithmetic.md, section 18, the summation order. Chats are unpacked for this: each
-//! is a sequence of its own.
+//! Documents are Poisson-sampled, and each gives one sequence. Its gradient is clipped, and
+//! Gaussian noise hides whether it took part. docs/internals/privacy-accounting.md states the
+//! guarantee, and docs/internals/arithmetic.md, section 18, the summation order.
 //!
 //! Per-sequence gradients are materialized one at a time, so their norms need no ghost clipping. On
 //! a CPU this costs little: matmuls over a few hundred tokens are as efficient as larger ones. If a

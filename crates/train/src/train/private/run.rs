@@ -27,8 +27,8 @@ pub(in crate::train) fn open_private(
         Some(false) => return Err(Error::NoPrivacySecret { path }),
         None => setup.attachments.push(Attachment { name: SECRET_NAME_FILE.into(), bytes: name }),
     }
-    let units = setup.loader.dataset().num_privacy_units(plan.train.seq_len)?;
-    Ok(Some(PrivateTraining::new(secret, plan, units)))
+    let world = setup.mesh.world().as_ref();
+    PrivateTraining::new(secret, plan, setup.loader.dataset(), world).map(Some)
 }
 
 /// The file with the name of the secret, in a checkpoint.

@@ -3,7 +3,7 @@
 //! The privacy accountant relies on that. Shuffling, where each sequence appears exactly once, has
 //! no such guarantee (Chua et al. 2024, arXiv:2403.17673).
 
-use super::PrivacySecret;
+use super::{PrivacyConfig, PrivacySecret};
 
 /// Samples the sequences of each step. The sample must stay private, so it derives from the secret.
 #[derive(Clone, Debug)]
@@ -16,8 +16,17 @@ pub struct PoissonSampler {
 impl PoissonSampler {
     /// For data with this many `sequences`, of which a step reads `batch` on average.
     pub fn new(secret: PrivacySecret, sequences: u64, batch: usize) -> Self {
-        let rate = (batch as f64 / sequences.max(1) as f64).min(1.0);
+        Self::with_rate(secret, sequences, PrivacyConfig::OFF.sampling_rate(batch, sequences))
+    }
+
+    /// The same if a step reads each with the probability `rate`.
+    pub(super) fn with_rate(secret: PrivacySecret, sequences: u64, rate: f64) -> Self {
         Self { secret, sequences, rate }
+    }
+
+    /// Where a step reads within a `document` that is longer than a sequence, from 0 to 1.
+    pub(super) fn place(&self, step: u64, document: u64) -> f64 {
+        self.secret.numbers(step, "place", document).uniform()
     }
 
     /// The same with another secret.

@@ -1,18 +1,22 @@
 //! The privacy guarantee that a checkpoint states.
 
 use neuroshard_base::format::json_in_order;
+use neuroshard_data::PrivacyUnit;
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::{Attachment, Manifest, SavedCheckpoint};
 use crate::train::Error;
 
-/// `privacy.json` in a checkpoint: the model's (epsilon, delta) guarantee for any one sequence.
+/// `privacy.json` in a checkpoint: the model's (epsilon, delta) guarantee for any one unit.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PrivacyStatement {
     /// The privacy spent; `None` if it is unbounded.
     pub epsilon: Option<f64>,
     /// The probability that the bound fails.
     pub delta: f64,
+    /// What it protects. `None` means sequences.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unit: Option<PrivacyUnit>,
 }
 
 impl PrivacyStatement {
@@ -26,12 +30,16 @@ impl PrivacyStatement {
 
     /// The statement of a checkpoint. `None` if its run was not private.
     pub fn from_checkpoint(saved: &SavedCheckpoint) -> Result<Option<Self>, Error> {
-        Ok(saved.json_attachment(Self::FILE)?)
+        let stated: Option<Self> = saved.json_attachment(Self::FILE)?;
+        // A run names its unit. A converted model repeats what its export has stated.
+        let is_own = saved.manifest().plan.contains_key("privacy.noise");
+        let implied = is_own.then_some(PrivacyUnit::Sequence);
+        Ok(stated.map(|stated| Self { unit: stated.unit.or(implied), ..stated }))
     }
 
     /// Attaches it to the next checkpoint, replacing an older one.
     pub(in crate::train) fn attach(&self, files: &mut Vec<Attachment>) {
-        let bytes = json_in_order(self, &["epsilon", "delta"]).into_bytes();
+        let bytes = json_in_order(self, &["epsilon", "delta", "unit"]).into_bytes();
         files.retain(|file| file.name != Self::FILE);
         files.push(Attachment { name: Self::FILE.into(), bytes });
     }

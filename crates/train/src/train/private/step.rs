@@ -1,6 +1,6 @@
 //! A private optimizer step.
 
-use neuroshard_data::{Batch, DataError, Loader, MASKED};
+use neuroshard_data::{Batch, DataError, Loader, MASKED, PrivacyUnits};
 use neuroshard_kernels::ops;
 
 use super::{Clipping, ClippingPass, PoissonSampler, PrivacySecret};
@@ -29,11 +29,13 @@ impl PrivateBatch {
         sampler: &PoissonSampler,
         step: u64,
         loader: &Loader,
-        seq_len: usize,
+        units: &PrivacyUnits,
         mesh: &Mesh,
     ) -> Result<Self, DataError> {
         let drawn = sampler.draw(step);
-        Self::new(drawn.len(), seq_len, mesh, |i| loader.dataset().privacy_unit(drawn[i], seq_len))
+        Self::new(drawn.len(), loader.seq_len(), mesh, |i| {
+            units.sequence(loader.dataset(), drawn[i], sampler.place(step, drawn[i]))
+        })
     }
 
     /// A step on `count` sequences of `seq_len + 1` tokens. `sequence` reads one of them.

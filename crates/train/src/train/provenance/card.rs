@@ -4,6 +4,7 @@
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::abbreviate;
+use neuroshard_data::PrivacyUnit;
 
 use super::manifest::percent;
 use super::{
@@ -17,7 +18,7 @@ pub(super) fn render(manifest: &ExportManifest, parent_card: &str) -> String {
     let mut parts = match &manifest.origin {
         ModelOrigin::Run(run) => describe_run(run),
         ModelOrigin::Federation(federation) => describe_federation(federation),
-        ModelOrigin::Private { .. } => vec![TRAINED.to_owned(), PRIVATE.to_owned()],
+        ModelOrigin::Private { .. } => vec![TRAINED.to_owned(), describe_private(manifest)],
         ModelOrigin::Converted { .. } => vec![CONVERTED.to_owned()],
     };
     parts.extend(manifest.origin.parent().map(|name| format!("Its parent model is `{name}`.")));
@@ -28,6 +29,7 @@ pub(super) fn render(manifest: &ExportManifest, parent_card: &str) -> String {
             privacy.epsilon.unwrap_or(f64::INFINITY),
             privacy.delta
         ));
+        parts.extend(privacy.unit.map(|unit| describe_unit(unit).to_owned()));
     }
     if lineage.has_merged_adapter && manifest.export == ExportFormat::Adapter {
         parts.push("This adapter needs a base model that includes an earlier adapter.".to_owned());
@@ -283,9 +285,25 @@ fn split_card(card: &str) -> (&str, &str) {
 const OF_THE_TRAINING: &str = "% of the training: ";
 const MAX_ATTRIBUTIONS: usize = 100;
 const MAX_QUOTED_CHARS: usize = 1000;
+fn describe_private(manifest: &ExportManifest) -> String {
+    let covered = match manifest.lineage.privacy.and_then(|privacy| privacy.unit) {
+        Some(PrivacyUnit::Document) => "all of its files",
+        _ => "the weights, but not a tokenizer that was learned from the same data",
+    };
+    format!("{PRIVATE} Differential privacy covers {covered}.")
+}
+
+fn describe_unit(unit: PrivacyUnit) -> &'static str {
+    match unit {
+        PrivacyUnit::Document => "The unit of privacy is one document: a file, a record or a chat.",
+        PrivacyUnit::Sequence => {
+            "The unit of privacy is one training sequence or one chat, and not a whole document."
+        }
+    }
+}
+
 const TRAINED: &str = "# A language model trained with NeuroShard";
 const CONVERTED: &str = "# A language model converted with NeuroShard, without training";
 const PRIVATE: &str = "It was trained on private data. To protect that data, nothing about the \
-                       run is published, so nobody can audit it. Differential privacy covers the \
-                       weights, but not a tokenizer that was learned from the same data.";
+                       run is published, so nobody can audit it.";
 const PARENT_HEADING: &str = "\n## The card of the parent model\n\n";

@@ -7,7 +7,10 @@ use neuroshard_base::format::json_in_order;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{ExportLocation, ExportManifest, ExportWriter, InheritedConviction, ModelOrigin};
+use super::{
+    ExportLocation, ExportManifest, ExportWriter, FederationOrigin, InheritedConviction,
+    ModelOrigin,
+};
 use crate::checkpoint::{Attachment, SavedCheckpoint};
 use crate::export;
 use crate::train::{Error, PrivacyStatement};
@@ -28,6 +31,10 @@ pub struct Lineage {
     /// The proven fraud in the federations that it comes from.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub convictions: Vec<InheritedConviction>,
+    /// Whether a private member of a federation has trained it, on a text that nothing names. The
+    /// export of that federation says so only in its origin.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_private_work: bool,
 }
 
 impl Lineage {
@@ -38,7 +45,11 @@ impl Lineage {
     /// If an attachment is damaged.
     pub fn from_checkpoint(saved: &SavedCheckpoint) -> Result<Self, Error> {
         let privacy = PrivacyStatement::from_checkpoint(saved)?.map(round_up);
-        Ok(Self { privacy, ..saved.json_attachment(Self::FILE)?.unwrap_or_default() })
+        let mut lineage =
+            Self { privacy, ..saved.json_attachment(Self::FILE)?.unwrap_or_default() };
+        let origin: Option<FederationOrigin> = saved.json_attachment(FederationOrigin::FILE)?;
+        lineage.has_private_work |= origin.is_some_and(|origin| origin.has_private_work());
+        Ok(lineage)
     }
 
     /// That in the files of a federation's model, which has no privacy guarantee.
@@ -74,6 +85,7 @@ impl Lineage {
         Self {
             volunteer_updates: self.volunteer_updates.max(adapter.volunteer_updates),
             anonymous_updates: self.anonymous_updates.max(adapter.anonymous_updates),
+            has_private_work: self.has_private_work || adapter.has_private_work,
             ..adapter
         }
         .with_convictions(self.convictions)
@@ -126,7 +138,7 @@ impl Lineage {
 }
 
 impl ExportManifest {
-    /// Its lineage, with the convictions that it states only in the summary of its chain.
+    /// Its lineage, with the convictions and the private work that only its origin states.
     fn full_lineage(&self) -> Lineage {
         let ModelOrigin::Federation(origin) = &self.origin else { return self.lineage.clone() };
         let all = origin.chain.iter().flat_map(|chain| &chain.convictions);
@@ -136,7 +148,8 @@ impl ExportManifest {
             round: work.round,
             is_in_weights: work.has_false_update(),
         });
-        self.lineage.clone().with_convictions(proven)
+        let has_private_work = self.lineage.has_private_work || origin.has_private_work();
+        Lineage { has_private_work, ..self.lineage.clone() }.with_convictions(proven)
     }
 
     /// Names the convictions of its lineage, unless the summary of a whole chain does that.
@@ -165,6 +178,18 @@ impl ExportManifest {
     }
 }
 
+impl FederationOrigin {
+    /// Without the chain, it tells only whether the genesis file provides for a private member.
+    pub fn has_private_work(&self) -> bool {
+        match &self.chain {
+            Some(chain) => chain.tokens.private > 0,
+            None => self.genesis.lines().any(|line| {
+                ["private = true", "epsilon = ", "noise = "].iter().any(|it| line.starts_with(it))
+            }),
+        }
+    }
+}
+
 /// Whether another program has written the file `path`, which has the name of a manifest.
 fn is_foreign(path: &Path) -> bool {
     let bytes = files::read_regular(path, ExportManifest::MAX_BYTES).unwrap_or_default();
@@ -181,5 +206,5 @@ fn round_up(exact: PrivacyStatement) -> PrivacyStatement {
         let hundredths = (epsilon * 100.0).round();
         (if hundredths / 100.0 < epsilon { hundredths + 1.0 } else { hundredths }) / 100.0
     });
-    PrivacyStatement { epsilon, delta }
+    PrivacyStatement { epsilon, delta, ..exact }
 }

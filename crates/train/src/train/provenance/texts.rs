@@ -119,6 +119,14 @@ impl TrainingTexts {
         &self.datasets
     }
 
+    /// The inputs of one of its datasets, unless their list is lost.
+    ///
+    /// # Errors
+    /// If that list is malformed.
+    pub fn inputs_of(&self, dataset: &DatasetIdentity) -> Result<Option<InputList>, Error> {
+        Ok(self.lists.parse(&dataset.recipe, InputList::FILE.as_ref())?)
+    }
+
     /// The datasets that have a file of `list`. One whose own list is lost is among them only if
     /// that was the very same.
     ///
@@ -130,7 +138,7 @@ impl TrainingTexts {
         for dataset in &self.datasets {
             let theirs = match &dataset.recipe {
                 recipe if recipe.inputs == list.summary() => Some(list.clone()),
-                recipe => self.lists.parse(recipe, InputList::FILE.as_ref())?,
+                _ => self.inputs_of(dataset)?,
             };
             let pair = |it: &InputEntry| Some((it.clone(), (*ours.get(&it.file.hash)?).clone()));
             let inputs =

@@ -1,0 +1,184 @@
+//! What a private text demands of its dataset, its tokenizer and the model that it trains.
+//!
+//! Noise hides a document only from what the steps compute. So nothing else that is published may
+//! have read it. These checks are for new runs and federations; stored ones go on as they began.
+
+use std::collections::{BTreeSet, HashSet};
+use std::path::Path;
+
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::format::Format;
+use neuroshard_data::{
+    DataError, Dataset, InputList, MIN_CHAT_SEQ_LEN, MIN_VOCAB, Manifest, PrivacyUnit,
+    PrivacyUnits, Recipe, is_prepared,
+};
+use neuroshard_train::checkpoint::SavedCheckpoint;
+use neuroshard_train::train::provenance::TrainingTexts;
+use neuroshard_train::train::{Disclosure, PrivacyConfig};
+use serde::{Deserialize, Serialize};
+
+use super::{Error, command_line};
+
+/// The dataset of a private run or member.
+pub(super) struct PrivateText<'a> {
+    dataset: &'a Dataset,
+    privacy: PrivacyConfig,
+    inputs: InputList,
+}
+
+impl<'a> PrivateText<'a> {
+    pub fn open(dataset: &'a Dataset, privacy: PrivacyConfig) -> Result<Self, Error> {
+        let corpus = dataset.corpus();
+        let inputs = InputList::load(corpus.dir(), &corpus.manifest().recipe)?;
+        Ok(Self { dataset, privacy, inputs })
+    }
+
+    /// Fails if one document can affect the tokenizer or the tokens of another. `seq_len` is the
+    /// sequence length if the settings fix it, and `public` has the tokenizer to suggest.
+    pub fn check_preparation(
+        &self,
+        seq_len: Option<usize>,
+        public: Option<&Path>,
+    ) -> Result<(), Error> {
+        let Some(problem) = self.find_problem()? else { return self.check_length(seq_len) };
+        let corpus = self.dataset.corpus();
+        let dir = corpus.dir();
+        let mut words = ["prepare", "FILES", "--private", "--out"].map(String::from).to_vec();
+        words.push(super::free_name(dir));
+        let has_own = corpus.manifest().recipe.tokenizer.is_some() && !self.is_in_tokenizer()?;
+        if let Some(source) = public.or(has_own.then_some(dir)) {
+            words.extend(["--tokenizer".into(), source.display().to_string()]);
+        }
+        if let Some(seq_len) = seq_len.filter(|_| corpus.manifest().is_masked()) {
+            words.extend(["--seq-len".into(), seq_len.to_string()]);
+        }
+        Err(Diagnostic::new(format!(
+            "{} is not fit for private training: {problem}",
+            corpus.name()
+        ))
+        .with_remedy(format!("prepare its files again:\n  {}", command_line(words)))
+        .into())
+    }
+
+    /// The shortest length is taken whenever the chats fit it, so it tells nothing about them.
+    fn check_length(&self, seq_len: Option<usize>) -> Result<(), Error> {
+        let manifest = self.dataset.corpus().manifest();
+        let is_fitted = manifest.is_masked()
+            && manifest.recipe.options.seq_len == 0
+            && manifest.split.block_tokens > MIN_CHAT_SEQ_LEN + 1;
+        if !is_fitted || seq_len.is_some() || self.privacy.may_depend_on_text(Disclosure::Settings)
+        {
+            return Ok(());
+        }
+        let reason = format!(
+            "the model's context would tell how long the private chats are; choose one with \
+             --seq-len. They are packed for {}",
+            manifest.split.block_tokens - 1
+        );
+        Err(Error::invalid("train.seq_len", reason))
+    }
+
+    fn find_problem(&self) -> Result<Option<&'static str>, Error> {
+        let manifest = self.dataset.corpus().manifest();
+        let options = &manifest.recipe.options;
+        let may_learn = self.privacy.may_depend_on_text(Disclosure::Tokenizer);
+        Ok(Some(if !may_learn && self.is_in_tokenizer()? {
+            "its tokenizer was learned from the same files, and would spell out their words"
+        } else if !manifest.split.has_streams() || manifest.split.is_adapted(options.heldout_one_in)
+        {
+            "whether a document is held out depends on the others"
+        } else if options.text.keep_duplicates {
+            "it keeps duplicates, and each copy of a document spends the budget again"
+        } else if options.rows.is_some() && options.hub.is_none() {
+            "it has only the first records, so one more would displace another"
+        } else if !options.split_special_tokens && !manifest.is_masked() && self.is_divided() {
+            "an end-of-text token within a document divides it"
+        } else {
+            return Ok(None);
+        }))
+    }
+
+    /// Whether a document may have the token that ends documents.
+    fn is_divided(&self) -> bool {
+        let tokenizer = self.dataset.tokenizer();
+        let index = || PrivacyUnits::new(self.dataset, PrivacyUnit::Document, 1);
+        tokenizer.bos().contains(&tokenizer.end_of_text())
+            || matches!(index(), Err(DataError::Input { .. }))
+    }
+
+    fn is_in_tokenizer(&self) -> Result<bool, Error> {
+        let corpus = self.dataset.corpus();
+        Ok(self.has_any(&tokenizer_inputs(corpus.dir(), corpus.manifest())?))
+    }
+
+    /// Whether the dataset in `dir`, or the text that its tokenizer was learned from, has a file of
+    /// this text. False if that dataset is gone.
+    pub fn is_in_dataset(&self, dir: &Path) -> Result<bool, Error> {
+        if !is_prepared(dir) {
+            return Ok(false);
+        }
+        let manifest = Manifest::load(dir)?;
+        let inputs = InputList::load(dir, &manifest.recipe)?;
+        Ok(self.has_any(&file_hashes(&inputs)) || self.has_any(&tokenizer_inputs(dir, &manifest)?))
+    }
+
+    /// Whether a model that has been trained on these `texts` has read a file of this one.
+    pub fn is_among(&self, texts: &TrainingTexts) -> Result<bool, Error> {
+        Ok(!texts.sharing_inputs(&self.inputs)?.is_empty())
+    }
+
+    fn has_any(&self, files: &HashSet<Hash>) -> bool {
+        self.inputs.entries().iter().any(|input| files.contains(&input.file.hash))
+    }
+}
+
+/// In a dataset with a given tokenizer, the files from which that was learned.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TokenizerHistory {
+    inputs: BTreeSet<Hash>,
+}
+
+/// Notes in the new `dataset` from which files its `tokenizer` was learned, as far as the dataset,
+/// checkpoint or export around that file says so.
+pub(super) fn record_tokenizer_history(tokenizer: &Path, dataset: &Path) -> Result<(), Error> {
+    let dir = tokenizer.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
+    let mut inputs = BTreeSet::new();
+    if let Ok(manifest) = Manifest::load(dir) {
+        inputs.extend(tokenizer_inputs(dir, &manifest)?);
+    } else {
+        let texts = match SavedCheckpoint::open(dir) {
+            Ok(saved) => TrainingTexts::from_checkpoint(&saved)?,
+            Err(_) => TrainingTexts::from_export(dir),
+        };
+        for dataset in texts.datasets().iter().filter(|it| learns_tokenizer(&it.recipe)) {
+            inputs.extend(texts.inputs_of(dataset)?.iter().flat_map(file_hashes));
+        }
+    }
+    if inputs.is_empty() {
+        return Ok(());
+    }
+    Ok(FORMAT.write(&dataset.join(HISTORY_FILE), &TokenizerHistory { inputs })?)
+}
+
+/// The files from which the tokenizer of the dataset in `dir` is known to have been learned.
+fn tokenizer_inputs(dir: &Path, manifest: &Manifest) -> Result<HashSet<Hash>, Error> {
+    if learns_tokenizer(&manifest.recipe) {
+        return Ok(file_hashes(&InputList::load(dir, &manifest.recipe)?));
+    }
+    let history: TokenizerHistory = FORMAT.read(&dir.join(HISTORY_FILE))?.unwrap_or_default();
+    Ok(HashSet::from_iter(history.inputs))
+}
+
+/// The smallest vocabulary has only the bytes.
+fn learns_tokenizer(recipe: &Recipe) -> bool {
+    recipe.tokenizer.is_none() && recipe.options.vocab_size != MIN_VOCAB
+}
+
+fn file_hashes(list: &InputList) -> HashSet<Hash> {
+    list.entries().iter().map(|input| input.file.hash).collect()
+}
+
+const HISTORY_FILE: &str = "tokenizer-inputs.json";
+const FORMAT: Format = Format::json(1, &[]);
