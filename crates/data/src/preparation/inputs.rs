@@ -194,8 +194,11 @@ impl Preparation {
     /// error, nothing is left there. If an earlier preparation with the same recipe was killed,
     /// this one continues its work.
     pub fn write(self, out: &Path, progress: ProgressFn<'_>) -> Result<Manifest, DataError> {
-        self.recipe.options.check()?;
-        self.write_shards(out, progress)
+        let Some(recipe) = self.recipe.to_version_3(&self.list) else {
+            return self.write_shards(out, progress);
+        };
+        let files = Vec::from_iter(self.inputs.into_iter().map(|input| input.path));
+        version_3::prepare(&recipe, &files, self.tokenizer, out, progress)
     }
 
     /// Seals and signs the `manifest`, and writes it into `dir` with the list and the `report`.
@@ -207,35 +210,6 @@ impl Preparation {
         documents: &[u64],
         dir: &Path,
     ) -> Result<Manifest, DataError> {
-        if let Some(recipe) = self.recipe.to_version_3(&self.list) {
-            let stored = version_3::recipe::Manifest {
-                version: version_3::recipe::VERSION,
-                root: manifest.root,
-                signed: None,
-                tokenizer: manifest.tokenizer,
-                tokenizer_settings: manifest.tokenizer_settings,
-                vocab_size: manifest.vocab_size,
-                token_bytes: crate::storage::manifest::token_bytes(
-                    manifest.vocab_size,
-                    recipe.has_chats(),
-                ),
-                tokens: manifest.tokens,
-                documents: manifest.documents,
-                documents_by_input: documents.to_vec(),
-                separator: manifest.separator,
-                split: version_3::recipe::SplitRule {
-                    block_tokens: manifest.split.block_tokens,
-                    heldout_one_in: manifest.split.heldout_one_in,
-                    seed: manifest.split.seed,
-                    validation_tokens: manifest.split.validation_tokens,
-                    test_tokens: manifest.split.test_tokens,
-                },
-                filters: manifest.filters,
-                shards: manifest.shards,
-                recipe,
-            };
-            return stored.save(dir);
-        }
         manifest.split()?;
         manifest.seal();
         if let Some(key) = &self.key {

@@ -1,12 +1,21 @@
 //! Datasets of version 3, frozen: their stored types, and the preparation that gives their roots.
 //!
-//! This file converts between those types and the ones that the rest of the program uses.
+//! The preparation shares only those readers of `input` whose results no version has changed. This
+//! file converts between those types and the ones that the rest of the program uses.
 
+mod chats;
+mod encode;
+mod prepare;
+mod read;
 pub(crate) mod recipe;
+mod scan;
+mod table;
+mod tokenizer;
 
 use neuroshard_base::crypto::Hash;
 use serde::de::Error;
 
+pub(crate) use self::prepare::prepare;
 use self::recipe::{Columns, InputEntry, InputFile, Manifest, NamedSplit, Options, TextOptions};
 use crate::{HubFiles, HubSource, SplitRule};
 
@@ -93,15 +102,6 @@ impl Options {
             seq_len: self.seq_len,
             max_seq_len: self.max_seq_len,
             ignore_splits: self.ignore_splits,
-            max_bad_records: match self.max_bad_records {
-                recipe::MaxBadRecords::Few => crate::MaxBadRecords::Few,
-                recipe::MaxBadRecords::Count(count) => crate::MaxBadRecords::Count(count),
-                recipe::MaxBadRecords::PerMillion(part) => crate::MaxBadRecords::PerMillion(part),
-            },
-            shard_tokens: self.shard_tokens,
-            heldout_one_in: self.heldout_one_in,
-            seed: self.seed,
-            mask_documents: self.mask_documents,
             ..crate::Options::default()
         }
     }

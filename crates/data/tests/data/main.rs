@@ -10,3 +10,4 @@ mod privacy_units;
 mod recipes;
 mod saved_files;
 mod tokenizers;
+mod version_3;
