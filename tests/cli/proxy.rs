@@ -1,7 +1,9 @@
 //! `proxy` with real, absent and impersonating servers.
 
+use std::fs::{self, Permissions};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -203,7 +205,20 @@ fn the_server_learns_who_pays_and_nothing_else() {
         headers.into_iter().find(|(name, _)| name == "authorization").map(|(_, value)| value)
     };
     let paying = Server::start_command(&["proxy", &place, "--key", dir]);
-    let key = ask(&paying, head).unwrap();
+    let file = Path::new(dir).join("proxy-secret");
+    assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o600);
+    let secret = fs::read_to_string(&file).unwrap();
+    let bearer = |token: &str| head.replace("sk-other", token.trim());
+    for head in [String::new(), head.to_owned(), bearer(""), bearer(&secret[..63])] {
+        let (code, reply) = paying.send(&paying.request("POST /v1/completions", &head, b""));
+        assert!(code == "401" && !reply.contains(secret.trim()), "{reply}");
+    }
+    let key = ask(&paying, &bearer(&secret)).unwrap();
+    // The secret outlasts a restart, unless others may have read it.
+    let again = ["proxy", &place, "--key", dir];
+    assert!(ask(&Server::start_command(&again), &bearer(&secret)).is_some());
+    fs::set_permissions(&file, Permissions::from_mode(0o640)).unwrap();
+    assert!(neuroshard(&again).exited(1).stderr.contains("open to other users"));
     let key = key.strip_prefix("Bearer ").unwrap();
     assert_eq!(CustomerKey::payer(key, seller.public_key(), 0), Ok(payer));
     assert!(CustomerKey::payer(key, PeerId::from_index(1), 0).is_err());

@@ -3,10 +3,9 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use neuroshard_base::crypto::SigningKey;
-use neuroshard_node::node::KEY_FILE;
+use neuroshard_base::shell::quote;
 use neuroshard_node::p2p::PeerAddress;
-use neuroshard_node::tunnel::Proxy;
+use neuroshard_node::tunnel::{Payer, Proxy};
 use neuroshard_serve::{AccessPolicy, http, parse_origin};
 use neuroshard_train::train::StopSignal;
 
@@ -23,7 +22,8 @@ pub struct Args {
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8000")]
     address: SocketAddr,
     /// The directory with your account's key. Completions are charged to what this account has
-    /// transferred to the server.
+    /// transferred to the server. Clients must send the contents of DIR/proxy-secret as their API
+    /// key.
     #[arg(long, value_name = "DIR", value_parser = crate::cli::volunteer_dir::path_or_volunteer())]
     key: Option<PathBuf>,
     /// Let web pages from this origin, such as http://localhost:5173, use the proxy (CORS). Can be
@@ -41,14 +41,15 @@ The server must run with --encrypted. docs/train/serve-a-model.md says who can r
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let server = parse_server(&args.server)?;
-    let payer = args.key.as_ref().map(|dir| SigningKey::load(&dir.join(KEY_FILE))).transpose()?;
+    let payer = args.key.as_deref().map(Payer::open).transpose()?;
     let pays = payer.is_some();
     let (listener, address) = http::listen(args.address)
         .map_err(|error| format!("--address {}: {error}; choose another port", args.address))?;
     if !address.ip().is_loopback() {
+        let who = if pays { "overhears its secret" } else { "can reach it" };
         print_to_stderr(format_args!(
-            "warning: anyone who can reach {address} can use this proxy, and connections to it \
-             are NOT ENCRYPTED\n"
+            "warning: connections to {address} are NOT ENCRYPTED, and anyone who {who} can use \
+             this proxy\n"
         ));
     }
     let stop = StopSignal::with_signal_handlers()?;
@@ -62,6 +63,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let who =
             if pays { "" } else { "; name your account with --key, or give clients an API key" };
         out.line(format_args!("price    {price} NEURO for 1000 tokens{who}"))?;
+    }
+    if let Some(dir) = &args.key {
+        let file = quote(Payer::secret_file(dir));
+        out.line(format_args!("clients  export OPENAI_API_KEY=\"$(cat {file})\""))?;
     }
     out.line(format_args!("serves   http://{address}/v1"))?;
     let access = AccessPolicy { host_names: Vec::new(), origins: args.origins.clone() };

@@ -466,6 +466,8 @@ const COMPLETION: &str = "completion.json";
 fn request_completion() -> String {
     let curl = ["curl", "-s", "--noproxy", "*", "-o", COMPLETION, "-w", "%{http_code}"];
     let body = r#"{"prompt": "It was", "max_tokens": 8}"#;
-    let request = ["http://127.0.0.1:8000/v1/completions", "-d", body];
+    let secret = fs::read_to_string(BERN.path("member/proxy-secret")).unwrap();
+    let header = format!("Authorization: Bearer {}", secret.trim());
+    let request = ["http://127.0.0.1:8000/v1/completions", "-H", &header, "-d", body];
     String::from_utf8(BERN.output(&[&curl[..], &request].concat()).stdout).unwrap()
 }

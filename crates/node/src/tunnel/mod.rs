@@ -2,6 +2,7 @@
 //!
 //! A [`Proxy`] on the client's machine tunnels requests to an [`EncryptedServer`].
 
+mod payer;
 mod proxy;
 
 use std::io;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_serve::{ConnectionHandler, Server, Transport};
+pub use payer::Payer;
 pub use proxy::{Proxy, ServerDescription};
 use tokio::time::timeout;
 

@@ -24,7 +24,7 @@ use serde::Deserialize;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use super::wait_for_close;
+use super::{Payer, wait_for_close};
 use crate::billing::CustomerKey;
 use crate::p2p::{PeerAddress, StreamConnector};
 
@@ -52,12 +52,12 @@ struct RemoteServer {
     id: PeerId,
     connector: StreamConnector,
     clients: ClientIds,
-    payer: Option<SigningKey>,
+    payer: Option<Payer>,
 }
 
 impl Proxy {
     /// Creates a proxy for exactly this server. `payer` is the account that pays for completions.
-    pub fn new(server: &PeerAddress, payer: Option<SigningKey>) -> io::Result<Self> {
+    pub fn new(server: &PeerAddress, payer: Option<Payer>) -> io::Result<Self> {
         let runtime = new_runtime()?;
         // An ephemeral key, so that the connection does not identify the client.
         let key = SigningKey::generate()?;
@@ -122,11 +122,12 @@ impl RemoteServer {
     async fn forward(&self, request: Request<Incoming>) -> Result<Response<Incoming>, ApiError> {
         let client = self.clients.identify(&request);
         let (head, body) = request.into_parts();
+        let key = self.api_key(head.headers.get(AUTHORIZATION))?;
         let mut passed = Request::new(Full::new(read_body(body).await?));
         *passed.method_mut() = head.method;
         *passed.uri_mut() = head.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
         passed.headers_mut().insert(CLIENT_ID_HEADER, client.into());
-        if let Some(key) = self.api_key(head.headers.get(AUTHORIZATION))? {
+        if let Some(key) = key {
             passed.headers_mut().insert(AUTHORIZATION, key);
         }
         let (head, body) = self.send(passed).await?.into_parts();
@@ -145,11 +146,16 @@ impl RemoteServer {
 
     /// The customer key to send. Keys for other services or sellers are never forwarded.
     fn api_key(&self, sent: Option<&HeaderValue>) -> Result<Option<HeaderValue>, ApiError> {
+        let token = sent.and_then(|header| header.to_str().ok()?.strip_prefix("Bearer "));
         let Some(payer) = &self.payer else {
-            let key = sent.and_then(|header| header.to_str().ok()?.strip_prefix("Bearer "));
-            let Some(key) = key.filter(|key| CustomerKey::is_one(key)) else { return Ok(None) };
+            let Some(key) = token.filter(|key| CustomerKey::is_one(key)) else { return Ok(None) };
             // The seller's clock decides whether it has expired.
             return CustomerKey::payer(key, self.id, 0).map(|_| sent.cloned());
+        };
+        let Some(payer) = token.and_then(|token| payer.key_for(token)) else {
+            let message = "this proxy spends its owner's credit, so the API key must be the \
+                           contents of the file proxy-secret in the directory of its --key";
+            return Err(ApiError::new(StatusCode::UNAUTHORIZED, message));
         };
         let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
         let key = CustomerKey::new(payer, self.id, now.saturating_add(KEY_SECONDS)).to_text();
