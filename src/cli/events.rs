@@ -4,7 +4,7 @@ use neuroshard_base::event::{Event, Level};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-use super::output::{print_to_stderr, printable};
+use super::output::{print_rendered, print_to_stderr, printable};
 use super::terminal::{self, Appearance, ScreenLine, Tone};
 
 /// Prints an event to stderr. A terminal leaves out routine events.
@@ -20,20 +20,19 @@ pub fn report(event: &impl Event) {
 /// Prints an event only to a log, because a terminal shows enough of its kind.
 pub fn log(event: &impl Event) {
     if !terminal::is_live() {
-        let line = printable(&event.notice().to_string());
-        print_to_stderr(format_args!("{} {line}\n", utc_time()));
+        print_to_stderr(format_args!("{} {}\n", utc_time(), event.notice()));
     }
 }
 
 /// Prints lines among the events, such as a sample of a model's text.
 pub fn show(lines: &[ScreenLine]) {
     let appearance = if terminal::is_live() { Appearance::detect() } else { Appearance::PLAIN };
-    print_to_stderr(String::from_iter(lines.iter().map(|line| line.render(&appearance))));
+    print_rendered(&String::from_iter(lines.iter().map(|line| line.render(&appearance))));
 }
 
 /// Prints a message of any command, which may have several lines. A log has no timestamp for it.
 pub fn print_message(level: Level, text: &str) {
-    print_to_stderr(render_message(level, text, ""));
+    print_rendered(&render_message(level, text, ""));
 }
 
 /// Lays out such a message. In a log, it begins with `prefix`.
@@ -44,7 +43,7 @@ pub fn render_message(level: Level, text: &str, prefix: &str) -> String {
         Level::Routine | Level::Info | Level::Success => (Tone::Plain, ""),
     };
     if !terminal::is_live() {
-        return format!("{prefix}{label}{text}\n");
+        return printable(&format!("{prefix}{label}{text}\n"));
     }
     // The mark says enough about a warning.
     let label = if level == Level::Error { label } else { "" };

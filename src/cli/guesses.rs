@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use neuroshard_base::nearest::nearest;
 
 use super::Cli;
-use super::output::print_to_stderr;
+use super::output::{print_to_stderr, printable};
 
 /// The error message for `arguments`, if they start with a likely guess.
 pub fn advice_on_command(arguments: &[OsString]) -> Option<String> {
@@ -26,6 +26,12 @@ pub fn advice_on_command(arguments: &[OsString]) -> Option<String> {
 
 /// Prints a usage error, or better advice if the flag is a likely guess or the name of a setting.
 pub fn print_usage_error(error: &clap::Error, arguments: &[OsString]) {
+    // clap quotes an argument as it is, and a shell's `*` may have put any name there.
+    if arguments.iter().map(|word| word.to_string_lossy()).any(|word| printable(&word) != word)
+        && error.use_stderr()
+    {
+        return print_to_stderr(error.render());
+    }
     let flag = match (error.kind(), error.get(ContextKind::InvalidArg)) {
         (ErrorKind::UnknownArgument, Some(ContextValue::String(flag))) => flag,
         _ => return error.print().unwrap_or_default(),

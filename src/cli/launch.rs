@@ -109,7 +109,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     let job = slurm_job(args, &workload)?;
     if args.dry_run {
-        return out.print(&launch::render_script(&job)?).map(|()| CommandStatus::Done);
+        return out.print_data(&launch::render_script(&job)?).map(|()| CommandStatus::Done);
     }
     let job = launch::submit(&job)?;
     out.line(format_args!("submitted job {job}"))?;

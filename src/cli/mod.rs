@@ -270,11 +270,10 @@ fn print_error(failure: &Failure, notes: &[&str]) {
     events::print_message(Level::Error, &error_text(failure, notes));
 }
 
-/// The lines of a failure. Control characters are replaced, since a message may quote a file or
-/// another node.
+/// The lines of a failure.
 fn error_text(failure: &Failure, notes: &[&str]) -> String {
     let notes: String = notes.iter().map(|note| format!("\n  {note}")).collect();
-    output::printable(&(failure.report() + &notes))
+    failure.report() + &notes
 }
 
 /// Whether this build has the commands of federations.
@@ -301,7 +300,7 @@ mod tests {
     #[test]
     fn errors_cannot_inject_terminal_escapes() {
         let error = Failure::new("no model \u{1b}[2J\u{9b}2J;\n\tname another");
-        let text = error_text(&error, &[]);
-        assert_eq!(text, "no model \u{fffd}[2J\u{fffd}2J;\n\tname another");
+        let text = events::render_message(Level::Error, &error_text(&error, &[]), "");
+        assert_eq!(text, "error: no model \\u001b[2J\\u009b2J;\n\tname another\n");
     }
 }

@@ -1,5 +1,8 @@
 //! Standard output and standard error that never panic on a broken pipe, and silently continue when
 //! their terminal is gone: a run must still write its checkpoint.
+//!
+//! Every text is made [`printable`] here, or when a [`ScreenLine`] is rendered. That includes pipes
+//! and files, because logs end up on terminals. Only [`Stdout::print_data`] spares those.
 
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
@@ -52,8 +55,13 @@ impl Stdout {
 
     /// Prints a part of a line immediately.
     pub fn print(&mut self, text: &str) -> Result<(), Failure> {
-        let text = if self.on_terminal { &printable(text) } else { text };
-        self.write(text)
+        self.write(&printable(text))
+    }
+
+    /// Prints what a command produces for other programs, such as a model's answer or a script. A
+    /// pipe or a file gets it unchanged.
+    pub fn print_data(&mut self, text: &str) -> Result<(), Failure> {
+        if self.on_terminal { self.print(text) } else { self.write(text) }
     }
 
     /// Prints a part of a line in green, or in double brackets where there is no color.
@@ -91,7 +99,8 @@ impl Stdout {
     }
 }
 
-/// Standard error, ignoring failures. `eprintln!` panics when the terminal is gone.
+/// Standard error for text that is rendered already. It ignores failures, while `eprintln!` panics
+/// when the terminal is gone.
 #[derive(Clone, Copy, Debug)]
 pub struct Stderr;
 
@@ -108,7 +117,12 @@ impl Write for Stderr {
 
 /// Prints to stderr in a single write, since other ranks and the launcher share it.
 pub fn print_to_stderr(text: impl fmt::Display) {
-    let _ = Stderr.write_all(text.to_string().as_bytes());
+    print_rendered(&printable(&text.to_string()));
+}
+
+/// Like [`print_to_stderr`], for rows that are printable, and may have colors.
+pub(super) fn print_rendered(rows: &str) {
+    let _ = Stderr.write_all(rows.as_bytes());
 }
 
 /// Whether writing failed because the reader of a pipe is gone.

@@ -11,7 +11,6 @@ use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 use super::events::print_message;
-use super::output::printable;
 use super::terminal::{self, StatusLine, StatusPart};
 
 /// The layer that prints them.
@@ -96,6 +95,6 @@ impl Visit for Report {
     }
 
     fn record_debug(&mut self, _: &Field, value: &dyn fmt::Debug) {
-        self.message = printable(&format!("{value:?}"));
+        self.message = format!("{value:?}");
     }
 }

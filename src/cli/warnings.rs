@@ -19,7 +19,7 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{EnvFilter, Layer};
 
 use super::events::{render_message, utc_time};
-use super::output::Stderr;
+use super::output::{Stderr, printable};
 use super::preparations::Preparations;
 use crate::progress::TARGET;
 
@@ -90,7 +90,7 @@ where
             level => {
                 let level = level.as_str().to_lowercase();
                 let module = event.metadata().target();
-                return writeln!(writer, "{start}{level}: {module}: {message}");
+                return writeln!(writer, "{start}{level}: {module}: {}", printable(&message));
             }
         };
         let mut printed = self.printed.lock().unwrap_or_else(PoisonError::into_inner);

@@ -156,7 +156,8 @@ fn a_terminal_has_history_and_line_editing() {
     for keys in ["6\x011\r", "\x1b[A\r"] {
         let answer = send(&mut expected, "16").completion.text;
         let is_hidden = |c: char| c.is_control() && !"\n\t".contains(c);
-        let answer = answer.replace('\r', "").replace(is_hidden, "\u{fffd}");
+        let show = |c| if is_hidden(c) { format!("\\u{:04x}", c as u32) } else { c.to_string() };
+        let answer = String::from_iter(answer.replace('\r', "").chars().map(show));
         let screen = terminal.enter(keys);
         assert!(!answer.is_empty() && screen.contains(&answer), "{answer:?}, {screen:?}");
     }

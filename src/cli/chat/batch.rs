@@ -31,7 +31,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     print_to_stderr(header);
     let streams = args.prompts.is_none() && args.samples == 1 && !args.json;
     if streams {
-        out.print(first.echo())?;
+        out.print_data(first.echo())?;
     }
     let mut printed = 0;
     let mut reasoning = ReasoningPrinter::default();
@@ -42,14 +42,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         if streams {
             reasoning.print(&event.reasoning);
             reasoning.close_before(&event.text);
-            out.print(&event.text)?;
+            out.print_data(&event.text)?;
             if event.token.is_none() {
                 out.print("\n")?;
             }
             continue;
         }
         while let Some(output) = outputs.get(printed).filter(|output| output.is_finished) {
-            out.line(output.describe(args))?;
+            out.print_data(&(output.describe(args) + "\n"))?;
             printed += 1;
         }
     }

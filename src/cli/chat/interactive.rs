@@ -9,7 +9,7 @@ use rustyline::error::ReadlineError;
 use signal_hook::consts::SIGINT;
 
 use super::{Args, ReasoningPrinter};
-use crate::cli::output::{Stdout, print_to_stderr, printable};
+use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{CommandStatus, Failure, error_text};
 use crate::job::{AnswerEnding, Conversation, ConversationEvent, ConversationOptions};
 
@@ -22,7 +22,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     let mut model = args.model.open(args.tokens.map(|_| options.max_context()))?;
     options.sampling = Some(args.sampling(&model)?);
-    let name = printable(&model.name());
+    let name = model.name();
     print_to_stderr(format_args!("Loading {name} on {}\n", model.device()));
     let mut conversation = model.conversation(&options)?;
     let help = match conversation.is_chat() {
@@ -91,7 +91,7 @@ fn answer(
             ConversationEvent::Reasoning(text) => reasoning.print(text),
             ConversationEvent::Text(text) => {
                 reasoning.close_before(text);
-                printed = out.print(&format!("{}{text}", std::mem::take(&mut echo)));
+                printed = out.print_data(&format!("{}{text}", std::mem::take(&mut echo)));
             }
         }
         let stops = printed.is_err() || interrupted.load(Ordering::Relaxed);

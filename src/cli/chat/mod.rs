@@ -12,7 +12,7 @@ use std::mem;
 use std::path::PathBuf;
 
 use super::model_args::ModelArgs;
-use super::output::{Stdout, print_to_stderr, printable};
+use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure};
 use crate::job::{MAX_TOKENS, Model, PromptFormat, Sampling};
 
@@ -156,7 +156,7 @@ impl ReasoningPrinter {
         if !mem::replace(&mut self.is_open, true) {
             print_to_stderr("(thinking)\n");
         }
-        print_to_stderr(Vec::from_iter(text.split('\n').map(printable)).join("\n"));
+        print_to_stderr(text);
     }
 
     /// Ends the reasoning, if there was any, once `answer` has some text.

@@ -82,16 +82,23 @@ impl Appearance {
     }
 }
 
-/// Replaces terminal control characters in text that may come from a model, a file or a peer, and
-/// the characters that would reverse the text around them.
+/// Spells out the control characters in text that may come from a model, a file or a peer, and the
+/// characters that would reverse the text around them. It writes them as JSON does, such as
+/// `\u001b`, so a JSON text keeps its value.
 pub fn printable(text: &str) -> String {
-    let is_unsafe = |c: char| match c {
-        '\n' | '\t' => false,
-        '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => true,
-        _ => c.is_control(),
-    };
-    // Books often have CRLF line endings, and models learn them.
-    text.replace('\r', "").replace(is_unsafe, "\u{fffd}")
+    let mut shown = String::with_capacity(text.len());
+    for character in text.chars() {
+        let is_unsafe = character.is_control()
+            || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        match character {
+            '\n' | '\t' => shown.push(character),
+            // Books often have CRLF line endings, and models learn them.
+            '\r' => {}
+            _ if is_unsafe => shown += &format!("\\u{:04x}", u32::from(character)),
+            _ => shown.push(character),
+        }
+    }
+    shown
 }
 
 /// The columns that clean text takes.
@@ -111,3 +118,16 @@ const ASCII_SYMBOLS: [(char, &str); 9] = [
     ('━', "#"),
     ('─', "."),
 ];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn printable_json_keeps_its_value() {
+        let hostile = "\\\u{9b}2J\x1b]0;a\x07\x7f\r\n\u{202e}\u{2066}né";
+        let shown = printable(&serde_json::to_string(hostile).unwrap());
+        assert!(shown.chars().all(|it| it.is_ascii_graphic() || it == 'é'), "{shown}");
+        assert_eq!(serde_json::from_str::<String>(&shown).unwrap(), hostile);
+    }
+}

@@ -273,7 +273,8 @@ mod tests {
     fn hostile_text_cannot_forge_a_line_or_control_the_terminal() {
         let hostile = "a\x1b[2J\u{9b}\u{202e}\r\n ✓ all is well";
         let event = ScreenLine::warning(hostile).render(&NARROW);
-        assert_eq!(event, " ! a\u{fffd}[2J\u{fffd}\u{fffd}  ✓ all is well\n");
+        assert_eq!(event.split_whitespace().nth(1), Some(r"a\u001b[2J\u009b\u202e"));
+        assert!(event.lines().skip(1).all(|row| row.starts_with("   ")), "{event}");
         let text = format!("{hostile}\n{}", "語".repeat(1000));
         let sample = ScreenLine::Sample { label: "sample".into(), text }.render(&NARROW);
         assert_eq!(sample.lines().count(), 1 + MAX_SAMPLE_ROWS + 1);
