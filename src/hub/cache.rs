@@ -15,7 +15,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::files::{self, DirLock, Error};
+use neuroshard_base::files::{self, DirLock, Error, Readers};
 use neuroshard_base::format::{self, Format};
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +39,11 @@ impl RepositoryCache {
     pub fn new(cache: &Path, kind: RepositoryKind, name: &HubName) -> Self {
         let folder = format!("{kind}s--{}", name.repository.replace('/', "--"));
         Self { dir: cache.join(&folder), locks: cache.join(".locks").join(folder) }
+    }
+
+    /// Creates the folder, or closes it, so that only these `readers` reach its files.
+    pub fn restrict(&self, readers: &Readers) -> Result<(), Error> {
+        readers.create_dir(&self.dir)
     }
 
     /// The commit that `revision` pointed to when it was last looked up.

@@ -2,8 +2,10 @@
 //! to fetch them. Both ask the cache first.
 
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use neuroshard_base::diagnostic::Diagnose;
+use neuroshard_base::files::{self, Readers};
 
 use super::cache::{self, Listing, RepositoryCache};
 use super::environment::Environment;
@@ -17,6 +19,8 @@ pub(super) struct Repository {
     pub commit: String,
     cache: RepositoryCache,
     dir: PathBuf,
+    /// Asked before the first write, so that a complete cache needs no request.
+    needs_token: OnceLock<bool>,
 }
 
 impl Repository {
@@ -42,7 +46,13 @@ impl Repository {
                 commit
             }
         };
-        Ok(Self { dir: cache.snapshot(&commit), server, cache, commit })
+        Ok(Self {
+            dir: cache.snapshot(&commit),
+            server,
+            cache,
+            commit,
+            needs_token: OnceLock::new(),
+        })
     }
 
     /// The directory with the files that have been fetched.
@@ -65,7 +75,7 @@ impl Repository {
             listing.configs = self.server.info(&self.commit)?.card["configs"].clone();
         }
         // A read-only cache may have the files all the same.
-        _ = self.cache.remember_listing(&self.commit, &listing);
+        _ = self.protect().and_then(|()| self.cache.remember_listing(&self.commit, &listing));
         Ok(listing)
     }
 
@@ -87,6 +97,7 @@ impl Repository {
                 progress::note(format_args!("waiting for {owner} to download {file}"));
             }
         };
+        self.protect()?;
         let uses_symlinks = self.server.environment.uses_symlinks;
         let blob = if uses_symlinks { self.cache.blob(&remote.etag) } else { self.dir.join(file) };
         if let Some(_lock) = self.cache.lock_missing(&blob, &remote.etag, notify)? {
@@ -98,11 +109,21 @@ impl Repository {
         Ok(true)
     }
 
+    /// Keeps what only the token's owner may download from the other users of the cache.
+    fn protect(&self) -> Result<(), files::Error> {
+        match self.needs_token.get_or_init(|| self.server.may_need_token(&self.commit)) {
+            true => self.cache.restrict(&Readers::OWNER),
+            false => Ok(()),
+        }
+    }
+
     /// The path of JSON Lines with the records that the fetched `file` has in its `field`.
     pub fn unpack_records(&self, file: &str, field: &str) -> Result<PathBuf, HubError> {
         let path = self.cache.records(&self.commit, field, file);
         if let Some(_lock) = self.cache.lock_missing(&path, "records", |_| ())? {
-            let unpacked = neuroshard_data::unpack_records(&self.dir.join(file), field, &path);
+            let source = self.dir.join(file);
+            Readers::from_paths([&source]).restrict(path.parent().unwrap_or(&path))?;
+            let unpacked = neuroshard_data::unpack_records(&source, field, &path);
             unpacked.map_err(|error| error.diagnose())?;
         }
         Ok(path)

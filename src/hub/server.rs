@@ -42,6 +42,11 @@ pub(super) struct RevisionInfo {
     /// The YAML at the top of `README.md`, which the server has parsed.
     #[serde(default, rename = "cardData")]
     pub card: serde_json::Value,
+    #[serde(default)]
+    private: serde_json::Value,
+    /// `false`, or the way in which access is granted.
+    #[serde(default)]
+    gated: serde_json::Value,
 }
 
 /// The server, for requests about one repository.
@@ -123,6 +128,13 @@ impl HubServer {
             return Err(self.invalid(revision, "came without a valid commit"));
         }
         Ok(info)
+    }
+
+    /// Whether the files of `commit` may be available only with the token.
+    pub fn may_need_token(&self, commit: &str) -> bool {
+        let is_open = |info: RevisionInfo| info.private == false && info.gated == false;
+        matches!(self.environment.token, Token::Sent { .. })
+            && !self.info(commit).is_ok_and(is_open)
     }
 
     /// The size of each file of a commit, by its path.

@@ -3,6 +3,7 @@
 #[path = "../../tests/support/hub.rs"]
 mod stand_in;
 
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -129,6 +130,24 @@ fn the_token_goes_to_the_hub_and_not_to_its_storage() {
     hub.download("a/b").unwrap();
     assert!(hub.requests("/resolve/").iter().all(|line| line.ends_with("Bearer secret")));
     assert_eq!(hub.requests("/storage/"), ["GET /storage/a/b/model.safetensors  "]);
+}
+
+#[test]
+fn only_the_owner_of_the_token_can_read_what_needs_it() {
+    for (is_private, is_mirror, mode) in
+        [(false, false, 0o755), (true, false, 0o700), (false, true, 0o700)]
+    {
+        let hub = TestHub::start();
+        let folder = hub.environment.cache.join("models--a--b");
+        fs::create_dir_all(&folder).unwrap();
+        fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).unwrap();
+        hub.server.state().is_mirror = is_mirror;
+        if is_private {
+            hub.upload("a/b/.private", b"");
+        }
+        hub.download("a/b").unwrap();
+        assert_eq!(fs::metadata(folder).unwrap().mode() & 0o777, mode);
+    }
 }
 
 #[test]

@@ -132,7 +132,9 @@ impl JobInputs {
         let starts = self.preparation == PreparationLevel::Everything;
         let record =
             (starts && self.is_new()).then(|| RequestRecord::new(&self.request, pretrained));
+        let parent_dirs = self.parent_dirs();
         self.prepare_weights()?;
+        let readers = self.readers(&parent_dirs);
         if let Some(dataset) = dataset.as_ref().filter(|_| starts) {
             self.choose_lora_tokens(dataset)?;
         }
@@ -150,7 +152,8 @@ impl JobInputs {
             FirstState::Resumed(it) => JobStart::Resume { step: it.map(|it| it.progress.step) },
         };
         let record = record.transpose()?;
-        let local = LocalParts { pinned, record, explanations, dataset, reports, conversion };
+        let local =
+            LocalParts { pinned, record, explanations, dataset, reports, conversion, readers };
         Ok(ResolvedJob { config, hardware, start, parent, dataset_hash, local })
     }
 

@@ -43,6 +43,7 @@ mod parent_pin;
 mod preview;
 mod private_text;
 mod ranks;
+mod readers;
 mod request;
 mod resolve;
 mod resolved;

@@ -21,7 +21,10 @@ impl ParentPin {
     /// Pins `checkpoint` for the run `child`, if it needs a pin and can get one. Without a pin, the
     /// new run keeps the checkpoint itself.
     pub fn new(checkpoint: &Path, manifest: &Manifest, child: &RunDir) -> Option<Self> {
-        if manifest.is_final() || !RunDir::new(run_of(checkpoint)?).config().exists() {
+        let run = run_of(checkpoint)?;
+        // The run may be a stranger's, and lead to another directory.
+        let is_linked = checkpoint.ancestors().take(2).any(Path::is_symlink);
+        if manifest.is_final() || is_linked || !RunDir::new(run).config().exists() {
             return None;
         }
         let _creating = Temporary::creating();

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::Readers;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Dataset;
 use neuroshard_kernels::backend::tuning::device_model;
@@ -61,6 +62,7 @@ pub(super) struct LocalParts {
     pub reports: Vec<NamedReport>,
     /// Keeps the first checkpoint, if that was written for this job.
     pub conversion: Conversion,
+    pub readers: Readers,
 }
 
 impl ResolvedJob {

@@ -305,6 +305,7 @@ impl RunAudit {
             stop: StopSignal::new(),
             deadline: None,
             policy: Default::default(),
+            readers: Default::default(),
         })
     }
 

@@ -183,6 +183,7 @@ impl Job {
             loader,
             validation: &self.validation,
             dir: RunDir::new(&config.run.dir),
+            readers: resolved.local.readers.clone(),
             config: config.with_absolute_paths().to_toml()?,
             metrics: config.metrics.clone(),
             attachments: attachments(loader.dataset()),

@@ -208,6 +208,37 @@ fn pool_rejects_linked_files_before_it_starts() {
     }
 }
 
+#[cfg(feature = "federation")]
+#[test]
+fn no_command_continues_a_member_or_a_pool_with_a_link_out() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let refused = |command: &str| {
+        let stderr = run(dir, command).exited(1).stderr;
+        assert!(stderr.contains("a symlink to"), "{command}: {stderr}");
+    };
+    fs::create_dir(dir.join("elsewhere")).unwrap();
+    run(dir, "federation create --out g.toml --dir m --set model.layers=1").ok();
+    symlink("../../../elsewhere", dir.join("m/spool/history/link")).unwrap();
+    for command in [
+        "federation start m --listen 127.0.0.1:0 --dashboard off",
+        "join g.toml --dir m --no-start",
+        "key m",
+    ] {
+        refused(command);
+    }
+
+    train(&dir.join("r"), &["train.steps=2", "train.stop_after=1"]).ok();
+    fs::create_dir(dir.join("pool")).unwrap();
+    for (link, flags) in [("r.pool", ""), ("pool/a", "--dir pool "), ("r/checkpoints.larger", "")] {
+        symlink(dir.join("elsewhere"), dir.join(link)).unwrap();
+        refused(&format!("pool start --listen 127.0.0.1:0 {flags}train --resume r"));
+        assert!(dir.join(link).is_symlink());
+        fs::remove_file(dir.join(link)).unwrap();
+    }
+    assert_eq!(fs::read_dir(dir.join("elsewhere")).unwrap().count(), 0);
+}
+
 #[test]
 fn planted_staging_directory_is_rejected() {
     let _transcript = Transcript::start();

@@ -71,6 +71,7 @@ mod provenance;
 mod proxy;
 mod published_exports;
 mod raw_data;
+mod readers;
 mod real_parents;
 mod report;
 mod resolution;
@@ -94,6 +95,7 @@ mod sweep;
 mod tensorboard;
 #[path = "../support/terminal.rs"]
 mod terminal;
+mod terminal_text;
 mod token_files;
 mod train_flags;
 #[path = "../support/transcript.rs"]

@@ -164,7 +164,10 @@ impl Site {
             "revision" => {
                 let card = fs::read(dir.join(".card.json")).unwrap_or_else(|_| b"{}".to_vec());
                 let card: Value = serde_json::from_slice(&card).unwrap();
-                ("200 OK".to_owned(), json!({ "sha": commit, "cardData": card }).to_string().into())
+                let private = dir.join(".private").exists();
+                let info =
+                    json!({ "sha": commit, "cardData": card, "private": private, "gated": false });
+                ("200 OK".to_owned(), info.to_string().into())
             }
             "tree" => page(&list(&dir), request),
             "refs" => {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
 use neuroshard_node::node::{BindAddress, NetworkOptions};
 use neuroshard_node::pool::PoolEvent;
 
@@ -124,6 +125,10 @@ impl LeaderArgs {
         stop: &StopSignal,
         out: &mut Stdout,
     ) -> Result<PoolLeader, Failure> {
+        if self.dir.is_none() {
+            // It may have come with a stranger's run.
+            files::reject_link(default_dir).map_err(files::Error::new("use", default_dir))?;
+        }
         let dir = self.dir.as_deref().unwrap_or(default_dir);
         let machine = MachineOptions { name: None, memory_bytes: self.memory, device };
         let local = LocalMachine::open(&machine)?;

@@ -5,6 +5,7 @@ use std::sync::{Mutex, OnceLock};
 use std::time::Instant;
 
 use neuroshard_base::event::Notice;
+use neuroshard_base::files;
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::node::{NodeStatus, access};
@@ -143,6 +144,8 @@ impl TrainerLaunch<'_> {
         let dir = self.config.dir.path();
         // The ranks and a pool create files before the job is opened.
         access::share_trainer_files(dir);
+        let own = self.config.rendezvous_dir();
+        files::reject_link(&own).map_err(files::Error::new("use", &own))?;
         let narration =
             Mutex::new(Some(Narration::start(&self.config.dir, Listener::Trainer, stop)));
         // Its summary comes before the last lines.

@@ -8,7 +8,7 @@ use neuroshard_base::files;
 use neuroshard_base::units::format_bytes;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::{self, SPOOL};
+use neuroshard_node::node::SPOOL;
 use neuroshard_train::train::provenance::FederationOrigin;
 
 use crate::job::Error;
@@ -41,7 +41,7 @@ impl NodeDir {
     /// # Errors
     /// If the directory cannot be written.
     pub fn set_archiving(&self, archiving: Archiving) -> Result<(), Error> {
-        node::access::deny_writes_by_others();
+        self.open_for_writing()?;
         let text = MARKER_TEXT.as_bytes();
         for path in &self.archive_markers() {
             match archiving {

@@ -25,7 +25,7 @@ use crate::job::{Error, MemberWeights, attachments, command_line};
 ///
 /// All methods go through files, so the node may run in this process or in another. Those that
 /// write remove write access for group and others from the process's umask, because whoever can
-/// write to the directory can act for the member.
+/// write to the directory can act for the member. They refuse one with a symlink that leaves it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeDir {
     path: PathBuf,
@@ -42,12 +42,18 @@ impl NodeDir {
         &self.path
     }
 
+    /// Comes before anything is written or deleted in it, because it may be a stranger's.
+    pub(super) fn open_for_writing(&self) -> Result<(), Error> {
+        node::access::deny_writes_by_others();
+        Ok(files::reject_links_out_of(&self.path)?)
+    }
+
     /// Returns the member's public key. Creates the directory and the key if they are missing.
     ///
     /// # Errors
     /// If the key cannot be read or written, or a node that has run here has lost its key.
     pub fn create_key(&self) -> Result<PeerId, Error> {
-        node::access::deny_writes_by_others();
+        self.open_for_writing()?;
         node::check_directory(&self.path, None)?;
         node::access::create(&self.path)?;
         Ok(node::load_or_create_key(&self.path)?.public_key())
@@ -86,7 +92,7 @@ impl NodeDir {
 
     /// Like [`Self::write_model`], with a choice of `weights`.
     pub(crate) fn write_weights(&self, run: &Path, weights: MemberWeights) -> Result<u64, Error> {
-        node::access::deny_writes_by_others();
+        self.open_for_writing()?;
         let genesis = with_local_data(&self.genesis()?, &node_history(&self.path))?;
         let mut model = AgreedModel::new(&genesis)?;
         model.read(&self.path, weights)?;
@@ -110,7 +116,7 @@ impl NodeDir {
     /// Writes the files that describe the model's tokens and chats, without computing its weights.
     /// Returns their directory.
     pub(crate) fn write_tokenizer(&self) -> Result<PathBuf, Error> {
-        node::access::deny_writes_by_others();
+        self.open_for_writing()?;
         let history = node_history(&self.path);
         let genesis = with_local_data(&self.genesis()?, &history)?;
         let mut own = attachments(&FederatedJob::open(&genesis)?.dataset);

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use neuroshard_base::files::{self, DirLock, Temporary};
+use neuroshard_base::files::{self, DirLock, Readers, Temporary};
 
-/// A hidden directory for a run, which is removed on drop.
+/// A hidden directory for a run, which only its owner can read, and which is removed on drop.
 ///
 /// It lies in a directory that is meant for large files, because /tmp is often small, and is not
 /// shared between hosts. If the process is killed, the next conversion there removes it.
@@ -28,7 +28,7 @@ impl ConvertedRun {
         let _creating = Temporary::creating();
         let _temporary = Some(Temporary::new(&dir));
         let mut this = Self { dir, lock: None, has_new_parent: !parent.exists(), _temporary };
-        files::create_dir(&this.dir, 0o777)?;
+        Readers::OWNER.create_dir(&this.dir)?;
         this.lock = DirLock::take(&this.dir)?.ok();
         Ok(this)
     }

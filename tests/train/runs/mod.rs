@@ -84,6 +84,7 @@ fn run_with(
     let setup = RunSetup {
         weight_cache_bytes: u64::MAX,
         policy: Default::default(),
+        readers: Default::default(),
         has_random_start: true,
         validation: &[],
         plan: &plan,

@@ -69,6 +69,7 @@ fn run_rank(
         stop,
         deadline: None,
         policy: Default::default(),
+        readers: Default::default(),
         has_random_start: true,
     };
     let mut events = String::new();

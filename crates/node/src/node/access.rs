@@ -24,10 +24,14 @@ pub fn deny_writes_by_others() {
 
 /// Creates a node's directory if it is missing. Returns whether it is group-shared.
 pub fn create(dir: &Path) -> Result<bool, Error> {
+    let is_new = !files::is_occupied(dir)?;
     files::create_dir(dir, 0o755)?;
     let is_shared = files::is_group_shared(dir);
     if is_shared {
         change_umask(|mask| mask - Mode::RGRP - Mode::XGRP);
+    }
+    // Later, it may have been closed to a group that cannot read the member's text.
+    if is_shared && is_new {
         files::grant(dir, 0o050)?;
     }
     Ok(is_shared)

@@ -146,6 +146,7 @@ impl Drop for ResponseFile {
 
 fn ask(dir: &Path, request: &LocalRequest) -> Result<ResponseFile, Error> {
     let dir = request_dir(dir);
+    files::reject_link(&dir).map_err(files::Error::new("use", &dir))?;
     files::create_dir(&dir, 0o700)?;
     let random = random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?;
     let path = dir.join(Hash(random).to_string());

@@ -111,6 +111,7 @@ impl Leader {
         answer: KnownAnswer,
         observer: PoolObserver,
     ) -> Result<Self, Error> {
+        files::reject_links_out_of(dir)?;
         files::create_dir(dir, 0o700)?;
         let taken = DirLock::take_within(dir, LOCK_TIMEOUT, |_| ())?;
         let _lock = taken.map_err(|held| Error::InUse(dir.to_owned(), held.owner))?;

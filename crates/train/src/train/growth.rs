@@ -48,6 +48,7 @@ pub fn settle_growth(dir: &RunDir) -> Result<(), Error> {
     if !files::exists(&larger) && !files::exists(&smaller) {
         return Ok(());
     }
+    dir.reject_links()?;
     let _lock = lock(dir, &mut SilentObserver)?;
     if checkpoint::list_steps(&dir.checkpoints())?.is_empty()
         && let Some(step) = checkpoint::list_steps(&larger)?.pop()

@@ -13,7 +13,8 @@ use neuroshard_train::train::provenance::TrainingTexts;
 use super::initial_model::InitialModel;
 use super::job::FederatedJob;
 use super::model::node_history;
-use crate::job::{Error, check_vocab};
+use crate::job::readers::readers_of_inputs;
+use crate::job::{Error, Model, check_vocab};
 
 /// The bundle of the genesis dataset, if neither `history` nor `local` has that dataset.
 pub(crate) fn missing_dataset(
@@ -99,6 +100,8 @@ pub fn set_dataset(
     genesis.federation.dataset = Some(dataset.hash());
     genesis.federation.data_bundle = match node {
         Some(node) => {
+            let of_model = model.and_then(InitialModel::model).map(Model::readers);
+            readers_of_inputs([corpus.dir()]).and(of_model.unwrap_or_default()).restrict(node)?;
             genesis.data.dir = None;
             Some(add_dataset(genesis, &node_history(node), corpus.dir(), None)?)
         }

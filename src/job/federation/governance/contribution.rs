@@ -17,6 +17,7 @@ use crate::job::Error;
 use crate::job::federation::agreed::{add_dataset, check_mixture, node_history};
 use crate::job::federation::error::FederationError;
 use crate::job::federation::node_dir::NodeDir;
+use crate::job::readers::readers_of_inputs;
 
 /// Progress in preparing or downloading a dataset. Either can take hours.
 #[derive(Clone, Debug)]
@@ -129,6 +130,7 @@ impl MixtureFiles<'_> {
                 return Err(Error::invalid("--data", reason));
             }
             (None, _) => {
+                readers_of_inputs([&prepared.dir]).restrict(self.dir.path())?;
                 let bundle = add_dataset(&genesis, &history, &prepared.dir, Some(&original))?;
                 sources.push(DataSource { bundle, weight, contributor });
             }

@@ -74,7 +74,7 @@ impl NodeDir {
     /// [`FederationError::Node`] if this member has no votes, the grant is empty, or the node has
     /// never run.
     pub fn invite(&self, config: &InvitationConfig) -> Result<String, Error> {
-        node::access::deny_writes_by_others();
+        self.open_for_writing()?;
         let genesis = self.genesis()?;
         let key = self.signing_key()?;
         let grant = config.grant();
@@ -120,7 +120,7 @@ impl NodeDir {
                 federation with `federation create`";
             return Err(Error::invalid("federation.data_bundle", reason));
         }
-        node::access::deny_writes_by_others();
+        self.open_for_writing()?;
         let addresses = self.addresses_for_volunteers()?;
         if addresses.iter().all(NodeAddress::is_private) {
             tracing::warn!(
@@ -156,6 +156,7 @@ impl NodeDir {
     /// # Errors
     /// [`FederationError::Node`] if there is no such code.
     pub fn revoke_join_address(&self, name: &str) -> Result<(), Error> {
+        self.open_for_writing()?;
         Ok(JoinCodes::new(self.path()).revoke(name)?)
     }
 }

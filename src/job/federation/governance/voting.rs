@@ -87,7 +87,7 @@ impl NodeDir {
         stop: &StopSignal,
         observer: impl Fn(DatasetEvent<'_>) + Sync,
     ) -> Result<Ballot, Error> {
-        node::access::deny_writes_by_others();
+        self.open_for_writing()?;
         let mut view = LedgerView::open(self)?;
         let mut amendment = changes.resolve(&view)?;
         if let Some((text, weight)) = &changes.data {
@@ -115,7 +115,7 @@ impl NodeDir {
         stop: &StopSignal,
         observer: impl Fn(DatasetEvent<'_>) + Sync,
     ) -> Result<Ballot, Error> {
-        node::access::deny_writes_by_others();
+        self.open_for_writing()?;
         let mut view = LedgerView::open(self)?;
         // The proposer's node may have committed its block a moment before this one.
         let deadline = Instant::now() + PROPOSAL_DELAY;
@@ -152,7 +152,7 @@ impl NodeDir {
     /// [`FederationError::NotBacked`] if there is neither a vote nor a download;
     /// if nodes back it by policy; [`FederationError::Node`] if the node is not running.
     pub fn withdraw_vote(&self, id: &str) -> Result<Withdrawal, Error> {
-        node::access::deny_writes_by_others();
+        self.open_for_writing()?;
         let view = LedgerView::open(self)?;
         let seat = view.own_seat()?;
         let has_ended_download = end_downloads(&view, id)?;
@@ -201,7 +201,7 @@ impl Ballot {
     /// [`FederationError::Superseded`] if another amendment has changed what this one would do;
     /// [`FederationError::Node`] if the node is not running, or commits no block for two minutes.
     pub fn cast(self) -> Result<VoteOutcome, Error> {
-        node::access::deny_writes_by_others();
+        self.dir.open_for_writing()?;
         let Some(amendment) = &self.amendment else {
             return Ok(VoteOutcome { id: self.id, height: None, open: None });
         };

@@ -32,6 +32,7 @@ use crate::job::federation::node_dir::{NodeDir, read_genesis};
 use crate::job::federation::site::{Publisher, Publishing};
 use crate::job::federation::trainer::KeptLimit;
 use crate::job::federation::verification::verifier_kernels;
+use crate::job::readers::readers_of_inputs;
 
 /// How a [`Node`] starts: the node's arguments of `neuroshard join` and `federation start`.
 #[derive(Clone)]
@@ -325,6 +326,7 @@ impl NodeConfig {
         let dir = self.dir.path();
         let genesis = self.with_data(genesis)?;
         check_dataset_is_named(&genesis)?;
+        readers_of_inputs(genesis.data.dirs()).restrict(dir)?;
         if self.data.is_some() {
             // Fail now, not after the trainer's job has waited in its queue.
             check_local_copy(&genesis, dir)?;
@@ -349,15 +351,15 @@ impl NodeConfig {
         if let Some(name) = &self.name {
             check_name(name)?;
         }
-        node::access::deny_writes_by_others();
         if self.entry.is_none() {
             // A mistyped path must not become a directory.
             self.dir.genesis()?;
         }
+        self.dir.open_for_writing()?;
         let dir = self.dir.path();
         let lock = node::access::claim(dir)?;
-        if files::is_group_shared(dir) {
-            let metadata = files::metadata(dir).map_err(files::Error::new("read", dir))?;
+        let metadata = files::metadata(dir).map_err(files::Error::new("read", dir))?;
+        if files::is_group_shared(dir) && metadata.mode() & 0o010 != 0 {
             observer(NodeEvent::SharedWithGroup(metadata.gid()));
         }
         Ok(lock)

@@ -57,6 +57,16 @@ impl SiteDir {
         Ok(Self { path, lock })
     }
 
+    /// Like [`Self::claim`], for a path that the member's directory has stored. That may be a
+    /// stranger's, so only a command line makes a directory a site.
+    pub fn reopen(path: &Path, member: &Path) -> Result<Self, Error> {
+        if !files::exists(&path.join(MARKER)) {
+            let reason = format!("{} is not a site; to make it one, name it again", path.display());
+            return Err(Error::invalid("--publish", reason));
+        }
+        Self::claim(path, member)
+    }
+
     /// Its absolute path, without links.
     pub fn path(&self) -> &Path {
         &self.path
@@ -169,6 +179,19 @@ mod tests {
         }
         assert!(files::list_names(&member).unwrap().is_empty());
         assert_eq!(files::list_names(&own).unwrap(), ["index.html"]);
+    }
+
+    #[test]
+    fn a_stored_path_makes_no_site() {
+        let temp = tempfile::tempdir().unwrap();
+        let [member, empty, new] = ["member", "empty", "new"].map(|name| temp.path().join(name));
+        for dir in [&member, &empty] {
+            fs::create_dir(dir).unwrap();
+        }
+        assert!([&empty, &new].iter().all(|path| SiteDir::reopen(path, &member).is_err()));
+        assert!(!new.exists() && !files::is_occupied(&empty).unwrap());
+        drop(SiteDir::claim(&new, &member).unwrap());
+        SiteDir::reopen(&new, &member).unwrap();
     }
 
     #[test]

@@ -148,7 +148,7 @@ impl SiteWriter {
         let datasets = self.datasets(&record.status)?;
         let site = match &mut self.site {
             Some(site) => site,
-            empty => empty.insert(SiteDir::claim(path, self.dir.path())?),
+            empty => empty.insert(SiteDir::reopen(path, self.dir.path())?),
         };
         let weights_dir = site.subdirectory(WEIGHTS_DIR)?;
         withdraw_false_work(&weights_dir, &self.genesis, &record.status.model_history())?;

@@ -60,7 +60,7 @@ impl NodeDir {
     /// Creates or checks the directory of a site, without publishing there yet. Returns its
     /// absolute path.
     pub(crate) fn prepare_site(&self, path: &Path) -> Result<String, Error> {
-        node::access::deny_writes_by_others();
+        self.open_for_writing()?;
         node::access::create(self.path())?;
         let site = SiteDir::claim(path, self.path())?;
         let path = site.path().to_str().map(str::to_owned);

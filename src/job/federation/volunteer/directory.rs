@@ -90,10 +90,10 @@ impl VolunteerDir {
             )
             .into());
         }
-        node::access::deny_writes_by_others();
         let own = self.path().join(OWN);
         make_writable(self.path(), 0);
         make_writable(&own, usize::MAX);
+        self.node.open_for_writing()?;
         files::create_dir(&own, 0o700)?;
         let lock = DirLock::take(&own)?.map_err(|held| {
             Diagnostic::new(format!(
@@ -212,6 +212,7 @@ impl VolunteerDir {
     }
 
     pub fn resume(&self) -> Result<(), Error> {
+        self.node.open_for_writing()?;
         Ok(files::remove_file(&self.own_file(PAUSED))?)
     }
 
@@ -324,6 +325,7 @@ impl VolunteerDir {
 
     /// An empty file can be created even on a full disk.
     fn touch(&self, name: &str) -> Result<(), Error> {
+        self.node.open_for_writing()?;
         let path = self.own_file(name);
         File::create(&path).map_err(files::Error::new("write", &path))?;
         Ok(())

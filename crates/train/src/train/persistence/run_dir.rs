@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
-use neuroshard_base::files::DirLock;
+use neuroshard_base::files::{DirLock, Readers};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Recipe;
 use serde::de::IgnoredAny;
@@ -34,9 +34,10 @@ pub(crate) fn open_run_dir(
     world.broadcast(0, &mut anew)?;
     let prepared = match (setup.mesh.is_rank_zero(), anew[0] == 1) {
         (false, _) => Ok(None),
-        (true, true) => create_run_dir(dir, observer).map(Some),
+        (true, true) => create_run_dir(dir, &setup.readers, observer).map(Some),
         // Lock first: another process's unfinished checkpoint must not be removed.
         (true, false) => lock(dir, observer).and_then(|lock| {
+            setup.readers.restrict(dir.path())?;
             checkpoint::remove_unfinished(&checkpoints)?;
             Ok(Some(lock))
         }),
@@ -203,9 +204,13 @@ pub fn check_unused(dir: &RunDir) -> Result<(), Error> {
 }
 
 /// Creates and locks the directory of a new run.
-fn create_run_dir(dir: &RunDir, observer: &mut dyn Observer) -> Result<DirLock, Error> {
+fn create_run_dir(
+    dir: &RunDir,
+    readers: &Readers,
+    observer: &mut dyn Observer,
+) -> Result<DirLock, Error> {
     check_unused(dir)?;
-    files::create_dir(dir.path(), 0o777)?;
+    readers.create_dir(dir.path())?;
     let lock = lock(dir, observer)?;
     // Another process may have started a run here at the same time.
     check_unused(dir)?;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use neuroshard_base::files::Readers;
 use neuroshard_base::metrics;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{Loader, ValidationSet};
@@ -34,6 +35,8 @@ pub struct RunSetup<'a> {
     pub validation: &'a [ValidationSet],
     /// The run directory, which all ranks must see.
     pub dir: RunDir,
+    /// Who may read that directory. Only rank 0's counts.
+    pub readers: Readers,
     /// The settings in force, as TOML.
     pub config: String,
     /// The outputs besides `metrics.jsonl`.
