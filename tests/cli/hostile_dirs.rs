@@ -76,7 +76,7 @@ fn resume_and_report_do_not_follow_symlinks() {
         with_link(dir, name, || assert!(resume().exited(1).stderr.contains("a symlink to")));
     }
     // These lead nowhere else.
-    symlink("config.toml", dir.join("r/settings")).unwrap();
+    symlink("checkpoints", dir.join("r/saved")).unwrap();
     symlink("r", dir.join("alias")).unwrap();
     run(dir, "train --resume alias --set train.stop_after=0").ok();
 }
@@ -235,6 +235,21 @@ fn no_command_continues_a_member_or_a_pool_with_a_link_out() {
         refused(&format!("pool start --listen 127.0.0.1:0 {flags}train --resume r"));
         assert!(dir.join(link).is_symlink());
         fs::remove_file(dir.join(link)).unwrap();
+    }
+    assert_eq!(fs::read_dir(dir.join("elsewhere")).unwrap().count(), 0);
+}
+
+#[test]
+fn a_lost_dataset_is_not_restored_through_a_link() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    train(&dir.join("r"), &["train.steps=2", "train.stop_after=1"]).ok();
+    fs::create_dir(dir.join("elsewhere")).unwrap();
+    for link in [".datasets", ".datasets/.work"].map(|name| dir.join(name)) {
+        fs::remove_dir_all(dir.join(".datasets")).unwrap();
+        fs::create_dir_all(link.parent().unwrap()).unwrap();
+        symlink(dir.join("elsewhere"), link).unwrap();
+        assert!(run(dir, "train --resume r").exited(1).stderr.contains("a symlink to"));
     }
     assert_eq!(fs::read_dir(dir.join("elsewhere")).unwrap().count(), 0);
 }

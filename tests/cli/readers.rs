@@ -44,6 +44,21 @@ const TINY: &str = "--set model.layers=1 --set model.width=16 --set model.heads=
     train.batch_sequences=2 --set train.eval_sequences=2";
 
 #[test]
+fn a_dataset_follows_its_strictest_input_also_when_it_is_reused() {
+    let site = Site::new();
+    site.run("mkdir -m 750 group; cp other.txt group; n prepare text.txt --out open");
+    site.run("n prepare text.txt group --out mixed; chmod 600 open/tokenizer.json");
+    site.run("n prepare text.txt --tokenizer open --out learned");
+    assert_eq!(["open", "mixed", "learned"].map(|name| site.mode(name)), [0o755, 0o750, 0o700]);
+
+    let cached = site.run(&format!("train text.txt --out a {TINY} >&2; ls -d .datasets/*")).stdout;
+    assert_eq!([cached.trim(), "a"].map(|name| site.mode(name)), [0o755; 2]);
+    site.set_mode("text.txt", 0o600);
+    site.run(&format!("train text.txt --out b {TINY}"));
+    assert_eq!([cached.trim(), "b"].map(|name| site.mode(name)), [0o700; 2]);
+}
+
+#[test]
 fn a_run_follows_its_dataset_and_its_parent_but_an_export_the_umask() {
     let site = Site::new();
     site.run("n prepare text.txt --out data --vocab-size 264");

@@ -8,6 +8,7 @@
 //!
 //! Of the ranks or jobs that need a dataset, one prepares it while the others wait.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
@@ -30,15 +31,30 @@ pub(crate) fn prepare_cached(
     let shown = &shown_names(inputs, options);
     let preparation = show_progress(shown, |show| Preparation::new(inputs, options, show))?;
     let dir = entry(beside, "", preparation.recipe());
+    restrict_reused(&preparation, beside);
     fill(&dir, |draft| write(preparation, shown, draft).map(drop))?;
     Ok(dir)
 }
 
+/// Closes the cached dataset of `preparation` to those who can no longer read its text. If it is a
+/// colleague's, it is a copy of their text, and stays as it is.
+pub(super) fn restrict_reused(preparation: &Preparation, beside: &Path) {
+    let dir = entry(beside, "", preparation.recipe());
+    if !dir.is_symlink() {
+        _ = preparation.readers().restrict(&dir);
+    }
+}
+
+/// Fails if the cache beside `run` is a symlink, which may have come with a stranger's run.
+pub(super) fn reject_link(run: &Path) -> Result<(), files::Error> {
+    let cache = cache_beside(run);
+    files::reject_link(&cache).map_err(files::Error::new("use", &cache))
+}
+
 /// Writes the file `name` into the cache beside the directory `beside`, unless it is there already.
 pub(super) fn store(beside: &Path, name: &str, bytes: &[u8]) -> Result<PathBuf, Error> {
-    let cache = cache_beside(beside);
-    let path = cache.join(name);
-    files::store_in_cache(&path, &cache.join(WORK_DIR).join(name), bytes)?;
+    let path = cache_beside(beside).join(name);
+    files::store_in_cache(&path, &checked_work_dir(&path)?, bytes)?;
     Ok(path)
 }
 
@@ -56,7 +72,27 @@ pub(super) fn contains(dataset: &Path) -> bool {
 
 /// The place of the dataset with this `recipe`, in the cache beside the directory `beside`.
 pub(super) fn entry(beside: &Path, prefix: &str, recipe: &Recipe) -> PathBuf {
-    cache_beside(beside).join(format!("{prefix}{:.32}", recipe.hash().to_string()))
+    let dir = cache_beside(beside).join(format!("{prefix}{:.32}", recipe.hash().to_string()));
+    let is_closed =
+        |it: &Path| it.read_dir().is_err_and(|e| e.kind() == ErrorKind::PermissionDenied);
+    // A colleague has the same text, and keeps it private.
+    if is_closed(&dir) || !files::exists(&dir) && is_closed(&work_dir(&dir)) {
+        return dir.with_added_extension(rustix::process::geteuid().as_raw().to_string());
+    }
+    dir
+}
+
+fn work_dir(entry: &Path) -> PathBuf {
+    entry.with_file_name(WORK_DIR).join(entry.file_name().unwrap_or_default())
+}
+
+/// The [`work_dir`], unless a symlink leads it out of the cache.
+fn checked_work_dir(entry: &Path) -> Result<PathBuf, files::Error> {
+    let work = work_dir(entry);
+    for dir in work.ancestors().take(2) {
+        files::reject_link(dir).map_err(files::Error::new("use", dir))?;
+    }
+    Ok(work)
 }
 
 /// Unless the entry `dir` has its dataset, lets `write` put that into a draft, and publishes it.
@@ -64,7 +100,7 @@ pub(super) fn fill(
     dir: &Path,
     write: impl FnOnce(&Path) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let work = dir.with_file_name(WORK_DIR).join(dir.file_name().unwrap_or_default());
+    let work = checked_work_dir(dir)?;
     let notify = |owner: &str| {
         progress::note(format_args!("waiting for {owner} to prepare the text"));
     };
@@ -80,13 +116,17 @@ pub(super) fn fill(
     Ok(files::publish_dir(&draft, dir)?)
 }
 
-/// Carries out the `preparation` of `inputs`, and tells the user.
+/// Carries out the `preparation` of `inputs` into the draft `out` of [`fill`], and tells the user.
 pub(super) fn write(
     preparation: Preparation,
     inputs: &[PathBuf],
     out: &Path,
 ) -> Result<Manifest, Error> {
+    // This also covers the preparations of earlier versions.
+    let readers = preparation.readers().clone();
+    out.parent().map_or(Ok(()), |work| readers.restrict(work))?;
     let manifest = show_progress(inputs, |show| preparation.write(out, show))?;
+    readers.restrict(out)?;
     let size = if manifest.is_masked() {
         format!("{} chats", manifest.documents)
     } else {

@@ -106,6 +106,9 @@ impl JobConfig {
         if only_hub_dataset(&self.data)?.is_none() {
             self.hub.check_is_unused()?;
         }
+        if self.prepared_dataset().is_none() && settings.data.dir.as_deref().is_some_and(is_lost) {
+            cache::reject_link(&settings.run.dir)?;
+        }
         if self.data.is_empty() && !has_lost_hub_dataset(settings) {
             let RunConfig { data, model, train, run, .. } = settings;
             check_text_options(&self.text, data.dir.as_deref())?;
@@ -155,6 +158,7 @@ impl JobConfig {
             DataError::OtherInput { .. } => changed(),
             error => error.into(),
         })?;
+        cache::restrict_reused(&preparation, run);
         if is_deleted {
             let hash = newest.as_ref().map(|(_, manifest)| trained_on(manifest));
             settings.data.dir = Some(restore(preparation, inputs, run, hash)?);
@@ -203,10 +207,14 @@ impl JobConfig {
     }
 }
 
+/// Whether `dataset` has been deleted from its cache.
+fn is_lost(dataset: &Path) -> bool {
+    cache::contains(dataset) && !data::is_prepared(dataset)
+}
+
 /// Whether the run's dataset is deleted, and came from the Hub. Its recipe then names its text.
 fn has_lost_hub_dataset(settings: &RunConfig) -> bool {
-    let is_deleted = |dir| cache::contains(dir) && !data::is_prepared(dir);
-    settings.data.dir.as_deref().is_some_and(is_deleted)
+    settings.data.dir.as_deref().is_some_and(is_lost)
         && Recipe::load(&settings.run.dir).is_ok_and(|recipe| recipe.options.hub.is_some())
 }
 

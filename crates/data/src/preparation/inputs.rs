@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use neuroshard_base::crypto::SigningKey;
+use neuroshard_base::files::Readers;
 use rayon::prelude::*;
 use serde_json::{Value, json};
 
@@ -32,6 +33,7 @@ pub struct Preparation {
     pub(super) tokenizer: Option<Tokenizer>,
     pub(super) key: Option<SigningKey>,
     pub(super) findings: Findings,
+    readers: Readers,
 }
 
 /// What concerns only the report.
@@ -92,7 +94,8 @@ impl Preparation {
             },
         });
         let findings = Findings { passed_over, warnings };
-        Ok(Self { recipe, list, inputs, tokenizer, key, findings })
+        let readers = readers_of_sources(&inputs, options);
+        Ok(Self { recipe, list, inputs, tokenizer, key, findings, readers })
     }
 
     /// The preparation by a `recipe`. The inputs of its `list` are recognized among `paths` by their
@@ -139,6 +142,7 @@ impl Preparation {
         if tokenizer.as_ref().and_then(template_hash) != recipe.template {
             return Err(other("chat template"));
         }
+        let readers = readers_of_sources(&inputs, &options);
         let findings = Findings { passed_over: Vec::new(), warnings: Vec::new() };
         Ok(Self {
             recipe: recipe.clone(),
@@ -147,6 +151,7 @@ impl Preparation {
             tokenizer,
             key: None,
             findings,
+            readers,
         })
     }
 
@@ -226,6 +231,11 @@ impl Preparation {
         manifest.save(dir).map(|()| manifest)
     }
 
+    /// Who can read its files, and so may read the dataset.
+    pub fn readers(&self) -> &Readers {
+        &self.readers
+    }
+
     /// What the dataset's manifest will hold. Its hash identifies the dataset before it exists.
     pub fn recipe(&self) -> &Recipe {
         &self.recipe
@@ -271,6 +281,10 @@ pub(crate) fn without_extension(name: &str) -> &str {
         Some((stem, _)) => stem,
         None => name,
     }
+}
+
+fn readers_of_sources(inputs: &[Input], options: &Options) -> Readers {
+    Readers::from_paths(inputs.iter().map(|input| &input.path).chain(&options.tokenizer))
 }
 
 /// Refuses columns and splits that only a stranger's recipe has, and that would not be followed.

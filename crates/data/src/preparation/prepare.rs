@@ -81,6 +81,7 @@ impl Preparation {
             limit_rows(&mut self.inputs, rows, read_options)?;
         }
         let (staging, previous) = Staging::open(out, self.recipe.hash())?;
+        self.readers().restrict(staging.dir())?;
         let known = match &self.tokenizer {
             None if self.recipe.has_chats() => Some(learn_from_chats(out, &self.inputs, options)?),
             given => given.clone(),

@@ -18,7 +18,7 @@ impl NodeDir {
         if has_key && self.has_genesis() {
             return Ok(());
         }
-        node::access::deny_writes_by_others();
+        self.open_for_writing()?;
         node::check_directory(self.path(), None)?;
         let key = old.signing_key()?.public_key();
         if has_key && self.signing_key()?.public_key() != key {

@@ -17,6 +17,7 @@ use super::member_run::{MemberEvent, MemberRun};
 use crate::config::RunConfig;
 use crate::job::federation::agreed::{FederatedJob, federation_settings};
 use crate::job::federation::node_dir::NodeDir;
+use crate::job::readers::readers_of_inputs;
 use crate::job::{Error, JobOptions, Rank};
 
 /// For which member a [`FederatedTrainer`] works, and how: the trainer's arguments of
@@ -77,7 +78,8 @@ impl FederatedTrainer {
     /// start; [`Error::Config`] for invalid settings.
     pub fn open(config: &TrainerConfig, options: JobOptions) -> Result<Self, Error> {
         access::share_trainer_files(config.dir.path());
-        let (genesis, settings) = options.rank.agree(config.load())?;
+        let opened = if options.rank.is_rank_zero() { config.open_dir() } else { Ok(()) };
+        let (genesis, settings) = options.rank.agree(opened.and_then(|()| config.load()))?;
         let run = MemberRun {
             dir: config.dir.path().to_owned(),
             role: config.role,
@@ -177,6 +179,17 @@ impl TrainerConfig {
         let settings =
             RunConfig::load_over("the federation", &agreed, |_| true, file, &self.overrides)?;
         Ok((genesis, settings))
+    }
+
+    /// Refuses a directory with a link that leaves it, and closes it to those who cannot read the
+    /// private text.
+    fn open_dir(&self) -> Result<(), Error> {
+        let dir = self.dir.path();
+        files::reject_links_out_of(dir)?;
+        if self.private_text.is_some() && self.dir.has_genesis() {
+            readers_of_inputs(&self.private_text).restrict(dir)?;
+        }
+        Ok(())
     }
 
     fn idle_limit(&self, genesis: Option<&Genesis>) -> Option<Duration> {
