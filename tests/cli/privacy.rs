@@ -203,3 +203,23 @@ fn a_parent_that_has_read_the_text_is_refused_in_every_form() {
     }
     tune("letters.jsonl", "base", "r", private).ok();
 }
+
+#[test]
+fn a_text_that_a_private_member_may_have_read_gets_no_second_budget() {
+    let archive = copy_golden("archive");
+    let temp = with_letters();
+    let dir = temp.path();
+    run(dir, &format!("export {} shared --unchecked", archive.path().display())).ok();
+    let path = dir.join("shared/provenance.json");
+    let mut manifest: serde_json::Value =
+        serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    manifest["origin"]["federation"]["chain"]["tokens"]["private"] = 1.into();
+    fs::write(&path, manifest.to_string()).unwrap();
+    let small = "--steps 1 --batch 2 --seq-len 16";
+    run(dir, &format!("train public.jsonl --from shared --out child {small}")).ok();
+    run(dir, "export child grandchild").ok();
+    for parent in ["shared", "child", "grandchild"] {
+        let train = format!("train letters.jsonl --from {parent} --out r {small}");
+        assert_refused(run(dir, &format!("{train} --set privacy.noise=1")), "a second budget");
+    }
+}

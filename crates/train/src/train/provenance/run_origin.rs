@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::{FederationOrigin, ModelOrigin, TrainingTexts};
 use crate::checkpoint::{self, Attachment, SavedCheckpoint, StateRoots};
 use crate::train::{
-    Error, Parent, PrivacyStatement, SegmentReceiptHead, SegmentReceiptLog, is_part_of_job,
-    is_retired,
+    Disclosure, Error, Parent, PrivacyConfig, PrivacyStatement, SegmentReceiptHead,
+    SegmentReceiptLog, is_part_of_job, is_retired,
 };
 
 /// Everything that is needed to train a model again, besides its data and its parent.
@@ -261,9 +261,11 @@ fn public_data(
         why: why.to_string(),
     };
     let config = read_sections(&saved.manifest().config).map_err(malformed)?;
-    // The first checkpoint of a private run has no statement yet.
+    // The first checkpoint of a private run has no statement yet, and a conversion has only that.
+    let privacy: PrivacyConfig =
+        config.get("privacy").cloned().unwrap_or_default().try_into().map_err(malformed)?;
     if PrivacyStatement::is_in(saved.manifest())
-        || config.get("privacy").is_some_and(|it| !it.is_empty())
+        || !privacy.may_depend_on_text(Disclosure::Provenance)
     {
         return Ok(None);
     }
