@@ -1,5 +1,7 @@
 //! Finds the datasets of a new run whose held-out text its parent may have been trained on.
 
+use std::path::Path;
+
 use neuroshard_data::{InputEntry, InputList, Manifest, NamedSplit};
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::train::provenance::{SharedText, TrainingTexts};
@@ -23,15 +25,27 @@ impl JobInputs {
             None => SavedCheckpoint::open(checkpoint)?,
         })?;
         let mut seen = Vec::new();
-        for (dir, manifest) in datasets.iter().filter(|_| !texts.datasets().is_empty()) {
-            let shared = texts.sharing_inputs(&InputList::load(dir, &manifest.recipe)?)?;
-            if shared.iter().any(|earlier| has_trained_on_heldout(earlier, manifest)) {
+        for (dir, manifest) in &datasets {
+            if have_read_heldout(&texts, dir, manifest)? {
                 seen.push(manifest.dataset_hash().to_string());
             }
         }
         self.edit_settings(|config| config.data.seen.extend(seen.iter().cloned()));
         Ok(())
     }
+}
+
+/// Whether a model's `texts` may include something that the dataset in `dir` holds out.
+pub(super) fn have_read_heldout(
+    texts: &TrainingTexts,
+    dir: &Path,
+    manifest: &Manifest,
+) -> Result<bool, Error> {
+    if texts.datasets().is_empty() {
+        return Ok(false);
+    }
+    let shared = texts.sharing_inputs(&InputList::load(dir, &manifest.recipe)?)?;
+    Ok(shared.iter().any(|earlier| has_trained_on_heldout(earlier, manifest)))
 }
 
 /// Whether the training text of an `earlier` dataset may have something that `own` holds out.

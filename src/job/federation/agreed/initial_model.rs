@@ -242,7 +242,7 @@ impl InitialModel {
         search.find(&|name, values| self.read(name, values, &mut MergeLoss::default()))
     }
 
-    fn files(&self) -> Result<Vec<Attachment>, Error> {
+    pub fn files(&self) -> Result<Vec<Attachment>, Error> {
         match &self.source {
             Source::Model(model) => {
                 let mut files = model.checkpoint.attachments()?;

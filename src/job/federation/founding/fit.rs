@@ -1,11 +1,14 @@
-//! The defaults of a federation that trains a new model on a given text.
+//! The defaults of a federation that follow from its text.
 
 use std::path::Path;
 
 use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::{ENOUGH_ROUNDS, Genesis};
+use neuroshard_train::train::provenance::TrainingTexts;
 
 use crate::config::{MAX_EPOCHS, shape_settings};
+use crate::job::federation::agreed::InitialModel;
+use crate::job::seen_text::have_read_heldout;
 use crate::job::{Error, JobConfig, PreparationLevel};
 
 /// The settings for the size that `neuroshard train` would choose for `dataset` on this machine.
@@ -53,6 +56,24 @@ pub(super) fn warn_of_epochs(genesis: &Genesis, dataset_tokens: u64, asked: Opti
              members bring more, lower train.steps, train.batch_sequences or outer.inner_steps"
         );
     }
+}
+
+/// Turns evaluations off if the `model` may have been trained on what the dataset holds out.
+pub(super) fn skip_seen_text(
+    genesis: &mut Genesis,
+    model: Option<&InitialModel>,
+) -> Result<(), Error> {
+    let Some((model, dir)) = model.zip(genesis.data.dir.as_deref()) else { return Ok(()) };
+    let texts = TrainingTexts::from_attachments(&model.files()?)?;
+    if have_read_heldout(&texts, dir, &Manifest::load(dir)?)? {
+        genesis.train.eval_sequences = 0;
+        tracing::warn!(
+            "the federation measures no held-out loss: its model has already read some of these \
+             files, and held out other parts of them; to measure the loss, add a validation file \
+             with new text"
+        );
+    }
+    Ok(())
 }
 
 const MIN_BATCH_SEQUENCES: u64 = 2;

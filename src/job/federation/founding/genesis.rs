@@ -13,7 +13,7 @@ use neuroshard_diloco::spool::Spool;
 use neuroshard_node::node::{self, SPOOL};
 use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
 
-use super::fit::{budget_settings, epochs_setting, size_settings, warn_of_epochs};
+use super::fit::{budget_settings, epochs_setting, size_settings, skip_seen_text, warn_of_epochs};
 use super::predecessor::Predecessor;
 use crate::config::{
     Founding, GenesisFile, RunConfig, SIZE_KEYS, load_genesis, load_new_genesis_for,
@@ -308,6 +308,7 @@ impl GenesisConfig {
                 scratch.as_ref().map_or(path.to_owned(), |it| it.path().join(GENESIS_FILE));
             use_stories(&mut genesis, model, &beside)?;
         }
+        skip_seen_text(&mut genesis, model)?;
         set_dataset(&mut genesis, model, node)?;
         genesis.validate()?;
         if let Some((model, node)) = model.zip(node) {
