@@ -4,7 +4,7 @@ use neuroshard_base::event::Level;
 
 use super::Failure;
 use super::events::print_message;
-use super::output::{Stdout, printable};
+use super::output::Stdout;
 use crate::job::{DatasetReport, NamedReport};
 use crate::progress;
 
@@ -54,9 +54,9 @@ pub fn print(report: &DatasetReport, out: &mut Stdout) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A stranger's text, which can neither control the terminal nor pass for a line of the program.
+/// A stranger's text, which cannot pass for a line of the program.
 fn indented(text: &str) -> String {
-    printable(text).replace('\n', "\n    ")
+    text.replace('\n', "\n    ")
 }
 
 const LABEL_COLUMNS: usize = 13;

@@ -7,7 +7,7 @@ use neuroshard_base::units::format_duration;
 use serde_json::json;
 
 use super::model_args::{ModelArgs, describe_source};
-use super::output::{Stdout, print_to_stderr, printable};
+use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure};
 use crate::job::{EvalOptions, EvalReport, Evaluation, Model, NamedSplit};
 
@@ -100,10 +100,10 @@ fn print_report(
     out.line(format_args!("{kind:13}{source}"))?;
     out.line(format_args!("profile      {} on {}", model.profile(), model.device()))?;
     for scored in &report.scored {
-        out.line(format_args!("scored       {}", printable(scored)))?;
+        out.line(format_args!("scored       {scored}"))?;
     }
     for what in &report.left_out {
-        out.line(format_args!("left out     {}", printable(what)))?;
+        out.line(format_args!("left out     {what}"))?;
     }
     out.line(format_args!("tokens       {tokens} in {sequences} sequences of at most {seq_len}"))?;
     let bits = bits_per_byte.map_or_else(String::new, |bits| format!(", {bits:.4} bits per byte"));

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::model_args::{UncheckedArg, describe_source};
 use super::next::next_commands;
-use super::output::{Stdout, printable};
+use super::output::Stdout;
 use super::terminal::count;
 use super::{CommandStatus, Failure};
 use crate::job::{
@@ -161,7 +161,7 @@ fn print_summary(
     let (kind, source) = describe_source(model);
     out.line(format_args!("{kind:12}{source}"))?;
     if let Some(note) = model.lineage()?.volunteer_warning() {
-        out.line(format_args!("volunteers  {}", printable(&note)))?;
+        out.line(format_args!("volunteers  {note}"))?;
     }
     out.line(format_args!("manifest    {}", manifest.hash()))?;
     let ExportSummary { files, tensors, tensor_bytes } = summary;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::output::{Stdout, printable};
+use super::output::Stdout;
 use super::progress::SlowNotice;
 use super::{CommandStatus, Failure, print_error};
 use crate::job::{self, Check, PathKind, TrustAnchor, Verification, VerifyOutcome};
@@ -63,7 +63,7 @@ pub fn parse_trust(text: &str) -> Result<TrustAnchor, &'static str> {
 
 fn print(found: &Verification, is_verbose: bool, out: &mut Stdout) -> Result<(), Failure> {
     // Names come from the files, and must not be able to forge a line.
-    let one_row = |text: &str| printable(text).replace('\n', " ");
+    let one_row = |text: &str| text.replace('\n', " ");
     let facts = found.facts.iter().filter(|(name, _)| is_verbose || !MINOR_FACTS.contains(name));
     for (name, value) in facts {
         let value = value.as_str().map_or_else(|| value.to_string(), one_row);

@@ -14,7 +14,7 @@ use super::steer::{cast, print_outcome};
 use super::tolerance::{ConsentArgs, change_lines};
 use super::{MEMBER_DIR, member_dir};
 use crate::cli::next::command_line;
-use crate::cli::output::{Stdout, print_to_stderr, printable};
+use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{CommandStatus, Failure};
 use crate::job::federation::{
     Changes, InvitationConfig, MemberChange, NodeDir, PUBLIC_CODE, PeerId,
@@ -105,7 +105,7 @@ fn invite_member(
     let change = dir.tolerance_after_invitation(&config)?;
     if let Some(change) = &change {
         let lines = change_lines(change, "once the invitee has joined");
-        print_to_stderr(printable(&lines.join("\n")) + "\n");
+        print_to_stderr(lines.join("\n") + "\n");
     }
     args.consent.confirm(change.as_ref(), &[])?;
     let invitation = dir.invite(&config)?;

@@ -103,7 +103,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             Err(error) if runs.len() == 1 => return Err(error.into()),
             Err(error) => {
                 failed += 1;
-                let error = crate::cli::output::printable(&Failure::from(error).report());
+                let error = Failure::from(error).report();
                 if args.json {
                     out.line(json!({ "members": members, "seed": seed, "error": error }))?;
                 } else {

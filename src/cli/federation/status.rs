@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{genesis, node_status, volunteer_report};
 use crate::cli::next::next_commands;
-use crate::cli::output::{Stdout, printable};
+use crate::cli::output::Stdout;
 use crate::cli::status::{StatusView, pool_view};
 use crate::cli::{CommandStatus, Failure};
 use crate::job::federation::status::{NodeHealth, unix_time};
@@ -97,7 +97,7 @@ pub fn member_summary(dir: &Path) -> Result<String, Failure> {
     let loss = trained.map_or(String::new(), |(loss, round)| {
         format!(", training loss {loss:.4} in round {round}")
     });
-    let name = printable(&status.federation_name).replace('\n', " ");
+    let name = status.federation_name.replace('\n', " ");
     Ok(format!("a member of {name}: {health}, round {}{loss}", status.round))
 }
 

@@ -15,7 +15,7 @@ use super::node_report::print_readiness;
 use super::node_status::shown_name;
 use super::volunteer::{flags, start_command};
 use crate::cli::next::{command_line, next_commands};
-use crate::cli::output::{Stdout, printable};
+use crate::cli::output::Stdout;
 use crate::cli::status::StatusView;
 use crate::cli::terminal::{self, ScreenLine, StatusLine, StatusPart, count};
 use crate::cli::{CommandStatus, Failure, events, volunteer_dir};
@@ -154,7 +154,7 @@ fn print_costs(costs: &Costs, dir: &Path, out: &mut Stdout) -> Result<(), Failur
     let size = |bytes: u64| format_si(bytes as f64, "B");
     out.line(format_args!(
         "run     {}: {} parameters, rounds of {} steps",
-        printable(shown_name(name)),
+        shown_name(name),
         format_si(plan.dims.parameters() as f64, ""),
         offer.inner_steps
     ))?;
@@ -217,7 +217,7 @@ fn activity(dir: &VolunteerDir, is_running: bool) -> String {
             None => "not running".to_owned(),
         },
     };
-    printable(&text).replace('\n', " ")
+    text.replace('\n', " ")
 }
 
 /// The status of a volunteer. It reads only files, so it costs a paused one no traffic.
@@ -244,7 +244,7 @@ pub fn view(dir: &VolunteerDir) -> Result<StatusView, Failure> {
     let traffic = format!("{} in its latest month", format_si(status.month_bytes as f64, "B"));
     let rows = [
         ("volunteer", Some(activity)),
-        ("run", status.run.map(|name| printable(shown_name(&name)))),
+        ("run", status.run.map(|name| shown_name(&name).to_owned())),
         ("key", key.map(|key| key.to_string())),
         ("balance", balance),
         ("traffic", Some(traffic)),
