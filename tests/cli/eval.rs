@@ -272,7 +272,8 @@ fn validation_loss_is_rank_independent_and_does_not_affect_training() {
     let own_set = Dataset::from(Corpus::open(&dir.join("own")).unwrap());
     let count = own_set.num_train_sequences(16).unwrap() as usize;
     let tokens = [&tokens[..], &[0]].concat();
-    let is_coprime = |&step: &usize| (2..=count).all(|it| step % it != 0 || count % it != 0);
+    let is_coprime =
+        |&step: &usize| !(2..=count).any(|it| step.is_multiple_of(it) && count.is_multiple_of(it));
     let step = ((count as f64 * 0.618_033_988_75) as usize..).find(is_coprime).unwrap();
     let sequences = (0..count.min(3)).map(|i| &tokens[i * step % count * 16..][..17]);
     let want = reference_loss(&mut model, sequences);
