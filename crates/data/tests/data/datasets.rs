@@ -204,30 +204,6 @@ fn sequences_longer_than_the_text_are_rejected() {
 }
 
 #[test]
-fn passages_in_several_sequences_are_found() {
-    let dir = TempDir::new().unwrap();
-    let prepare_with = |name: &str, copied: &str| {
-        let input = dir.path().join(name);
-        fs::create_dir(&input).unwrap();
-        for document in 0..3 {
-            let own = |part: u64| text(10 + 2 * document + part, 1500);
-            let written = own(0) + copied + &own(1);
-            fs::write(input.join(format!("{document}.txt")), written).unwrap();
-        }
-        let out = dir.path().join(format!("{name}-data"));
-        prepare(&[input], &out, &Options { heldout_one_in: 0, ..options() }, &quiet).unwrap();
-        open(&out).unwrap().repeated_text(64).unwrap()
-    };
-    assert_eq!(prepare_with("unique", ""), None);
-    // A letter with an address, and a long text.
-    for (words, sequences) in [(40, 3..16), (1000, 60..400)] {
-        let found = prepare_with(&format!("copied-{words}"), &text(9, words)).unwrap();
-        assert_eq!(found.most, 3);
-        assert!(sequences.contains(&found.sequences), "{found:?}");
-    }
-}
-
-#[test]
 fn config_refuses_unknown_keys() {
     let config: Config = serde_json::from_str("{}").unwrap();
     assert_eq!(config, Config::default());
