@@ -28,17 +28,6 @@ impl JobInputs {
     }
 }
 
-#[cfg(feature = "federation")]
-impl super::Model {
-    /// Who can read its files.
-    pub(super) fn readers(&self) -> Readers {
-        match &self.pretrained {
-            Some(weights) => readers_of_inputs(model_dirs(&weights.model.files)),
-            None => Readers::from_dir(self.checkpoint.path()),
-        }
-    }
-}
-
 /// Who can read all of these datasets and models. The built-in stories are no secret wherever they
 /// lie, and nothing is copied from a directory that is gone.
 pub(super) fn readers_of_inputs(dirs: impl IntoIterator<Item = impl AsRef<Path>>) -> Readers {
@@ -46,6 +35,6 @@ pub(super) fn readers_of_inputs(dirs: impl IntoIterator<Item = impl AsRef<Path>>
     dirs.map(|dir| Readers::from_dir(dir.as_ref())).fold(Readers::EVERYBODY, Readers::and)
 }
 
-fn model_dirs(files: &HfFiles) -> Vec<PathBuf> {
+pub(super) fn model_dirs(files: &HfFiles) -> Vec<PathBuf> {
     files.parts().map(|(location, _)| location.dir().to_owned()).collect()
 }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use neuroshard_base::files::Readers;
 use neuroshard_data::{self as data, Dataset, Loader, Manifest};
 use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
@@ -13,7 +14,7 @@ use neuroshard_train::train::provenance::TrainingTexts;
 use super::initial_model::InitialModel;
 use super::job::FederatedJob;
 use super::model::node_history;
-use crate::job::readers::readers_of_inputs;
+use crate::job::readers::{model_dirs, readers_of_inputs};
 use crate::job::{Error, Model, check_vocab};
 
 /// The bundle of the genesis dataset, if neither `history` nor `local` has that dataset.
@@ -100,7 +101,7 @@ pub fn set_dataset(
     genesis.federation.dataset = Some(dataset.hash());
     genesis.federation.data_bundle = match node {
         Some(node) => {
-            let of_model = model.and_then(InitialModel::model).map(Model::readers);
+            let of_model = model.and_then(InitialModel::model).map(readers_of_model);
             readers_of_inputs([corpus.dir()]).and(of_model.unwrap_or_default()).restrict(node)?;
             genesis.data.dir = None;
             Some(add_dataset(genesis, &node_history(node), corpus.dir(), None)?)
@@ -112,6 +113,13 @@ pub fn set_dataset(
     };
     genesis.use_newest_version();
     Ok(())
+}
+
+fn readers_of_model(model: &Model) -> Readers {
+    match &model.pretrained {
+        Some(weights) => readers_of_inputs(model_dirs(&weights.model.files)),
+        None => Readers::from_dir(model.checkpoint.path()),
+    }
 }
 
 /// Checks that a federation has committed to its dataset. Otherwise no fraud proof can
