@@ -127,11 +127,8 @@ fn detect_contents(
     read_options: &ReadOptions<'_>,
 ) -> Result<Detected, DataError> {
     let ending = FileEnding::new(path);
-    if let Some((_, what)) = KNOWN.iter().find(|(magic, _)| start.starts_with(magic)) {
-        return Ok(Detected::Other((*what).into()));
-    }
-    if start.get(257..262) == Some(b"ustar") && start.contains(&0) {
-        return Ok(Detected::Other("a tar archive; unpack it first".into()));
+    if let Some(what) = describe_known(start) {
+        return Ok(Detected::Other(what.into()));
     }
     // A text may begin with these letters, too.
     let is_parquet = start.starts_with(b"PAR1") && start.contains(&0);
@@ -181,6 +178,14 @@ fn detect_contents(
         // Text in another encoding is an error when it is read, since skipping it would lose it.
         _ => return data(FileKind::Txt),
     })
+}
+
+/// What a file is that begins with the magic number of a format that is not read.
+fn describe_known(start: &[u8]) -> Option<&'static str> {
+    if start.get(257..262) == Some(b"ustar") && start.contains(&0) {
+        return Some("a tar archive; unpack it first");
+    }
+    KNOWN.iter().find(|(magic, _)| start.starts_with(magic)).map(|(_, what)| *what)
 }
 
 /// Whether one of the first lines begins a JSON object, or a list of them.
