@@ -175,7 +175,7 @@ fn print_next(
         }
         commands.push(("try the model", command_line(["chat", run])));
     }
-    if status.last_step.is_some() {
+    if status.last_step.is_some() && has_losses(status) {
         commands.push(("plot the loss", command_line(["status", run, "--out", "report.html"])));
     }
     next_commands(out, &commands)

@@ -17,7 +17,7 @@ use crate::{Corpus, DataError, Dataset, MASKED};
 pub enum PrivacyUnit {
     /// One record, file or chat.
     Document,
-    /// One training sequence of text, or one chat. It is what a missing key means in a stored file.
+    /// One training sequence, or one chat. Only a stored file means this, by leaving the key out.
     Sequence,
 }
 
