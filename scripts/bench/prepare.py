@@ -170,11 +170,11 @@ def write_copies(files: list[Path], folder: Path, count: int) -> None:
             (folder / f"{copy}-{file.name}").write_bytes(file.read_bytes().replace(b"\n", b" %d\n" % copy))
 
 
-def print_row(name: str, files: list[Path], ours: Usage, peers: dict[str, float | None]) -> None:
+def format_row(name: str, files: list[Path], ours: Usage, peers: dict[str, float | None]) -> str:
     mb = sum(file.stat().st_size for file in files) / 1e6
     cells = [f"{peer} refuses it" if cpu_s is None else f"{peer} {mb / cpu_s:.1f}: **{cpu_s / ours.cpu_s:.2f}**"
              for peer, cpu_s in peers.items()]
-    print(f"| {name} | {mb:.1f} | {mb / ours.cpu_s:.1f} | {ours.peak_mb:.0f} | {'; '.join(cells)} |", flush=True)
+    return f"| {name} | {mb:.1f} | {mb / ours.cpu_s:.1f} | {ours.peak_mb:.0f} | {'; '.join(cells)} |"
 
 
 def compare(bench: Bench, books: Path, models: list[Path]) -> None:
@@ -191,13 +191,15 @@ def compare(bench: Bench, books: Path, models: list[Path]) -> None:
     write_chats(files, chats)
     of_chats = bench.prepare(chats, "--tokenizer", models[0] / "tokenizer.json")
 
-    print("| input | MB | MB per CPU second | peak MB | peers' MB per CPU second: our ratio |\n|---|--:|--:|--:|---|")
+    rows = ["| input | MB | MB per CPU second | peak MB | peers' MB per CPU second: our ratio |", "|---|--:|--:|--:|---|"]
     for name, path in tokenizers.items():
         peers = {"tiktoken": time_tiktoken(bench, files, path), "Gigatoken": time_gigatoken(bench, files, path)}
-        print_row(name, files, texts[name], peers)
-    print_row("Qwen's rule, ten copies", list((bench.temp / "copies").iterdir()), tenfold, {})
-    print_row("a new tokenizer", files, learning, {"Gigatoken": time_gigatoken(bench, files, None)})
-    print_row("chats", [chats], of_chats, {"transformers": time_transformers(bench, chats, models[0])})
+        rows.append(format_row(name, files, texts[name], peers))
+    rows.append(format_row("Qwen's rule, ten copies", list((bench.temp / "copies").iterdir()), tenfold, {}))
+    rows.append(format_row("a new tokenizer", files, learning, {"Gigatoken": time_gigatoken(bench, files, None)}))
+    rows.append(format_row("chats", [chats], of_chats, {"transformers": time_transformers(bench, chats, models[0])}))
+    # At the end, because Gigatoken prints its progress.
+    print("", *rows, sep="\n")
 
 
 def main() -> None:

@@ -310,16 +310,32 @@ fn death_of_a_template_worker_cannot_be_skipped() {
 }
 
 #[test]
-fn bytes_that_the_vocabulary_lacks_cause_a_warning() {
+fn text_that_the_tokenizer_or_the_template_would_lose_is_refused() {
     let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_chats(dir);
     let path = dir.join("model/tokenizer.json");
-    fs::write(&path, fs::read_to_string(&path).unwrap().replace(r#""~":"#, r#""~~":"#)).unwrap();
-    for word in ["ab ", "a~b "] {
-        fs::write(dir.join("words.txt"), word.repeat(5000)).unwrap();
-        prepare(dir, "words.txt", &["--seq-len=64"]).warned();
+    // The second is how the file spells the control character U+0004.
+    let json = fs::read_to_string(&path).unwrap().replace(r#""~":"#, r#""~~":"#);
+    fs::write(&path, json.replace("\"\u{104}\":", "\"\u{104}\u{104}\":")).unwrap();
+    let prepare_with = |word: &str| {
+        let text = String::from_iter((0..2000).map(|i| format!("say {i} now\n")));
+        fs::write(dir.join("words.txt"), text + word).unwrap();
+        prepare(dir, "words.txt", &["--seq-len=64"])
+    };
+    prepare_with("a\x04b").warned();
+    prepare_with("a\x04~b").refused(1);
+
+    let call = json!({"role": "assistant", "tool_calls": [{"name": "f", "arguments": {"x": 7}}]});
+    let record = |q: &str, _: &str| json!({"messages": [{"role": "user", "content": q}, call]});
+    write_records(&dir.join("calls.jsonl"), 60, record);
+    for (input, end) in [("chats.jsonl", "."), ("calls.jsonl", "<|im_end|>")] {
+        let calls = "{% for c in m.tool_calls %}{{ c.function.name }}{% endfor %}";
+        let source =
+            format!("{{% for m in messages %}}{{{{ m.content }}}}{calls}{end}{{% endfor %}}");
+        fs::write(dir.join("model/chat_template.jinja"), source).unwrap();
+        prepare(dir, input, &["--seq-len=64"]).refused(1);
     }
 }
 

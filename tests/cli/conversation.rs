@@ -16,6 +16,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::chat_data::in_letters;
 use crate::process::{neuroshard, shell, train};
 use crate::program::{Process, TIMEOUT, program};
 use crate::terminal::new_terminal;
@@ -26,7 +27,7 @@ fn chat_model() -> TempDir {
     let temp = tempfile::tempdir().unwrap();
     let at = |name: &str| temp.path().join(name).display().to_string();
     let text: String = (0..4000_u32).map(|i| format!("{} user assistant\n", i * i % 97)).collect();
-    fs::write(at("text.txt"), text).unwrap();
+    fs::write(at("text.txt"), in_letters(&text)).unwrap();
     let [text, plain, data] = ["text.txt", "plain", "data"].map(at);
     neuroshard(&["prepare", &text, "--out", &plain, "--vocab-size=300"]).ok();
     let tokenizer = format!("--tokenizer={plain}/tokenizer.json");

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use crate::chat_data::in_letters;
 use crate::process::{neuroshard, train};
 use crate::starts::run_in;
 use crate::transcript::Transcript;
@@ -123,7 +124,7 @@ fn training_continues_from_a_hugging_face_model() {
     fs::create_dir(&texts).unwrap();
     let pages =
         (0..400).map(|i| format!("page {i}: the sum of {i} and {} is {}\n", i + 7, 2 * i + 7));
-    fs::write(format!("{texts}/pages.txt"), pages.collect::<String>()).unwrap();
+    fs::write(format!("{texts}/pages.txt"), in_letters(&pages.collect::<String>())).unwrap();
     neuroshard(&["prepare", &texts, "--out", &data, "--vocab-size", "300"]).ok();
     let of_data = format!("data.dir={data}");
     let sets = [&of_data, "model.vocab=310", "train.steps=30", "optim.lr=0.003"];

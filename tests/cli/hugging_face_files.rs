@@ -9,6 +9,7 @@ use neuroshard::job::{ConversationOptions, DecodingRequest, Sampling};
 use neuroshard_serve::GenerationConfig;
 use serde_json::{Value, json};
 
+use crate::chat_data::in_letters;
 use crate::process::{neuroshard, train};
 use crate::transcript::Transcript;
 
@@ -27,7 +28,7 @@ impl Model {
     fn with_spare_rows(spare: u64) -> Self {
         let model = Self { temp: tempfile::tempdir().unwrap(), vocab: 0 };
         let lines = (0..300).map(|i| format!("page {i}: {} and {}\n", i + 7, 2 * i + 7));
-        fs::write(model.at("text.txt"), lines.collect::<String>()).unwrap();
+        fs::write(model.at("text.txt"), in_letters(&lines.collect::<String>())).unwrap();
         let text = model.at("text.txt");
         let data = model.at("data");
         neuroshard(&["prepare", &text, "--out", &data, "--vocab-size", "280"]).ok();

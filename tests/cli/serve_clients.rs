@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use neuroshard::job::Model;
 use serde_json::{Value, json};
 
+use crate::chat_data::in_letters;
 use crate::process::{Ran, neuroshard, train};
 use crate::serve::{CHAT, Server, TEXT};
 use crate::transcript::Transcript;
@@ -26,7 +27,7 @@ impl Fixture {
         let text = fixture.at("text.txt");
         let data = fixture.at("data");
         let lines = (0..300).map(|i| format!("page {i}: {} and {}\n", i + 7, 2 * i + 7));
-        fs::write(&text, lines.collect::<String>()).unwrap();
+        fs::write(&text, in_letters(&lines.collect::<String>())).unwrap();
         neuroshard(&["prepare", &text, "--out", &data, "--vocab-size", "272"]).ok();
         train(&fixture.run, &[&format!("data.dir={data}"), "model.vocab=272", "train.steps=2"])
             .ok();

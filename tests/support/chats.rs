@@ -18,6 +18,12 @@ pub fn turns(i: usize) -> [String; 2] {
     [format!("say {i}{}", " now".repeat(i % 4)), format!("it is {i}{}", "!".repeat(i % 3))]
 }
 
+/// The text with a letter for each digit. A learned tokenizer never merges digits, so only in this
+/// form do numbers fill a vocabulary.
+pub fn in_letters(text: &str) -> String {
+    text.chars().map(|c| c.to_digit(10).map_or(c, |it| char::from(b'a' + it as u8))).collect()
+}
+
 /// Writes `count` lines of `record(question, answer)` to `path`.
 pub fn write_records(path: &Path, count: usize, record: impl Fn(&str, &str) -> Value) {
     let lines = (0..count).map(turns).map(|[q, a]| format!("{}\n", record(&q, &a)));
@@ -36,7 +42,7 @@ pub fn prepare_chats(dir: &Path) {
     let path = |name: &str| dir.join(name).display().to_string();
     let text: String =
         (0..700).map(|i| format!("user {} assistant\n", turns(i).join(" "))).collect();
-    fs::write(path("text.txt"), text).unwrap();
+    fs::write(path("text.txt"), in_letters(&text)).unwrap();
     ok(&["prepare", &path("text.txt"), "--out", &path("plain"), "--vocab-size=290"]);
     let mut tokenizer: Value =
         serde_json::from_slice(&fs::read(path("plain/tokenizer.json")).unwrap()).unwrap();

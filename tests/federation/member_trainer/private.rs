@@ -6,6 +6,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
+use crate::chat_data::in_letters;
 use crate::member_trainer::{Member, ok, refused, stop};
 use crate::program::Process;
 
@@ -25,7 +26,7 @@ impl Texts {
     fn prepare(&self, name: &str, seed: u64, args: &[&str]) {
         let file = self.0.path().join(format!("{name}.jsonl"));
         let number = |i: u64| (i * i * 31 + i * seed * 7) % 9973;
-        let words: Vec<_> = (0..6000).map(|i| format!("word{}", number(i))).collect();
+        let words: Vec<_> = (0..6000).map(|i| in_letters(&format!("word{}", number(i)))).collect();
         let record = |words: &[String]| format!("{{\"text\": \"{}\"}}\n", words.join(" "));
         fs::write(&file, String::from_iter(words.chunks(10).map(record))).unwrap();
         let dir = self.dir(name);

@@ -61,8 +61,8 @@ impl Reply {
         inside.strip_prefix(END_THINK).map_or(self.text(), str::trim_start)
     }
 
-    /// Finds the last of `messages` in their rendering, and puts its prompt before it. Only that one
-    /// may differ from the chat's own.
+    /// Finds the last of `messages` in their rendering, and puts its prompt before it. Only that
+    /// one may differ from the chat's own.
     fn locate(
         renderer: &Renderer<'_>,
         messages: &[Json],

@@ -30,12 +30,9 @@ enum Step {
 impl Splitter {
     /// `None` unless the pre-tokenizer ends with `ByteLevel`, and all its steps are understood.
     pub fn new(pre_tokenizer: &PreTokenizerWrapper) -> Option<Self> {
-        let all = match pre_tokenizer {
-            PreTokenizerWrapper::Sequence(sequence) => sequence.as_ref(),
-            single => std::slice::from_ref(single),
-        };
+        let all = flatten(pre_tokenizer);
         let (PreTokenizerWrapper::ByteLevel(last), before) = all.split_last()? else { return None };
-        let mut steps = before.iter().map(Step::new).collect::<Option<Vec<_>>>()?;
+        let mut steps = before.iter().copied().map(Step::new).collect::<Option<Vec<_>>>()?;
         if last.use_regex {
             steps.push(Step::Pattern(Pattern::new(GPT2_RULE, Gaps::Kept)?.into()));
         }
@@ -47,6 +44,14 @@ impl Splitter {
     pub fn split(&mut self, text: &str, ends: &mut Vec<usize>) -> Option<()> {
         ends.clear();
         split_part(&mut self.steps, text, 0, ends)
+    }
+}
+
+/// The steps of a pre-tokenizer, whose sequences may be nested.
+fn flatten(pre_tokenizer: &PreTokenizerWrapper) -> Vec<&PreTokenizerWrapper> {
+    match pre_tokenizer {
+        PreTokenizerWrapper::Sequence(all) => all.as_ref().iter().flat_map(flatten).collect(),
+        single => vec![single],
     }
 }
 
@@ -222,6 +227,18 @@ const MAX_NFA_BYTES: usize = 4 << 20;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sequences_may_be_nested() {
+        let json = r#"{"type": "Sequence", "pretokenizers": [
+            {"type": "Digits", "individual_digits": true},
+            {"type": "Sequence", "pretokenizers": [
+                {"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false}]}]}"#;
+        let mut splitter = Splitter::new(&serde_json::from_str(json).unwrap()).unwrap();
+        let mut ends = Vec::new();
+        splitter.split("ab  cd 12", &mut ends).unwrap();
+        assert_eq!(ends, [2, 3, 6, 7, 8, 9]);
+    }
 
     #[test]
     fn only_rules_that_both_engines_read_alike_are_taken() {
