@@ -346,8 +346,11 @@ fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
 fn a_contribution_cannot_bring_its_own_chat_settings() {
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name);
-    fs::write(path("a.txt"), in_letters(&String::from_iter((0..3000).map(|n| format!("{n} ")))))
-        .unwrap();
+    fs::write(
+        path("a.txt"),
+        crate::chat_data::in_letters(&String::from_iter((0..3000).map(|n| format!("{n} ")))),
+    )
+    .unwrap();
     let chat = |n| format!("{{\"instruction\": \"{n}\", \"output\": \"b\"}}\n");
     fs::write(path("a.jsonl"), (0..300).map(chat).collect::<String>()).unwrap();
     let make = |input, out, tokenizer_of: Option<&str>, template: Option<&str>| {

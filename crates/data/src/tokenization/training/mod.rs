@@ -78,7 +78,8 @@ impl TokenizerTrainer {
         bytes.sort_by_key(|&byte| byte_level::spell(byte));
         let mut texts = Vec::from_iter((0..=u8::MAX).map(|it| byte_level::spell(it).to_string()));
         let mut merges = Vec::new();
-        for pair in pairs::learn(self.words, vocab_size.saturating_sub(MIN_VOCAB + special.len())) {
+        let room = vocab_size.saturating_sub(MIN_VOCAB + special.len());
+        for pair in pairs::learn(self.words, room) {
             let parts = pair.map(|token| texts[token as usize].clone());
             texts.push(parts.concat());
             merges.push(parts);
@@ -86,7 +87,10 @@ impl TokenizerTrainer {
         let mut tokens = vec![END_OF_TEXT];
         tokens.extend(bytes.into_iter().map(|byte| &texts[usize::from(byte)][..]));
         tokens.extend(texts[256..].iter().map(String::as_str));
-        let json = format!("{:#}", tokenizer_json(tokens, &merges, special));
+        let missing = merges.len()..room.min(MIN_REPLACEABLE);
+        let reserved = Vec::from_iter(missing.map(|number| format!("<|reserved_{number}|>")));
+        let special = Vec::from_iter(reserved.iter().map(String::as_str).chain(special.to_vec()));
+        let json = format!("{:#}", tokenizer_json(tokens, &merges, &special));
         Tokenizer::build(path, json.into_bytes(), |inner| end_token::find(inner, &[]))
     }
 }
@@ -150,6 +154,9 @@ const RULE: &str = concat!(
 );
 /// For the distinct words. Learning takes about 25 bytes of memory for each of these.
 const BUDGET_BYTES: usize = 8 << 20;
+/// The tokens of a later chat template take the place of merged ones. If a text has fewer than this
+/// many, as one of numbers does, reserved tokens make up for them.
+const MIN_REPLACEABLE: usize = 8;
 const CHUNK_BYTES: usize = 256 << 10;
 /// The most chunks that are counted at once. It does not affect the result.
 const MAX_CHUNKS: usize = 32;

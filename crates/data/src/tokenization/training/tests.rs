@@ -94,3 +94,11 @@ fn a_tokenizer_of_bytes_does_not_depend_on_the_text() {
         assert!(!empty.has_merges());
     }
 }
+
+#[test]
+fn a_text_without_merges_leaves_room_for_a_chat_template() {
+    let numbers = Tokenizer::learn("1\n2\n33\n33\n", 300);
+    assert_eq!(numbers.vocab_size(), MIN_VOCAB + MIN_REPLACEABLE);
+    let extended = numbers.with_special_tokens(Path::new("t"), &["<|a|>".into()]).unwrap();
+    assert_eq!(extended.encode_special("<|a|>").unwrap(), [MIN_VOCAB as u32]);
+}
