@@ -78,7 +78,7 @@ impl Outcome {
         })
     }
 
-    /// Writes the last clean model to `dir` as a run, and beside it the page of the member in `host`.
+    /// Writes the last clean model to `dir` as a run, and the page of the member in `host`.
     pub fn save(&mut self, dir: &Path, host: &Path) -> Result<(), Failure> {
         let run = dir.join(MODEL);
         if run.exists() {

@@ -36,6 +36,7 @@ impl GenesisConfig {
             overrides: self.overrides.iter().filter(applies).cloned().collect(),
             flags: vec![("--lora", "model.lora_rank".into())],
             from,
+            member_weights: self.member_weights,
             ..JobConfig::default()
         };
         Ok(job.find_inputs(PreparationLevel::Nothing)?.pinned.from)
