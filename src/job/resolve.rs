@@ -326,16 +326,7 @@ impl JobConfig {
             self.file.is_none() || train::is_part_of_job(key) || LAYOUT_KEYS.contains(&key)
         };
         let file = self.file.as_deref();
-        let mut overrides = self.overrides.clone();
-        if self.grow {
-            let dims = own.model.dims()?;
-            overrides.extend(shape_settings(&dims));
-            overrides.extend([
-                format!("model.norm_eps={:?}", shortest_decimal(dims.norm_eps)),
-                format!("optim.lr={:?}", own.optim.lr),
-                format!("optim.min_lr={:?}", own.optim.min_lr),
-            ]);
-        }
+        let overrides = self.resumed_overrides(&own)?;
         let mut config = RunConfig::load_over(&name, &own, inherits, file, &overrides)?;
         config.run.parent.clone_from(&own.run.parent);
         let parent = newest.as_ref().and_then(|it| train::Parent::from_settings(&it.plan));
@@ -356,6 +347,21 @@ impl JobConfig {
         let inputs = JobInputs { pinned, ..JobInputs::new(config, state, self, preparation) };
         inputs.check_has_data().or_else(|error| preparation.refuse_here(error))?;
         Ok(inputs)
+    }
+
+    /// The overrides for a run whose stored settings are `own`. One that grows keeps its size.
+    fn resumed_overrides(&self, own: &RunConfig) -> Result<Vec<String>, Error> {
+        let mut overrides = self.overrides.clone();
+        if self.grow {
+            let dims = own.model.dims()?;
+            overrides.extend(shape_settings(&dims));
+            overrides.extend([
+                format!("model.norm_eps={:?}", shortest_decimal(dims.norm_eps)),
+                format!("optim.lr={:?}", own.optim.lr),
+                format!("optim.min_lr={:?}", own.optim.min_lr),
+            ]);
+        }
+        Ok(overrides)
     }
 }
 

@@ -337,7 +337,8 @@ fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
         federation.history(0).add_bundle(&bundle, |it| hostile.join(&it.name), accept).unwrap();
     history.request_bundle(id).unwrap();
     federation.wait("the refusal", |_| {
-        matches!(history.bundle_state(id), BundleState::Failed(why) if why.contains("sequences of 16"))
+        let state = history.bundle_state(id);
+        matches!(state, BundleState::Failed(why) if why.contains("sequences of 16"))
     });
     assert!(!history.has_bundle(id));
 }

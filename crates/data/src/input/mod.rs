@@ -50,7 +50,7 @@ pub use find::is_prepared;
 pub(super) use find::{FoundInputs, PassedOver, find_inputs};
 use guards::{Guarded, HoleGuard};
 pub use json_member::unpack_records;
-use neuroshard_base::crypto::{Domain, hash_file};
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::nearest::nearest;
 pub(super) use notes::RecordNotes;
@@ -218,13 +218,12 @@ impl Input {
 
     /// Hashes its contents.
     pub fn identify(&self) -> Result<InputFile, DataError> {
-        let hash = |path: &Path| hash_file(Domain::InputText, path).map_err(DataError::read(path));
         let index = bin::index_of(&self.path).filter(|_| matches!(self.kind, FileKind::Bin(_)));
         Ok(InputFile {
             format: self.format_name(),
             bytes: self.path.metadata().map_err(DataError::read(&self.path))?.len(),
-            hash: hash(&self.path)?,
-            index: index.as_deref().map(hash).transpose()?,
+            hash: hash_input(&self.path)?,
+            index: index.as_deref().map(hash_input).transpose()?,
         })
     }
 
@@ -295,6 +294,21 @@ impl Input {
     }
 }
 
+/// Reads the file in parts. Mapped, all of it would count as the memory of this process.
+fn hash_input(path: &Path) -> Result<Hash, DataError> {
+    let hash = || -> io::Result<Hash> {
+        let file = std::fs::File::open(path)?;
+        let mut hasher = Hasher::new(Domain::InputText);
+        let mut part = Vec::with_capacity(file.metadata()?.len().min(HASHED_BYTES) as usize);
+        while (&file).take(HASHED_BYTES).read_to_end(&mut part)? > 0 {
+            hasher.update_rayon(&part);
+            part.clear();
+        }
+        Ok(hasher.finish())
+    };
+    hash().map_err(DataError::read(path))
+}
+
 /// The most records that a file may have: 100 per byte, about the density of identical JSON lines
 /// under gzip. Other encodings fit billions in a few bytes, and each costs time and memory.
 pub(super) fn max_records(file_bytes: u64) -> u64 {
@@ -362,6 +376,7 @@ impl std::fmt::Display for Missing {
     }
 }
 
+const HASHED_BYTES: u64 = 2 << 20;
 /// The maximum number of names in an error message.
 const MAX_NAMES: usize = 20;
 const MAX_NAME_CHARS: usize = 200;

@@ -5,12 +5,11 @@
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::crypto::{Domain, hash_file};
 use rayon::prelude::*;
 use walkdir::{DirEntry, WalkDir};
 
 use super::bin::{self, TokenFormat};
-use super::{Compression, FileKind, Input};
+use super::{Compression, FileKind, Input, hash_input};
 use crate::{DataError, InputEntry};
 
 /// The file for each of `entries`, among `paths` and in those that are directories. `advance` gets
@@ -28,9 +27,8 @@ pub(crate) fn find_recorded(
         candidates.extend(list_files(path).filter(|(_, bytes)| sizes.contains(bytes)));
     }
     let identify = |(path, bytes): (PathBuf, u64)| {
-        let hash = |path: &Path| hash_file(Domain::InputText, path).map_err(DataError::read(path));
-        let index = bin::index_of(&path).as_deref().map(hash).transpose();
-        let contents = hash(&path).and_then(|hash| Ok((bytes, hash, index?)));
+        let index = bin::index_of(&path).as_deref().map(hash_input).transpose();
+        let contents = hash_input(&path).and_then(|hash| Ok((bytes, hash, index?)));
         advance(bytes);
         (path, contents)
     };

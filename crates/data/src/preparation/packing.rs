@@ -1,7 +1,7 @@
 //! Packs the tokenized chats into blocks of one sequence each.
 //!
 //! The chats of a split are shuffled, because files are often sorted by label or by source. Each
-//! window of that order is packed by best fit, the longest chats first, and its blocks are shuffled.
+//! window of that order is packed by best fit, longest first, and its blocks are shuffled.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -36,7 +36,7 @@ pub(super) struct Chats {
 }
 
 impl Chats {
-    /// Writes all three streams, in the order of `seed`. `progress` receives the share that is done.
+    /// Writes all three streams, in the order of `seed`. `progress` receives the share done.
     pub fn write(
         &self,
         writer: &mut StreamWriter<'_>,

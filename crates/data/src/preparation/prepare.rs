@@ -130,8 +130,8 @@ impl Preparation {
         ReadOptions::new(&self.recipe.options.text, self.tokenizer.as_ref())
     }
 
-    /// Puts the tokenizer into the staging directory: the `known` one, or else that of `learn`. Also
-    /// returns the shards that the `previous` preparation has finished.
+    /// Puts the tokenizer into the staging directory: the `known` one, or else that of `learn`.
+    /// Also returns the shards that the `previous` preparation has finished.
     fn begin(
         &self,
         staging: &Staging,

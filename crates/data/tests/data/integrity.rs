@@ -302,7 +302,8 @@ fn golden_manifest() -> Manifest {
     let hash = Hash(std::array::from_fn(|i| i as u8));
     let input = json!({
         "name": "a/b.jsonl", "file": { "format": "jsonl", "bytes": 77, "hash": hash },
-        "columns": { "text": "text" }, "split": "train", "licence": "CC0-1.0", "source": "caf\u{e9}",
+        "columns": { "text": "text" }, "split": "train", "licence": "CC0-1.0",
+        "source": "caf\u{e9}",
     });
     let hub = json!({
         "repository": "a/b", "commit": "c0", "subset": "en", "split": "train",
