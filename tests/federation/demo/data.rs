@@ -11,6 +11,7 @@ use neuroshard_node::node::{NodeStatus, read_ledger};
 use serde_json::Value;
 
 use super::{Federation, Process, SHORT, ok, program, refused};
+use crate::chat_data::in_letters;
 
 const MODEL: &str = "model.width=24 model.layers=1 model.heads=3 model.kv_heads=1 model.ffn=32 \
     train.steps=20 train.seq_len=16 train.batch_sequences=2 train.eval_sequences=2 \
@@ -347,11 +348,8 @@ fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
 fn a_contribution_cannot_bring_its_own_chat_settings() {
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name);
-    fs::write(
-        path("a.txt"),
-        crate::chat_data::in_letters(&String::from_iter((0..3000).map(|n| format!("{n} ")))),
-    )
-    .unwrap();
+    let numbers = String::from_iter((0..3000).map(|n| format!("{n} ")));
+    fs::write(path("a.txt"), in_letters(&numbers)).unwrap();
     let chat = |n| format!("{{\"instruction\": \"{n}\", \"output\": \"b\"}}\n");
     fs::write(path("a.jsonl"), (0..300).map(chat).collect::<String>()).unwrap();
     let make = |input, out, tokenizer_of: Option<&str>, template: Option<&str>| {
