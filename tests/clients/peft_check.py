@@ -141,7 +141,7 @@ def check_tokens_and_modules(work, tied, batch, load, loss):
 def main(work):
     torch.manual_seed(1)
     torch.set_num_threads(1)
-    folder = Path(sys.argv[1]) if sys.argv[1:] else small_model(work)
+    folder = Path(sys.argv[1]).resolve() if sys.argv[1:] else small_model(work)
     batch = prepare(work, folder)
 
     def load(path=folder):
@@ -176,6 +176,8 @@ def main(work):
     neuroshard("export", work / "partial", work / "partial-again", "--format=adapter")
     neuroshard("export", work / "partial-f32", work / "partial-trained", "--format=adapter")
     neuroshard("export", work / "partial-f32", work / "partial-merged")
+    # An export names only the last part of a local base model, which PEFT looks up from here.
+    os.chdir(folder.parent)
     for loader in AutoPeftModelForCausalLM, AutoModelForCausalLM:
         for name, same in ("partial-again", model), ("partial-trained", load(work / "partial-merged")):
             compare(f"{name} in {loader.__name__}", loss(loader.from_pretrained(work / name, dtype=torch.float32)), loss(same))
