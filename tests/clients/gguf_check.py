@@ -134,7 +134,7 @@ with tempfile.TemporaryDirectory() as directory:
     chat = "".join(f"<|im_start|>{it['role']}\n{it['content']}<|im_end|>\n" for it in CHAT + [{"role": "assistant", "content": "A pet."}])
     (temp / "chats.txt").write_text(chat * 200)
     run(PROGRAM, "prepare", temp / "chats.txt", "--out", temp / "chats", "--tokenizer", temp / "text/tokenizer.json",
-        "--chat-template=chatml")
+        "--chat-template=chatml", "--field=text")
     train("chat", f"train.steps=100 optim.lr=0.01 data.dir={temp}/chats", "--from", temp / "base")
     compare(temp / "chat", TOLERANCE, has_template=True)
 
