@@ -121,6 +121,11 @@ impl JobConfig {
             settings.data.mixture.clear();
             return check_text_options(&self.text, Some(dir));
         }
+        self.find_resumed_text(settings)
+    }
+
+    /// The same, if `data` is raw text, or the run's recipe names that on the Hub.
+    fn find_resumed_text(&self, settings: &mut RunConfig) -> Result<(), Error> {
         let run = &settings.run.dir;
         let Some(own) = settings.data.dir.as_deref().filter(|dir| cache::contains(dir)) else {
             let reason = format!("{} was not started on raw files; omit them", run.display());

@@ -98,8 +98,8 @@ impl Preparation {
         Ok(Self { recipe, list, inputs, tokenizer, key, findings, readers })
     }
 
-    /// The preparation by a `recipe`. The inputs of its `list` are recognized among `paths` by their
-    /// contents, so they may have any names and any order. Other files are ignored.
+    /// The preparation by a `recipe`. The inputs of its `list` are recognized among `paths` by
+    /// their contents, so they may have any names and any order. Other files are ignored.
     ///
     /// Unless the recipe trains its tokenizer, it needs the `tokenizer` file of the same model, or
     /// of the dataset, or of a checkpoint that was trained on it. A `template` is as in

@@ -14,7 +14,7 @@ use super::{ExportLocation, ModelOrigin};
 use crate::checkpoint::{Attachment, SavedCheckpoint};
 use crate::train::Error;
 
-/// Datasets without the names of their files or corpora, and those of their lists that are still known.
+/// Datasets without the names of their files or corpora, and their lists unless those are lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TrainingTexts {
