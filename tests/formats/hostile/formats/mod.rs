@@ -285,8 +285,9 @@ fn input(path: &Path) -> Outcome {
         )
     });
     let (tokenizer, template) = &*MODEL;
-    let data =
-        EvalData::from_files(path, None, tokenizer, template.clone(), None, MaxBadRecords::Few)?;
+    // Reading goes on after a bad record, such as the example with calls that this template lacks.
+    let limit = MaxBadRecords::Count(10);
+    let data = EvalData::from_files(path, None, tokenizer, template.clone(), None, limit)?;
     Ok(data.read::<DataError>(64, 4, |_| Ok(())).map(drop)?)
 }
 
