@@ -185,8 +185,9 @@ fn the_records_of_a_conversation_stay_together_even_after_a_greeting() {
 #[test]
 fn chats_of_mixed_lengths_need_little_padding() {
     let temp = TempDir::new().unwrap();
-    let text = |i, part| format!("{i} {}", "x".repeat(5 + draw(i, part, 100) as usize));
-    let records = (0..300).map(|i| chat(&[text(i, 0), text(i, 1)]));
+    // From 30 to 190 tokens.
+    let text = |i| format!("{i} {}", "x".repeat(draw(i, 0, 80) as usize));
+    let records = (0..300).map(|i| chat(&[text(i), text(i)]));
     let options = Options { seq_len: 256, ..options() };
     let dataset = prepare_file(temp.path(), "a.jsonl", lines_of(records), &options);
     let manifest = dataset.corpus().manifest();
@@ -209,10 +210,12 @@ fn chats_of_mixed_lengths_need_little_padding() {
 fn large_files_give_one_root_on_any_threads_and_after_an_interruption() {
     let temp = TempDir::new().unwrap();
     let path = |name: &str| temp.path().join(name);
-    let small = prepare_file(temp.path(), "a.txt", document(1, 0, 50), &options());
+    // Without merges, the visible ASCII characters are the tokens 1 to 94.
+    let of_bytes = Options { vocab_size: MIN_VOCAB, ..options() };
+    let small = prepare_file(temp.path(), "a.txt", document(1, 0, 50), &of_bytes);
     let files = ["a.bin", "b.bin", "c.bin"].map(path);
     for (seed, file) in (1..).zip(&files) {
-        let token = |i: u64| (1 + (i * i + seed) % 1_000_003 % 256) as u16;
+        let token = |i: u64| (1 + (i * i + seed) % 1_000_003 % 94) as u16;
         fs::write(file, Vec::from_iter((0..2_200_000).flat_map(|i| token(i).to_le_bytes())))
             .unwrap();
     }
