@@ -95,8 +95,11 @@ fn a_successor_goes_on_with_the_same_noise_until_the_same_budget_is_spent() {
         Vec::from_iter(member.receipts.iter().map(|it| it.result.epsilon_millionths.unwrap()))
     };
     let first = spent(&[], 6);
-    let inherited = ["federation.privacy_steps={total=18,spent=12}", "train.steps=12"];
-    assert_eq!(spent(&inherited, 2), first[4..]);
+    let steps = "federation.privacy_steps={total=18,spent=12}";
+    assert_eq!(spent(&[steps, "privacy.unit=document", "train.steps=12"], 2), first[4..]);
+    // The successor of a stored federation keeps a weaker unit, which the default does not allow.
+    let stored = texts.member_with("privacy.epsilon=8", &[steps]);
+    refused(texts.command(&stored, &[]), "not whole documents");
 }
 
 #[test]
@@ -169,7 +172,7 @@ fn private_members_need_their_text_and_the_same_tokenizer() {
     let other = Texts::new();
     let member = texts.member(&[]);
     refused(member.command(&[]), "--private-text DIR");
-    other.prepare("own", 3, &["--vocab-size", "270"]);
+    other.prepare("own", 3, &["--private"]);
     let mut command = member.command(&[]);
     command.arg(other.argument("own"));
     refused(command, "prepare it again with --tokenizer");

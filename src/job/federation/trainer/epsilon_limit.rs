@@ -97,6 +97,12 @@ impl KeptLimit {
             Some(limit) => limit,
             // It has begun under a release that kept no limit.
             None if self.has_secret() && needed.is_finite() => EpsilonLimit::AtMost(needed),
+            None if genesis.privacy.is_on() && genesis.privacy.unit.is_none() => {
+                let problem = "this federation protects single sequences, and not whole documents";
+                return Err(Diagnostic::new(problem)
+                    .with_remedy("to accept that, name your budget with --max-epsilon")
+                    .into());
+            }
             None => DEFAULT,
         };
         self.write(limit)?;
