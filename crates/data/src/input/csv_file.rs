@@ -266,7 +266,7 @@ mod tests {
     fn quotes_in_plain_tsv_do_not_join_rows() {
         let (texts, _) = read_all(b"id\ttext\n1\t\"Come\n2\tin,\"\n3\t\"No,\" he said\n");
         assert_eq!(texts, ["\"Come", "in,\"", "\"No,\" he said"]);
-        assert_eq!(read_all(b"id\ttext\n1\t\"a\n9\n2\tb\" c\n").0, ["\"a", "b\" c"]);
+        assert_eq!(read_all(b"id\ttext\n1\t\"a\n9\n2\tb\" c\n").0, ["\"a", "", "b\" c"]);
         let code = b"id\ttext\n1\t\"{\n\tf(\"\"a\"\")\n}\"\n";
         assert_eq!(read_all(code).0, ["{\n\tf(\"a\")\n}"]);
         assert_eq!(read_all(b"id\ttext\n1\t\"a \"\"b\"\"\"\n").0, ["a \"b\""]);
