@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use crate::chat_data::in_letters;
 use crate::process::{Ran, metrics};
 use crate::starts::run_in;
 use crate::transcript::Transcript;
@@ -14,7 +15,8 @@ const TINY: &str = "--seq-len 16 --batch 8 --set model.width=48 --set model.laye
 fn with_text() -> tempfile::TempDir {
     let temp = tempfile::tempdir().unwrap();
     let word = |index: u32| format!("w{} ", blake3::hash(&index.to_le_bytes()).as_bytes()[0] % 50);
-    fs::write(temp.path().join("text.txt"), String::from_iter((0..2000).map(word))).unwrap();
+    let text = in_letters(&String::from_iter((0..2000).map(word)));
+    fs::write(temp.path().join("text.txt"), text).unwrap();
     temp
 }
 
