@@ -121,8 +121,9 @@ fn prompts_and_documents_have_the_tokens_of_transformers() {
     fs::write(temp.path().join("in.jsonl"), records).unwrap();
     let tokenizer = golden("tokenizer.json");
     let fixed = ["prepare", "in.jsonl", "--tokenizer", tokenizer.to_str().unwrap()];
+    let fixed = [&fixed[..], &["--heldout-one-in=0"]].concat();
     for (key, flags) in [("tokens", &[][..]), ("split", &["--split-special-tokens"])] {
-        run_in(temp.path(), &[&fixed, flags, &["--out", key, "--seq-len=7"]].concat()).ok();
+        run_in(temp.path(), &[&fixed[..], flags, &["--out", key, "--seq-len=7"]].concat()).ok();
         let document = |line: &Value| [line[key].as_array().unwrap(), &[json!(1)][..]].concat();
         let want: Value = lines.iter().flat_map(document).collect();
         assert_eq!(json!(tokens_of(&temp.path().join(key))), want);
@@ -290,7 +291,8 @@ fn a_template_travels_from_the_dataset_to_checkpoints_and_exports() {
     run_in(dir, &["chat", "base", "now", "--system=a"]).refused(1);
     let chat = |i| format!("<|im_start|>user\n{i}<|im_end|>\n");
     fs::write(dir.join("chats.txt"), (0..400).map(chat).collect::<String>()).unwrap();
-    ok("prepare chats.txt --out chats --tokenizer text/tokenizer.json --chat-template chatml");
+    ok("prepare chats.txt --field text --out chats --tokenizer text --chat-template chatml \
+        --heldout-one-in 0");
     let [old, new] =
         ["text", "chats"].map(|it| Tokenizer::load(&dir.join(it).join("tokenizer.json")).unwrap());
     let [start, end] = ["<|im_start|>", "<|im_end|>"].map(|it| new.token_id(it).unwrap());

@@ -282,7 +282,7 @@ fn a_special_token_without_an_embedding_is_explained() {
     prepare(dir, "text.txt", &[]).ok();
     run_in(dir, &train_args(&["run"], &["data.dir=out", "model.vocab=290", "train.steps=1"])).ok();
     fs::write(dir.join("odd.txt"), "say <|im_end|> now ".repeat(5)).unwrap();
-    let prepare = "prepare odd.txt --tokenizer=model/tokenizer.json --seq-len=4";
+    let prepare = "prepare odd.txt --tokenizer=model/tokenizer.json --seq-len=4 --field=text";
     ok(&format!("{prepare} --out=parsed"));
     for data in ["odd.txt", "parsed"] {
         run_in(dir, &["eval", "run", data]).refused(1);

@@ -1,7 +1,7 @@
 //! Packs the tokenized chats into blocks of one sequence each.
 //!
 //! The chats of a split are shuffled, because files are often sorted by label or by source. Each
-//! window of that order is packed by best fit, longest first, and its blocks are shuffled.
+//! window of that order is packed by best fit, long chats first, and its blocks are shuffled.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -125,7 +125,8 @@ impl Chats {
 
 /// The chats of each block. Each goes into the block that it leaves the least room in.
 fn pack(mut chats: Vec<&Range<u64>>, block_tokens: u64) -> Vec<Vec<&Range<u64>>> {
-    chats.sort_by_key(|chat| Reverse(packed_tokens(chat)));
+    // Short chats keep their random order. Sorted, each block would have chats of only one kind.
+    chats.sort_by_key(|chat| Reverse(packed_tokens(chat).max(block_tokens / 4)));
     let mut blocks: Vec<Vec<_>> = Vec::new();
     let mut by_room = BTreeSet::new();
     for chat in chats {
