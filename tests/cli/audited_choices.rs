@@ -107,7 +107,7 @@ fn every_changed_option_of_a_dataset_is_printed() {
         ("vocab_size", json!(280), "vocab_size=280"),
         ("end_token", json!("<|im_end|>"), "end_token=\"<|im_end|>\""),
         ("split_special_tokens", json!(true), "split_special_tokens=true"),
-        ("text/columns", json!({ "text": "other" }), "a.jsonl (the text in \"other\")"),
+        ("text/columns", json!({ "text": "other" }), "a.jsonl (jsonl: the text in \"other\")"),
         ("text/keep_duplicates", json!(true), "keep_duplicates=true"),
         ("rows", json!(1500), "rows=1500"),
         ("max_bad_records", json!({ "count": 3 }), "max_bad_records.count=3"),

@@ -262,7 +262,7 @@ fn every_amendment_is_printed(federation: &mut Federation) {
     assert_eq!(report["settled_by"], json!(["--data TEXT"]), "{report:#}");
     let inputs = INPUTS.replace("first.txt", "second.txt first.txt");
     let report = federation.audit(0, &format!("export {inputs}"));
-    assert_eq!(facts(&report, "dataset"), ["1: first.txt", "2: second.txt"]);
+    assert_eq!(facts(&report, "dataset"), ["1: first.txt (txt)", "2: second.txt (txt)"]);
     assert!(facts(&report, "read").iter().all(|it| it.contains("of the training")), "{report:#}");
     let amendments = facts(&report, "amendment").join("\n");
     let card = fs::read_to_string(federation.file("export/README.md")).unwrap();
