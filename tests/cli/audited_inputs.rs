@@ -35,7 +35,7 @@ fn tokens_are_tied_to_the_auditors_text() {
     let dir = temp.path();
     let text = fs::read_to_string(dir.join("text.txt")).unwrap();
     fs::create_dir(dir.join("forger")).unwrap();
-    fs::write(dir.join("forger/text.txt"), text.replace("say 7", "lie 7")).unwrap();
+    fs::write(dir.join("forger/text.txt"), text.replace("say h", "lie h")).unwrap();
     run(dir, "prepare forger/text.txt --out published --vocab-size 280").ok();
     run_in(dir, &train_args(&["poisoned", "published"], &[])).ok();
     run(dir, "export poisoned hf").ok();
