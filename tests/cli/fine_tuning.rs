@@ -64,7 +64,8 @@ fn fine_tuning_uses_its_own_schedule() {
     let dir = temp.path();
     let sets = ["data.dir=chats", "train.batch_sequences=2", "train.stop_after=4"];
     let RunConfig { train, optim, .. } = settings(dir, "chat", "train --out chat --from r", &sets);
-    let blocks = fs::metadata(dir.join("chats/shard-000000.tokens")).unwrap().len() / (4 * 65);
+    let blocks =
+        neuroshard_data::Manifest::load(&dir.join("chats")).unwrap().training_tokens() / 65;
     assert_eq!((train.seq_len, train.steps, optim.warmup_steps), (64, 2 + blocks, blocks / 10));
     assert!(optim.lr < 0.005 && optim.kind == InnerOptimizer::AdamW, "{optim:?}");
     let first = metrics(&dir.join("chat")).into_iter().find(|line| line["kind"] == "step").unwrap();
