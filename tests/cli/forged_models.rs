@@ -138,5 +138,5 @@ fn a_checkpoint_without_a_receipt_cannot_hide_behind_a_dangling_link() {
     let chain = fact_of(dir, "chain");
     run(dir, &format!("verify r --trust {chain}")).refused(2);
     run(dir, &format!("audit r --trust {chain}")).refused(2);
-    run(dir, "audit r").shown();
+    run(dir, "audit r").refused(2);
 }

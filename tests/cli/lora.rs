@@ -186,8 +186,13 @@ fn an_adapter_is_refused_on_another_base_model() {
     fs::remove_file(dir.join("peft/base_model_hash.txt")).unwrap();
     run(dir, "eval base+peft --logits 1").ok();
     // Without a hash, only the tokenizer can tell.
-    run(dir, "prepare chats.jsonl --out words --chat-template chatml --vocab-size 280").ok();
-    fs::copy(dir.join("words/tokenizer.json"), dir.join("peft/tokenizer.json")).unwrap();
+    let path = dir.join("peft/tokenizer.json");
+    let mut tokenizer: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    let vocab = &mut tokenizer["model"]["vocab"];
+    let [a, b] = ["a", "b"].map(|text| vocab[text].take());
+    vocab["a"] = b;
+    vocab["b"] = a;
+    fs::write(&path, tokenizer.to_string()).unwrap();
     run(dir, "eval base+peft --logits 1").refused(1);
 }
 

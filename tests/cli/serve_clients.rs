@@ -438,10 +438,12 @@ fn generation_config_sets_the_defaults() {
     assert_eq!(tokens(&banned, 0, "output_tokens"), [9; 3]);
     let (code, why) = ruled.post(TEXT, &json!({ "prompt": [5], "temperature": 1 }));
     assert!(code == "400" && why.contains("top_h"), "{why}");
-    assert!(fixture.audit(&banned).ok().stdout.contains("suppress_tokens"));
-    fs::write(fixture.at("earlier"), hot.to_string()).unwrap();
     let beams = export("beams", with(&rules, json!({ "num_beams": 2 })));
-    neuroshard(&["audit", &fixture.at("earlier"), "--model", &beams]).ok();
+    for (response, has_rules) in [(&banned, true), (&hot, false)] {
+        fs::write(fixture.at("response"), response.to_string()).unwrap();
+        let audited = neuroshard(&["audit", &fixture.at("response"), "--model", &beams]).ok();
+        assert_eq!(audited.stdout.contains("suppress_tokens"), has_rules);
+    }
 
     let run = export("invalid", json!({ "top_p": 7 }));
     generate(&run, &[]).refused(1);
