@@ -80,11 +80,8 @@ impl TrainingTexts {
         let Ok(manifest) = location.read_manifest() else { return Self::default() };
         let lists = location.read_input_lists(&manifest).unwrap_or_default();
         if manifest.input_lists.is_some_and(|it| it.size_bytes != lists.bytes().len() as u64) {
-            let path = location.input_lists_path();
-            tracing::warn!(
-                "{} is missing or damaged, so the model's text is unknown",
-                path.display()
-            );
+            let file = InputList::FILE;
+            tracing::warn!("the model's {file} is missing or damaged, so its text is unknown");
         }
         let own = match &manifest.origin {
             ModelOrigin::Run(run) => &run.datasets[..],
