@@ -74,7 +74,7 @@ fn resuming_never_chooses_again() {
 
     // The branch moves on, to a commit with another first file.
     upload(&hub, ".commit", "f".repeat(40));
-    upload(&hub, "sample/!new.jsonl", r#"{"text": "News"}"#);
+    let added = upload(&hub, "sample/!new.jsonl", r#"{"text": "News"}"#);
     fs::remove_dir_all(dir.join("cache")).unwrap();
     let before = hub.count("");
     hub.run(&format!("{train} --resume-or-start --set train.stop_after=2")).ok();
@@ -88,8 +88,12 @@ fn resuming_never_chooses_again() {
     assert!(refusal.contains("neuroshard train --out runs/web-2 --from runs/web "), "{refusal}");
 
     fs::remove_dir_all(dir.join("runs/.datasets")).unwrap();
+    // The stand-in lists one folder for all commits, and the first commit never had that file.
+    fs::remove_file(added).unwrap();
+    let of_branch = || hub.count("/main") + hub.count(&"f".repeat(40));
+    let before = of_branch();
     hub.run("train --resume runs/web --set train.stop_after=0").ok();
-    assert_eq!(hub.count("new.jsonl"), 0);
+    assert_eq!(of_branch(), before);
     assert_eq!(state_hash(&dir.join("runs/web")), state_hash(&dir.join("runs/whole")));
 }
 
