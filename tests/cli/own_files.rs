@@ -89,9 +89,9 @@ fn a_founder_does_not_publish_its_key() {
     let ran = run(dir, "federation create . --no-start").ok();
     let printed = ran.stdout + &ran.stderr;
     assert!(printed.contains("secret key"), "{printed}");
-    // The manifest names the inputs.
-    let mut search = Command::new("grep");
-    let named = search.args(["-rhao", "\"name\": *\"[^\"]*\"", "member"]).current_dir(dir);
-    let named = String::from_utf8_lossy(&named.output().unwrap().stdout).into_owned();
-    assert!(named.contains("book.txt") && !named.contains("member/"), "{named}");
+    let bundles = fs::read_dir(dir.join("member/spool/history/bundles")).unwrap();
+    let manifest = bundles.flatten().find_map(|it| DatasetManifest::load(&it.path()).ok());
+    let inputs = &manifest.unwrap().recipe.inputs;
+    let book_bytes = fs::metadata(dir.join("book.txt")).unwrap().len();
+    assert_eq!((inputs.files, inputs.bytes), (1, book_bytes));
 }
