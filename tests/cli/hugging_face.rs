@@ -156,7 +156,7 @@ fn training_continues_from_a_hugging_face_model() {
     // Data from another tokenizer is rejected, as is a model that is smaller than this one.
     let other = at("other");
     let out = at("o");
-    neuroshard(&["prepare", &texts, "--out", &other, "--vocab-size", "290"]).ok();
+    neuroshard(&["prepare", &texts, "--out", &other, "--vocab-size", "258"]).ok();
     let start =
         |more: &[&str]| neuroshard(&[&["train", "--from", &hf, "--out", &out], more].concat());
     start(&[&other]).refused(1);
