@@ -170,8 +170,10 @@ fn the_mask_is_proven_trained_evaluated_and_audited() {
     assert!((losses(&dir.join("one"))[0].1 - 5.68).abs() < 0.3);
     ok(&["audit", "one", "--all"]);
     let found: Value = serde_json::from_str(&ok(&["eval", "one", "--json"])).unwrap();
-    let heldout = Dataset::from(corpus).heldout_sequence(0, 64).unwrap();
-    assert_eq!(found["tokens"], heldout.iter().filter(|&token| token & MASKED == 0).count());
+    let dataset = Dataset::from(corpus);
+    let indices = 0..dataset.num_heldout(64).unwrap();
+    let heldout = indices.flat_map(|index| dataset.heldout_sequence(index, 64).unwrap());
+    assert_eq!(found["tokens"], heldout.filter(|token| token & MASKED == 0).count());
     crate::privacy::prepare_private_chats(dir);
     let private = ["data.dir=secret", "train.seq_len=64", "train.steps=1", "privacy.noise=1"];
     ok(&train_args(&["private"], &private));

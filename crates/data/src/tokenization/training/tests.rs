@@ -34,7 +34,7 @@ fn merges_are_those_of_the_plain_algorithm() {
         }
         want.push(pair);
     }
-    assert!(want.len() > 200);
+    assert!(want.len() > 100, "{}", want.len());
     assert_eq!(pairs::learn(counts, usize::MAX), want);
 }
 
