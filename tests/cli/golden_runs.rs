@@ -127,7 +127,7 @@ fn an_archives_host_can_neither_rename_a_cheater_unnoticed_nor_block_the_audit()
 /// Sequences are whole groups.
 #[test]
 fn the_default_profile_keeps_its_bits_with_any_micro_batch() {
-    let end = "8f1265957b2a2ca6fe37003d2cd128a29f4f23817c3c2a9ce3502a691cb276cd";
+    let end = "9e098be3efeda8605303ae93dd40410e28447b87446090cbb5c100b4e6f93869";
     let config = "
         parallel.shards = 1
         train = { steps = 3, seq_len = 256, batch_sequences = 2, eval_sequences = 0 }
@@ -144,8 +144,9 @@ fn the_default_profile_keeps_its_bits_with_any_micro_batch() {
         let [run, file] = ["run", "run.toml"].map(|it| format!("{}/{it}", temp.path().display()));
         fs::write(&file, config).unwrap();
         let micro_batch = format!("train.micro_batch_sequences={sequences}");
-        let ran =
-            neuroshard(&["train", "--out", &run, "--config", &file, "--set", &micro_batch]).ok();
+        let data = crate::datasets::frozen(300).corpus().dir().display().to_string();
+        let words = ["train", &data, "--out", &run, "--config", &file, "--set", &micro_batch];
+        let ran = neuroshard(&words).ok();
         assert!(ran.stdout.contains(end), "{}", ran.stdout);
     }
 }

@@ -21,6 +21,8 @@ mod continued_runs;
 mod conversation;
 #[path = "../support/damage.rs"]
 mod damage;
+#[path = "../support/datasets.rs"]
+mod datasets;
 mod dataset;
 mod dataset_reports;
 mod document_masking;

@@ -31,7 +31,7 @@ fn honest(members: Option<usize>, sets: &[&str]) -> Scenario {
 
 /// `genesis` with the data that `federation simulate` gives it.
 fn with_stories(mut genesis: Genesis) -> Genesis {
-    let dataset = crate::datasets::with_tokens_below(genesis.model.dims().unwrap().vocab);
+    let dataset = crate::datasets::frozen(genesis.model.dims().unwrap().vocab);
     genesis.data.dir = Some(dataset.corpus().dir().to_owned());
     genesis
 }

@@ -187,7 +187,7 @@ fn genesis_with(sets: &[String]) -> Result<Genesis, config::Error> {
     let text = format!("[[members]]\nname = 'anna'\nkey = '{}'\n", author_key().public_key());
     let mut genesis = load_genesis(&GenesisFile::from_text("test", &text), sets)?;
     if genesis.data.dir.is_none() {
-        let dataset = crate::datasets::with_tokens_below(genesis.model.dims().unwrap().vocab);
+        let dataset = crate::datasets::frozen(genesis.model.dims().unwrap().vocab);
         genesis.data.dir = Some(dataset.corpus().dir().to_owned());
         genesis.federation.dataset = Some(dataset.hash());
     }

@@ -127,7 +127,7 @@ fn the_order_of_operations_in_a_step_is_frozen() {
         hasher.finalize().to_hex()[..16].to_owned()
     };
     let digests = [VARIANTS[0], VARIANTS[1], VARIANTS[2]].map(digest);
-    assert_eq!(digests, ["ffb9f305ea403978", "3fcd3de3fabcdec2", "fa43a7670719b992"]);
+    assert_eq!(digests, ["a9b4173853891409", "37e7053f6fc10ba1", "5c693281acf27f1f"]);
 }
 
 /// A value without a judge would let the author cheat in it.

@@ -64,6 +64,7 @@ type Emit<'a, E> = &'a mut dyn FnMut(Vec<u8>) -> Result<(), E>;
 pub fn decode<E>(file: File, query: &Query, emit: Emit<'_, E>) -> Result<(), DecodeError<E>> {
     let metadata = catch_panic(|| ParquetMetaDataReader::new().parse_and_finish(&file))?;
     check_row_count(&metadata, file.len())?;
+    check_codecs_of_version_3(&metadata, query)?;
     match query {
         Query::ColumnNames => top_level_columns(&metadata)
             .iter()
@@ -103,6 +104,28 @@ fn decode_parsed<E>(
         let value = row.get(field).unwrap_or_else(nested);
         emit(if value.is_null() { Vec::new() } else { value.to_text().into() })
     })
+}
+
+/// A recipe of version 3 may have skipped a file whose columns it could not decompress.
+fn check_codecs_of_version_3(
+    metadata: &ParquetMetaData,
+    query: &Query,
+) -> Result<(), ParquetError> {
+    let is_read = |column: &&ColumnChunkMetaData| match query {
+        Query::Texts(name) => column.column_path().string() == *name,
+        Query::Chats(read) => {
+            column.column_path().parts().iter().take(1).any(|it| read.include(it))
+        }
+        Query::ColumnNames | Query::Parsed(_) => false,
+    };
+    let columns = metadata.row_groups().iter().flat_map(RowGroupMetaData::columns).filter(is_read);
+    let mut codecs = columns.map(ColumnChunkMetaData::compression);
+    match codecs
+        .find(|it| matches!(it, Compression::LZ4 | Compression::LZ4_RAW | Compression::BROTLI(_)))
+    {
+        Some(codec) => Err(ParquetError::NYI(format!("compressed with {codec}"))),
+        None => Ok(()),
+    }
 }
 
 /// Applies [`max_records`] before any row is decoded.
