@@ -151,11 +151,7 @@ impl ThreadState {
         let takes_whole_words = matches!(model, ModelWrapper::BPE(bpe) if bpe.ignore_merges);
         let mut cache = cache.table();
         let mut previous_end = 0;
-        for (index, &end) in word_ends.iter().enumerate() {
-            if index.is_multiple_of(PREFETCHED_WORDS) {
-                let batch = index..word_ends.len().min(index + PREFETCHED_WORDS);
-                cache.prefetch(text, previous_end, &word_ends[batch]);
-            }
+        for &end in word_ends.iter() {
             let start = std::mem::replace(&mut previous_end, end);
             let key = Key::new(&text[start..], end - start);
             if key.as_ref().is_some_and(|key| cache.append_tokens(key, tokens)) {
@@ -184,7 +180,5 @@ impl ThreadState {
 /// On much longer words, the crate's regular expressions reach their limit of backtracking, which
 /// changes its tokens. It also merges in O(n log n).
 const MAX_WORD_BYTES: usize = 32 << 10;
-/// Their places in the cache of words fit into the CPU's first cache.
-const PREFETCHED_WORDS: usize = 64;
 /// More threads share these states.
 const MAX_THREADS: usize = 256;

@@ -79,21 +79,6 @@ type Set = [Entry; 2];
 pub(super) struct Table<'a>(&'a mut [Set]);
 
 impl Table<'_> {
-    /// Loads the places of some words into the CPU's cache. No branch depends on these loads, so
-    /// they overlap. `ends` are offsets in `text`, and the first word begins at `start`.
-    #[inline]
-    pub fn prefetch(&self, text: &[u8], mut start: usize, ends: &[usize]) {
-        let mut seen = 0;
-        for &end in ends {
-            if let Some(key) = Key::new(&text[start..], end - start) {
-                let [first, second] = &self.0[key.set_index()];
-                seen ^= first.count ^ second.count;
-            }
-            start = end;
-        }
-        std::hint::black_box(seen);
-    }
-
     /// Appends the tokens of a word, and returns whether it is known.
     #[inline]
     pub fn append_tokens(&mut self, key: &Key, tokens: &mut Vec<u32>) -> bool {
