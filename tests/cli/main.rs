@@ -21,10 +21,10 @@ mod continued_runs;
 mod conversation;
 #[path = "../support/damage.rs"]
 mod damage;
-#[path = "../support/datasets.rs"]
-mod datasets;
 mod dataset;
 mod dataset_reports;
+#[path = "../support/datasets.rs"]
+mod datasets;
 mod document_masking;
 mod eval;
 mod federation;

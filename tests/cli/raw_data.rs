@@ -97,7 +97,7 @@ fn short_texts_get_short_sequences_or_a_clear_error() {
     write_text(&dir.join("short.txt"), 600);
     let run = config(dir, "a", "short.txt");
     let job = open(&run).unwrap();
-    assert_eq!(job.config().train.seq_len, 64);
+    assert_eq!(job.config().train.seq_len, 32);
     for key in ["model.width", "train.seq_len", "train.tokens"] {
         assert!(job.explanations().iter().any(|it| it.key == key && it.is_announced), "{key}");
     }
@@ -131,7 +131,7 @@ fn chats_get_a_template_with_or_without_a_base_model() {
         let steps = settings.train.steps - settings.optim.first_step();
         let seq_len = settings.train.seq_len;
         let trained_on = manifest.epoch_sequences(seq_len).unwrap() * seq_len as u64;
-        let epoch = if run.from.is_some() { trained_on } else { manifest.tokens };
+        let epoch = if run.from.is_some() { trained_on } else { manifest.training_tokens() };
         assert_eq!(steps, (epochs * epoch).div_ceil(settings.train.batch_tokens()));
     }
 

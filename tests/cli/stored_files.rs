@@ -133,7 +133,10 @@ fn the_best_checkpoint_outlasts_resumes_and_is_named() {
     let dir = temp.path();
     let often = "--set train.checkpoint_every=20 --set train.eval_every=10";
     let model = "--set model.width=32 --set model.ffn=64 --lr 0.01";
-    let first = format!("train book.txt --steps 400 {TINY} {often} {model}");
+    // So short a text has no piece to hold out.
+    fs::write(dir.join("valid.txt"), "0f3a 91c7 5be2 d684 27ad c05e 7b19 e4f8 ").unwrap();
+    let first =
+        format!("train book.txt valid.txt --out runs/book --steps 400 {TINY} {often} {model}");
     run(dir, &format!("{} --set train.stop_after=300", first.replace("--batch 2", "--batch 8")))
         .ok();
     let ran = run(dir, "train --resume runs/book --set train.stop_after=0").ok();

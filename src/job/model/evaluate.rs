@@ -117,7 +117,12 @@ impl Model {
         if repeats_run && run_limit > 0 {
             scorer.limit = options.sequences.unwrap_or(run_limit);
         }
-        let part = if repeats_run { ScoredPart::AsInRun } else { ScoredPart::Split(split) };
+        // The start of held-out text is no fair sample of it, unlike that of shuffled chats.
+        let is_sample = split == Some(NamedSplit::Validation)
+            && dataset.corpora().all(|it| it.manifest().split.block_tokens == 0)
+            && dataset.num_heldout(seq_len)? > scorer.limit;
+        let part =
+            if repeats_run || is_sample { ScoredPart::AsInRun } else { ScoredPart::Split(split) };
         if !dataset.sources().is_empty() {
             return scorer.score_mixture(&dataset, part);
         }
