@@ -226,7 +226,7 @@ fn raw_files_and_mixtures_are_audited() {
     run_in(dir, &train_args(&["raw", "text.txt"], &["model.vocab=280"])).ok();
     check_honest(dir, "hf", "raw", "--data text.txt");
     let text = fs::read_to_string(dir.join("text.txt")).unwrap();
-    fs::write(dir.join("other.txt"), text.replacen("say h", "say i", 1)).unwrap();
+    fs::write(dir.join("other.txt"), text.replacen('a', "b", 1)).unwrap();
     run(dir, "audit hf --data other.txt").refused(1);
     run(dir, "audit hf").refused(2);
 

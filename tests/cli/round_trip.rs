@@ -26,7 +26,8 @@ fn chat_model() -> TempDir {
     let dir = temp.path();
     run(dir, "export r hf").ok();
     fs::copy(dir.join("model").join(TEMPLATE), dir.join("hf").join(TEMPLATE)).unwrap();
-    apply(&dir.join("hf"), &[("README.md", Value::Null), ("provenance.json", Value::Null)]);
+    let own_files = ["README.md", "provenance.json", "inputs.jsonl"];
+    apply(&dir.join("hf"), &own_files.map(|name| (name, Value::Null)));
     temp
 }
 

@@ -15,9 +15,18 @@ use neuroshard_data::{
 
 /// The dataset that `config` names, or else one that suits its model.
 pub fn open(config: &RunConfig) -> Arc<Dataset> {
+    open_or(config, with_tokens_below)
+}
+
+/// The dataset that `config` names, or else a [`frozen`] one.
+pub fn open_frozen(config: &RunConfig) -> Arc<Dataset> {
+    open_or(config, frozen)
+}
+
+fn open_or(config: &RunConfig, default: fn(usize) -> Arc<Dataset>) -> Arc<Dataset> {
     match config.data.first_dir() {
         Some(_) => Arc::new(Dataset::open(&config.data).unwrap()),
-        None => with_tokens_below(config.model.dims().unwrap().vocab),
+        None => default(config.model.dims().unwrap().vocab),
     }
 }
 

@@ -74,10 +74,7 @@ fn run_with(
     observer: &mut dyn Observer,
 ) -> Result<RunOutcome, Error> {
     let config = config(dir, sets);
-    let dataset = match config.data.first_dir() {
-        Some(_) => crate::datasets::open(&config),
-        None => crate::datasets::frozen(config.model.dims().unwrap().vocab),
-    };
+    let dataset = crate::datasets::open_frozen(&config);
     let mut plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
     if let StartMode::From(path) = start {
         let parent = Parent::new(SavedCheckpoint::open(path).unwrap().manifest(), &plan);

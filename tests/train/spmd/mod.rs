@@ -75,7 +75,7 @@ fn plan_of(case: &Case) -> (RunConfig, Plan, Loader) {
     let stages = format!("parallel.stages={}", case.stages.len());
     let sets: Vec<String> = case.sets.iter().cloned().chain([stages]).collect();
     let config = RunConfig::from_text("micro", MICRO, &sets).unwrap_or_else(|e| panic!("{e}"));
-    let dataset = crate::datasets::open(&config);
+    let dataset = crate::datasets::open_frozen(&config);
     let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
     let plan = Plan { pipeline_slack: case.slack, ..plan };
     let seq_len = plan.train.seq_len;
