@@ -311,7 +311,8 @@ fn a_template_travels_from_the_dataset_to_checkpoints_and_exports() {
     let server = Server::start(&dir.join("hf"), &["--name=m"]);
     let ask = |path: &str, mut body: Value| {
         body["model"] = "m".into();
-        body["max_tokens"] = 4.into();
+        // These fill the context.
+        body["max_tokens"] = 3.into();
         body["temperature"] = 0.into();
         server.ask(path, &body)
     };
@@ -320,7 +321,7 @@ fn a_template_travels_from_the_dataset_to_checkpoints_and_exports() {
     let reply = ask("/v1/chat/completions", body);
     assert_eq!(read(&reply), json!(want.unwrap()));
     let text = reply["choices"][0]["message"]["content"].as_str().unwrap();
-    let generated = ok("chat later now --temperature 0 --tokens 4").stdout;
+    let generated = ok("chat later now --temperature 0 --tokens 3").stdout;
     assert_eq!(generated.trim(), text.trim());
     for (split, want) in [(false, vec![end]), (true, new.encode("<|im_end|>").unwrap())] {
         let body = json!({ "prompt": "<|im_end|>", "split_special_tokens": split });

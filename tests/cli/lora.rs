@@ -53,12 +53,16 @@ fn exports_preserve_the_model() {
         run(dir, &format!("export {export}")).ok();
     }
     let want = logits(&dir.join("tuned"));
-    assert_ne!(want, logits(&dir.join("r")));
+    let distance =
+        |found: &[f32]| found.iter().zip(&want).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
+    let rounding = 16.0 * f32::EPSILON * distance(&vec![0.0; want.len()]);
+    assert!(distance(&logits(&dir.join("r"))) > 100.0 * rounding);
     let options = ModelOptions { profile: Some(Profile::F32), ..ModelOptions::default() };
     let check = |model: &Path| {
         let found = Model::open_with(model, &options).unwrap().logits(&[5, 6, 7]).unwrap();
         // Merging changes the order of the sums.
-        assert!(found.iter().zip(&want).all(|(a, b)| (a - b).abs() < 1e-6), "{model:?}");
+        println!("{model:?}: {:e} against {rounding:e}", distance(&found));
+        assert!(found.iter().all(|it| it.is_finite()) && distance(&found) < rounding);
     };
     check(&dir.join("merged"));
     check(format!("{0}/base+{0}/peft", dir.display()).as_ref());
