@@ -38,6 +38,9 @@ pub struct Args {
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
+    /// Export a private run of an earlier release whose tokenizer has words of its text.
+    #[arg(long)]
+    reveal_tokenizer: bool,
     #[command(flatten)]
     unchecked: UncheckedArg,
 }
@@ -72,7 +75,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     check_destination(&args.out, format)?;
     let options = ModelOptions { member_weights: args.unchecked.weights(), ..Default::default() };
     let model = Model::open_with(&args.model, &options)?;
-    let summary = model.export(&args.out, format)?;
+    let export =
+        if args.reveal_tokenizer { Model::export_revealing_tokenizer } else { Model::export };
+    let summary = export(&model, &args.out, format)?;
     let manifest = ExportLocation::new(&args.out).read_manifest()?;
     if let ModelOrigin::Federation(origin) = &manifest.origin
         && let Some(warning) = origin.conviction_warning()

@@ -12,7 +12,7 @@ use super::data::is_stories;
 use super::inputs::{FirstState, JobInputs};
 use super::little_data::warn_of_little_data;
 use super::model::check_tokenizer_of;
-use super::private_text::PrivateText;
+use super::private_text::{PrivateText, check_is_public};
 use super::{Error, PreparationLevel, check_vocab};
 
 impl JobInputs {
@@ -39,6 +39,9 @@ impl JobInputs {
         InputList::check_mixture(&lists.collect::<Result<Vec<_>, _>>()?)?;
         if self.config.privacy.is_on() {
             self.check_privacy(&dataset)?;
+        } else {
+            let usage = "the run adds no noise without privacy.epsilon";
+            dataset.corpora().try_for_each(|it| check_is_public(it.dir(), it.manifest(), usage))?;
         }
         Ok(Some(dataset))
     }

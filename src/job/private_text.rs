@@ -18,6 +18,7 @@ use neuroshard_train::train::provenance::TrainingTexts;
 use neuroshard_train::train::{Disclosure, PrivacyConfig};
 use serde::{Deserialize, Serialize};
 
+use super::data::is_stories;
 use super::{Error, command_line};
 
 /// The dataset of a private run or member.
@@ -129,8 +130,26 @@ impl<'a> PrivateText<'a> {
     }
 
     fn has_any(&self, files: &HashSet<Hash>) -> bool {
-        self.inputs.entries().iter().any(|input| files.contains(&input.file.hash))
+        !file_hashes(&self.inputs).is_disjoint(files)
     }
+}
+
+/// Refuses a dataset that its owner has prepared as private, for a `usage` that would reveal it.
+pub(super) fn check_is_public(dir: &Path, manifest: &Manifest, usage: &str) -> Result<(), Error> {
+    if !manifest.recipe.options.private {
+        return Ok(());
+    }
+    let problem = format!("{} was prepared as a private text, but {usage}", dir.display());
+    let remedy = "if its text may be revealed, prepare it again without --private";
+    Err(Diagnostic::new(problem).with_remedy(remedy).into())
+}
+
+/// Whether the tokenizer of a private `run` is known to be learned from its text in `dataset`.
+/// Earlier releases allowed that.
+pub(super) fn has_private_tokenizer(run: Option<&Path>, dataset: &Path) -> bool {
+    let recipe = run.and_then(|run| Recipe::load(run).ok());
+    let recipe = recipe.or_else(|| Some(Manifest::load(dataset).ok()?.recipe));
+    !is_stories(dataset) && recipe.is_some_and(|it| it.is_complete() && learns_tokenizer(&it))
 }
 
 /// In a dataset with a given tokenizer, the files from which that was learned.
@@ -177,7 +196,7 @@ fn learns_tokenizer(recipe: &Recipe) -> bool {
 }
 
 fn file_hashes(list: &InputList) -> HashSet<Hash> {
-    list.entries().iter().map(|input| input.file.hash).collect()
+    list.entries().iter().flat_map(|input| input.file.hashes()).collect()
 }
 
 const HISTORY_FILE: &str = "tokenizer-inputs.json";

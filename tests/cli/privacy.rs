@@ -201,7 +201,42 @@ fn a_parent_that_has_read_the_text_is_refused_in_every_form() {
     for parent in ["trial", "base+adapter", "merged", "child", "grandchild"] {
         assert_refused(tune("letters.jsonl", parent, "r", private), "same text without noise");
     }
+    // So is a copy of the text that was saved in another way.
+    let letters = fs::read_to_string(dir.join("letters.jsonl")).unwrap().replace('\n', "\r\n");
+    let file = fs::File::create(dir.join("saved.jsonl.gz")).unwrap();
+    let mut packed = flate2::write::GzEncoder::new(file, flate2::Compression::fast());
+    std::io::Write::write_all(&mut packed, letters.as_bytes()).unwrap();
+    packed.finish().unwrap();
+    assert_refused(tune("saved.jsonl.gz", "merged", "r", private), "same text without noise");
+    tune("saved.jsonl.gz", "clean", "other", "").ok();
+    assert_refused(tune("letters.jsonl", "other", "r", private), "same text without noise");
     tune("letters.jsonl", "base", "r", private).ok();
+}
+
+#[test]
+fn a_private_dataset_is_neither_trained_on_without_noise_nor_shared() {
+    let temp = with_letters();
+    let dir = temp.path();
+    run(dir, "prepare letters.jsonl --private --out secret").ok();
+    assert_refused(run(dir, &format!("train secret --out r {SMALL}")), "adds no noise");
+    let create =
+        "federation create secret --out g.toml --dir f --no-archive --set train.seq_len=16";
+    assert_refused(run(dir, create), "to every member");
+}
+
+#[test]
+fn a_tokenizer_that_was_learned_from_a_private_text_is_exported_only_on_request() {
+    let temp = with_letters();
+    let dir = temp.path();
+    run(dir, "prepare letters.jsonl --private --out secret").ok();
+    private(dir, "secret", "r").ok();
+    // A new run cannot begin on such a dataset, so this one gets it afterwards.
+    fs::remove_dir_all(dir.join("secret")).unwrap();
+    _ = fs::remove_file(dir.join("r/recipe.json"));
+    run(dir, "prepare letters.jsonl --out secret").ok();
+    assert_refused(run(dir, "export r hf"), "would spell out words");
+    assert!(!dir.join("hf").exists());
+    run(dir, "export r hf --reveal-tokenizer").ok();
 }
 
 #[test]

@@ -16,17 +16,39 @@ use neuroshard_train::train::provenance::{
 };
 use neuroshard_train::train::{ExportOptions, StopSignal, export_adapter, export_checkpoint};
 
-use super::{Model, ModelError};
+use super::{Model, ModelError, run_of};
 use crate::job::federation::NodeDir;
 use crate::job::lora::warn_of_rounded_export;
+use crate::job::private_text::has_private_tokenizer;
 
 impl Model {
     /// Writes the model to `out`, which must not exist or be an empty directory. The export is
     /// atomic, and holds one tensor in memory at a time. It includes a model card and a manifest.
     ///
     /// # Errors
-    /// If `out` is occupied, the format cannot describe the model, or a weight is damaged.
+    /// If `out` is occupied, the format cannot describe the model, a weight is damaged, or the
+    /// tokenizer was learned from the text of a private run.
     pub fn export(&self, out: &Path, format: ExportFormat) -> Result<ExportSummary, ModelError> {
+        let is_private_run = self.config.privacy.is_on() && self.member.is_none();
+        let text = self.config.data.first_dir().filter(|_| is_private_run);
+        if text.is_some_and(|text| has_private_tokenizer(run_of(self.checkpoint.path()), text)) {
+            let problem = "this private run has learned its tokenizer from its text, so an export \
+                           would spell out words of it, whatever its epsilon";
+            let remedy = "train it again, or pass --reveal-tokenizer if they may be known";
+            return Err(Diagnostic::new(problem).with_remedy(remedy).into());
+        }
+        self.export_revealing_tokenizer(out, format)
+    }
+
+    /// Like [`Model::export`], even if the tokenizer has words of a private text.
+    ///
+    /// # Errors
+    /// If `out` is occupied, the format cannot describe the model, or a weight is damaged.
+    pub fn export_revealing_tokenizer(
+        &self,
+        out: &Path,
+        format: ExportFormat,
+    ) -> Result<ExportSummary, ModelError> {
         if let Some(weights) = &self.pretrained {
             weights.warn_of_unused_files()?;
         }

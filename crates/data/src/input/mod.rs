@@ -224,7 +224,27 @@ impl Input {
             bytes: self.path.metadata().map_err(DataError::read(&self.path))?.len(),
             hash: hash_input(&self.path)?,
             index: index.as_deref().map(hash_input).transpose()?,
+            text: None,
         })
+    }
+
+    /// Hashes its contents and its text. Damage is reported when its records are read.
+    pub fn identify_with_text(&self) -> Result<InputFile, DataError> {
+        let file = self.identify()?;
+        if matches!(self.kind, FileKind::Parquet | FileKind::Bin(_)) {
+            return Ok(file);
+        }
+        let source = decompress::open(&self.path, self.compression)?;
+        let text = match encoding::decode(source).and_then(|text| hash_stream(text, file.bytes)) {
+            Err(error) if !is_damage(&error) => return Err(DataError::read(&self.path)(error)),
+            text => text.ok().filter(|text| *text != file.hash),
+        };
+        Ok(InputFile { text, ..file })
+    }
+
+    /// Whether it still has the contents of `file`.
+    pub fn is_unchanged(&self, file: &InputFile) -> Result<bool, DataError> {
+        Ok(InputFile { text: file.text, ..self.identify()? } == *file)
     }
 
     fn format_name(&self) -> String {
@@ -298,15 +318,19 @@ impl Input {
 fn hash_input(path: &Path) -> Result<Hash, DataError> {
     let hash = || -> io::Result<Hash> {
         let file = std::fs::File::open(path)?;
-        let mut hasher = Hasher::new(Domain::InputText);
-        let mut part = Vec::with_capacity(file.metadata()?.len().min(HASHED_BYTES) as usize);
-        while (&file).take(HASHED_BYTES).read_to_end(&mut part)? > 0 {
-            hasher.update_rayon(&part);
-            part.clear();
-        }
-        Ok(hasher.finish())
+        hash_stream(&file, file.metadata()?.len())
     };
     hash().map_err(DataError::read(path))
+}
+
+fn hash_stream(mut source: impl Read, likely_bytes: u64) -> io::Result<Hash> {
+    let mut hasher = Hasher::new(Domain::InputText);
+    let mut part = Vec::with_capacity(likely_bytes.min(HASHED_BYTES) as usize);
+    while source.by_ref().take(HASHED_BYTES).read_to_end(&mut part)? > 0 {
+        hasher.update_rayon(&part);
+        part.clear();
+    }
+    Ok(hasher.finish())
 }
 
 /// The most records that a file may have: 100 per byte, about the density of identical JSON lines

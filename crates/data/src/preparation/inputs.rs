@@ -327,7 +327,7 @@ fn list_inputs(inputs: &[Input], progress: ProgressFn<'_>) -> Result<InputList, 
     let sizes = inputs.iter().filter_map(|input| input.path.metadata().ok());
     let advance = count_hashed(sizes.map(|metadata| metadata.len()).sum(), progress);
     let describe = |input: &Input| {
-        let file = input.identify().inspect(|file| advance(file.bytes))?;
+        let file = input.identify_with_text().inspect(|file| advance(file.bytes))?;
         Ok(InputEntry { file, columns: input.columns.clone(), split: input.split })
     };
     let list = InputList::new(inputs.par_iter().map(describe).collect::<Result<_, DataError>>()?);

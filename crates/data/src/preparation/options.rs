@@ -65,6 +65,9 @@ pub struct Options {
     pub ignore_splits: bool,
     /// Whether documents of text must not attend to each other. Chats never do. Default false.
     pub mask_documents: bool,
+    /// Whether only private training may read it: see [`Self::for_private_text`]. Default false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub private: bool,
 }
 
 /// How records become documents: the options that `train` shares with `prepare`.
@@ -141,6 +144,7 @@ impl Default for Options {
             seed: 1,
             ignore_splits: false,
             mask_documents: false,
+            private: false,
         }
     }
 }
@@ -151,7 +155,7 @@ impl Options {
     #[must_use]
     pub fn for_private_text(self) -> Self {
         let vocab_size = if self.tokenizer.is_some() { 0 } else { MIN_VOCAB };
-        Self { vocab_size, split_special_tokens: true, heldout_one_in: 0, ..self }
+        Self { vocab_size, split_special_tokens: true, heldout_one_in: 0, private: true, ..self }
     }
 
     /// Checks the ranges of the numbers, which may come from a stranger's recipe.

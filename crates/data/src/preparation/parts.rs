@@ -54,7 +54,7 @@ pub(super) fn read_parts(
         }
         Ok(())
     })?;
-    if input.identify()? == found.file { Ok(()) } else { Err(changed()) }
+    if input.is_unchanged(&found.file)? { Ok(()) } else { Err(changed()) }
 }
 
 /// Divides the `item` at these `bytes` of its input into runs, each with whether it is held out.

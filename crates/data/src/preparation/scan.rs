@@ -151,7 +151,7 @@ impl Scanner<'_> {
             Some((encoder, spill)) => read.read_chats(input, encoder, spill, &mut advance),
             None => read.read_text(input, self, &mut advance),
         };
-        if input.identify()? != *file {
+        if !input.is_unchanged(file)? {
             return Err(DataError::InputChanged { path: input.path.clone() });
         }
         ended?;

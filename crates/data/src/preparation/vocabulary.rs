@@ -23,6 +23,10 @@ pub(super) fn learn_from_text(
     options: &Options,
     report: &dyn Fn(PrepareStage, u64),
 ) -> Result<Tokenizer, DataError> {
+    let path = out.join(Manifest::TOKENIZER_FILE);
+    if options.vocab_size == crate::MIN_VOCAB {
+        return TokenizerTrainer::new().finish(&path, options.vocab_size, &[]);
+    }
     let found = &found[..inputs.partition_point(|input| input.split.is_train())];
     let total_bytes: u64 = found.iter().map(|found| found.text_bytes).sum();
     let stride = total_bytes.div_ceil(TEXT_BYTES).max(1);
@@ -54,7 +58,7 @@ pub(super) fn learn_from_text(
         Ok(())
     })?;
     report(PrepareStage::MergePairs, 0);
-    trainer.finish(&out.join(Manifest::TOKENIZER_FILE), vocab_size(options, total_bytes), &[])
+    trainer.finish(&path, vocab_size(options, total_bytes), &[])
 }
 
 /// The texts that are chosen from some bytes of the inputs.

@@ -72,6 +72,16 @@ pub struct InputFile {
     /// The same for the index of Megatron's tokens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub index: Option<Hash>,
+    /// The same for its text, if that differs from its bytes: unpacked, in UTF-8 and with LF.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub text: Option<Hash>,
+}
+
+impl InputFile {
+    /// Two files have the same text, however they were saved, if they share one of these.
+    pub fn hashes(&self) -> impl Iterator<Item = Hash> + use<> {
+        [self.hash].into_iter().chain(self.text)
+    }
 }
 
 impl InputList {

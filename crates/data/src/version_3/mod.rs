@@ -109,7 +109,7 @@ impl Options {
 
 impl InputEntry {
     pub(crate) fn with_name(entry: &crate::InputEntry, name: &str) -> Self {
-        let crate::InputFile { format, bytes, hash, index } = entry.file.clone();
+        let crate::InputFile { format, bytes, hash, index, .. } = entry.file.clone();
         Self {
             name: name.to_owned(),
             file: InputFile { format, bytes, hash, index },
@@ -127,7 +127,7 @@ impl InputEntry {
     pub(crate) fn without_name(&self) -> crate::InputEntry {
         let InputFile { format, bytes, hash, index } = self.file.clone();
         crate::InputEntry {
-            file: crate::InputFile { format, bytes, hash, index },
+            file: crate::InputFile { format, bytes, hash, index, text: None },
             columns: self.columns.clone().map(Into::into),
             split: match self.split {
                 NamedSplit::Train => crate::NamedSplit::Train,

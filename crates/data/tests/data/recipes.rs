@@ -73,12 +73,14 @@ fn variants(info: PathBuf) -> Vec<Options> {
         seed: _,
         ignore_splits: _,
         mask_documents: _,
+        private: _,
     } = Options::default();
     let base = || Options { vocab_size: 257, ..Options::default() };
     let chats = || Options { text: pair(), ..with_model() };
     vec![
         base(),
         Options { vocab_size: 280, ..base() },
+        Options { private: true, ..base() },
         Options { vocab_size: 280, text: pair(), ..base() },
         Options { chat_template: None, ..with_model() },
         with_model(),

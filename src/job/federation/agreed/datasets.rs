@@ -14,6 +14,7 @@ use neuroshard_train::train::provenance::TrainingTexts;
 use super::initial_model::InitialModel;
 use super::job::FederatedJob;
 use super::model::node_history;
+use crate::job::private_text::check_is_public;
 use crate::job::readers::{model_dirs, readers_of_inputs};
 use crate::job::{Error, Model, check_vocab};
 
@@ -66,11 +67,16 @@ pub fn add_dataset(
     original: Option<&Path>,
 ) -> Result<BlobRef, Error> {
     genesis.check_dataset(dir, original)?;
-    let bundle = Bundle::from_dataset(dir, &Manifest::load(dir)?)?;
+    let bundle = shared_bundle(dir, &Manifest::load(dir)?)?;
     if history.has_bundle(bundle.id()) {
         return Ok(bundle.id());
     }
     history.add_bundle(&bundle, |file| dir.join(&file.name), |_| Ok(()))
+}
+
+fn shared_bundle(dir: &Path, manifest: &Manifest) -> Result<Bundle, Error> {
+    check_is_public(dir, manifest, "a federation sends its datasets to every member")?;
+    Ok(Bundle::from_dataset(dir, manifest)?)
 }
 
 /// Commits a new `genesis` to the dataset of its `[data]`, which must suit the initial `model`.
@@ -108,7 +114,7 @@ pub fn set_dataset(
         }
         None => {
             dataset.num_train_sequences(genesis.train.seq_len)?;
-            Some(Bundle::from_dataset(corpus.dir(), corpus.manifest())?.id())
+            Some(shared_bundle(corpus.dir(), corpus.manifest())?.id())
         }
     };
     genesis.use_newest_version();

@@ -130,14 +130,18 @@ impl TrainingTexts {
     /// # Errors
     /// If a list is malformed.
     pub fn sharing_inputs(&self, list: &InputList) -> Result<Vec<SharedText<'_>>, Error> {
-        let ours: HashMap<_, _> = list.entries().iter().map(|it| (it.file.hash, it)).collect();
+        let mut ours = HashMap::new();
+        for entry in list.entries() {
+            ours.extend(entry.file.hashes().map(|hash| (hash, entry)));
+        }
         let mut shared = Vec::new();
         for dataset in &self.datasets {
             let theirs = match &dataset.recipe {
                 recipe if recipe.inputs == list.summary() => Some(list.clone()),
                 _ => self.inputs_of(dataset)?,
             };
-            let pair = |it: &InputEntry| Some((it.clone(), (*ours.get(&it.file.hash)?).clone()));
+            let find = |it: &InputEntry| it.file.hashes().find_map(|hash| ours.get(&hash).copied());
+            let pair = |it: &InputEntry| Some((it.clone(), find(it)?.clone()));
             let inputs =
                 Vec::from_iter(theirs.iter().flat_map(InputList::entries).filter_map(pair));
             if !inputs.is_empty() {
