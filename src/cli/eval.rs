@@ -54,7 +54,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if !args.logits.is_empty() {
         return print_logits(args, out);
     }
-    let model = args.model.open(args.seq_len)?;
+    let model = args.model.open_to_measure(args.seq_len)?;
     let options = EvalOptions {
         data: args.data.clone(),
         split: args.split,
@@ -120,7 +120,7 @@ fn print_report(
 }
 
 fn print_logits(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let mut model = args.model.open(None)?;
+    let mut model = args.model.open_to_measure(None)?;
     let logits = model.logits(&args.logits)?;
     let rows: Vec<&[f32]> = logits.chunks(model.dims().vocab).collect();
     // The shortest decimals that round-trip to the same f32.

@@ -23,7 +23,7 @@ pub struct ModelArgs {
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub struct UncheckedArg {
     /// Take the newest weights of a federation's member, even if they have an update that was
-    /// proven false, or its chain does not confirm them. Default: the last clean weights.
+    /// proven false, or its chain does not confirm them.
     #[arg(long, help_heading = "Advanced")]
     unchecked: bool,
 }
@@ -37,7 +37,22 @@ impl UncheckedArg {
 impl ModelArgs {
     /// Opens the model for sequences of up to `context` tokens, if that is known.
     pub fn open(&self, context: Option<usize>) -> Result<Model, Failure> {
-        let member_weights = self.unchecked.weights();
+        self.open_weights(context, self.unchecked.weights())
+    }
+
+    /// Likewise, but a member's model is measured as it stands, since nothing is handed out.
+    pub fn open_to_measure(&self, context: Option<usize>) -> Result<Model, Failure> {
+        match self.unchecked.weights() {
+            MemberWeights::LastClean => self.open_weights(context, MemberWeights::Newest),
+            asked => self.open_weights(context, asked),
+        }
+    }
+
+    fn open_weights(
+        &self,
+        context: Option<usize>,
+        member_weights: MemberWeights,
+    ) -> Result<Model, Failure> {
         let options = ModelOptions { context, member_weights, ..self.device.model_options()? };
         Ok(Model::open_with(&self.model, &options)?)
     }

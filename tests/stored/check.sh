@@ -36,7 +36,7 @@ audited() {
   ns audit "./$1" "${@:2}" $one > /mnt/out/audit || code=$?
   cat /mnt/out/audit >&2; echo "exit $code"; grep -oE '^equal +the tensors' /mnt/out/audit | tr -s ' '
 }
-loaded() { json eval "$1" book.txt "${@:2}" --sequences 2 --seq-len 16 $one | get loss; }
+loaded() { json eval "$1" book.txt --sequences 2 --seq-len 16 $one | get loss; }
 # What an export hands on to a model that is derived from it.
 lineage() { run export "./$1" "/mnt/out/derived-${1##*/}"; get lineage.privacy lineage.volunteer_updates < "/mnt/out/derived-${1##*/}/provenance.json"; }
 start_bern() {
@@ -89,8 +89,7 @@ chain_file() { json verify archive/chain --trust archive/genesis.toml | get fede
 archive() { run audit ./archive --member anna --sample 2 $one; }
 export_of_a_federation() { audited exports/federation --data ./archive book.txt --trust archive/genesis.toml; }
 export_of_a_site() { json verify ./exports/site | get manifest; }
-# The federation of fa846d0b has never rolled its false update back, so by default its member gives the initial weights.
-finished_member() { json verify anna | get ledger; loaded anna --unchecked; }
+finished_member() { json verify anna | get ledger; loaded anna; }
 balances_and_deposits() { balances anna; balances bern; }
 successor() { run federation create --continue anna --dir /mnt/out/next --no-start --tokens 100000; json status /mnt/out/next/genesis.toml | get settings.balances; }
 volunteers_model() { loaded ./volunteer; }

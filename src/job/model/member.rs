@@ -17,6 +17,8 @@ pub enum MemberWeights {
     /// chain cannot confirm them, or an archive lacks its last rounds.
     #[default]
     LastClean,
+    /// The newest that the chain confirms, clean or not. They are for measuring the model.
+    Newest,
     /// The newest that are there: `--unchecked`.
     Unchecked,
 }

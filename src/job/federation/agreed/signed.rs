@@ -111,7 +111,14 @@ impl ModelLoader<'_> {
     ) -> Result<Option<Range<u64>>, Error> {
         match self.weights {
             MemberWeights::LastClean => last_clean_rounds(known, end, snapshots, has_round),
-            MemberWeights::Unchecked => Ok(None),
+            MemberWeights::Newest if !known.false_work(end).is_empty() => {
+                tracing::warn!(
+                    "these weights have an update that was proven false; an export gets the last \
+                     clean ones"
+                );
+                Ok(None)
+            }
+            MemberWeights::Newest | MemberWeights::Unchecked => Ok(None),
         }
     }
 }

@@ -23,7 +23,7 @@ pub(super) fn largest_balances(
             "a genesis file has room for {MAX_BALANCES} balances, so the successor cannot have the \
              smallest {}: {} NEURO in all, and at most {} each",
             dropped.len(),
-            Amount(dropped.iter().map(|(_, atoms)| atoms).sum()),
+            Amount(dropped.iter().map(|(_, atoms)| *atoms).fold(0, u64::saturating_add)),
             Amount(*largest)
         );
         if !may_drop {
