@@ -33,7 +33,7 @@ def train(work):
     (work / "chats.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
     (work / "text.txt").write_text(f"{json.dumps(turns)} {TEMPLATE} {CALLS}" * 30)
     (work / "tools.jinja").write_text(TEMPLATE)
-    neuroshard("prepare", work / "text.txt", "--out", work / "text", "--vocab-size=400")
+    neuroshard("prepare", work / "text.txt", "--out", work / "text", "--vocab-size=400", "--field=text")
     neuroshard("prepare", work / "chats.jsonl", "--out", work / "chats", "--seq-len=128",
                "--tokenizer", work / "text/tokenizer.json", "--chat-template", work / "tools.jinja")
     neuroshard("train", "--out", work / "model", *settings(
