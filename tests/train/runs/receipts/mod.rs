@@ -26,7 +26,7 @@ impl Auditor {
     /// On a machine with `sets` over the run's settings, from `start` on.
     fn new(dir: &Path, sets: &[&str], start: &ReplayStart) -> Self {
         let config = config(dir, sets);
-        let dataset = crate::datasets::open(&config);
+        let dataset = crate::datasets::open_frozen(&config);
         let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
         let loader = plan.loader(dataset).unwrap();
         let kernels = backend::select(&config.device).unwrap();

@@ -51,7 +51,7 @@ impl Tokenizer {
         Self { dropped: DroppedText { noted: Some(noted.into()) }, ..self }
     }
 
-    /// Fails if it has dropped more than control characters since [`Self::noting_dropped_text`].
+    /// Fails if it has dropped more than control characters since `noting_dropped_text`.
     pub fn check_dropped_text(&self) -> Result<(), DataError> {
         let Some(lost) = self.dropped.get(|noted| &noted.lowest_lost) else { return Ok(()) };
         let reason = format!(
