@@ -49,7 +49,11 @@ impl JobInputs {
     /// Checks that `dataset` and the validation sets have sequences for `plan`.
     pub(super) fn check_sequences(&self, plan: &Plan, dataset: &Arc<Dataset>) -> Result<(), Error> {
         let seq_len = plan.train.seq_len;
-        open_validation_sets(&self.config.data, dataset, seq_len)?;
+        for set in open_validation_sets(&self.config.data, dataset, seq_len)? {
+            let corpus = set.dataset.corpus();
+            let usage = "the losses on data.validation are recorded without noise";
+            check_is_public(corpus.dir(), corpus.manifest(), usage)?;
+        }
         for corpus in dataset.corpora() {
             // The end of the run says it too, which is enough for a tiny text or a user's choice.
             let is_unexpected = corpus.manifest().split.validation_tokens > 0

@@ -120,6 +120,12 @@ impl<'a> PrivateText<'a> {
             return Ok(false);
         }
         let manifest = Manifest::load(dir)?;
+        // Earlier versions have no hash of a packed file's text, so equal counts must tell.
+        let counts = |it: &Manifest| (it.tokenizer, it.tokens, it.documents);
+        let own = self.dataset.corpus().manifest();
+        if manifest.version < Manifest::VERSION && counts(&manifest) == counts(own) {
+            return Ok(true);
+        }
         let inputs = InputList::load(dir, &manifest.recipe)?;
         Ok(self.has_any(&file_hashes(&inputs)) || self.has_any(&tokenizer_inputs(dir, &manifest)?))
     }

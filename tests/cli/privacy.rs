@@ -214,11 +214,28 @@ fn a_parent_that_has_read_the_text_is_refused_in_every_form() {
 }
 
 #[test]
+fn a_parent_that_has_read_another_copy_in_version_3_is_refused() {
+    let temp = with_letters();
+    let dir = temp.path();
+    let letters = fs::read_to_string(dir.join("letters.jsonl")).unwrap();
+    let copy = [dir.join("copy.jsonl")];
+    fs::write(&copy[0], letters.replace('\n', "\r\n")).unwrap();
+    let earlier = neuroshard_data::Preparation::new(&copy, &Default::default(), &|_| {}).unwrap();
+    earlier.into_version_3().write(&dir.join("old"), &|_| {}).unwrap();
+    run(dir, &format!("train old --out parent {SMALL}")).ok();
+    let child = "train letters.jsonl --from parent --out r --steps 1 --batch 2";
+    assert_refused(run(dir, &format!("{child} --set privacy.noise=1")), "same text without noise");
+}
+
+#[test]
 fn a_private_dataset_is_neither_trained_on_without_noise_nor_shared() {
     let temp = with_letters();
     let dir = temp.path();
     run(dir, "prepare letters.jsonl --private --out secret").ok();
     assert_refused(run(dir, &format!("train secret --out r {SMALL}")), "adds no noise");
+    run(dir, "prepare public.jsonl --out public --vocab-size 257").ok();
+    let scored = format!("train public --out r {SMALL} --set data.validation=['secret']");
+    assert_refused(run(dir, &scored), "recorded without noise");
     let create =
         "federation create secret --out g.toml --dir f --no-archive --set train.seq_len=16";
     assert_refused(run(dir, create), "to every member");
