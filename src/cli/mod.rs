@@ -19,6 +19,7 @@ mod federation;
 #[cfg(not(feature = "federation"))]
 #[path = "no_federation.rs"]
 mod federation;
+mod flags;
 mod guesses;
 mod help;
 mod hub_args;
@@ -137,6 +138,7 @@ type Failure = Diagnostic;
 
 /// Runs the command line of this process.
 pub fn run() -> ExitCode {
+    flags::use_in_messages();
     if crate::job::run_worker() {
         return ExitCode::SUCCESS;
     }

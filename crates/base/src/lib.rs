@@ -14,6 +14,7 @@ pub mod format;
 pub mod json_lines;
 pub mod limits;
 pub mod metrics;
+pub mod naming;
 pub mod nearest;
 pub mod rng;
 pub mod shell;
