@@ -12,7 +12,6 @@ mod gemm;
 mod ledger;
 mod ops;
 mod round;
-mod scaling;
 mod train_step;
 
 use std::env;
@@ -29,7 +28,6 @@ const BENCHMARKS: &[(&str, fn())] = &[
     ("ledger", ledger::main),
     ("ops", ops::main),
     ("round", round::main),
-    ("scaling", scaling::main),
     ("train_step", train_step::main),
 ];
 

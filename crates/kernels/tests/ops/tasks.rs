@@ -15,14 +15,12 @@ use crate::*;
 
 const PROFILES: [Precision; 2] = [Precision::Grid, Precision::F32];
 
-/// The number of tasks in each region of each operation of `work` whose name starts with `name`,
-/// if it is split for `threads` threads.
-fn task_counts(threads: usize, name: &str, work: impl FnOnce(&Cpu)) -> Vec<Vec<usize>> {
+/// The number of tasks in each parallel loop of `work`, if it is split for `threads` threads.
+fn task_counts(threads: usize, work: impl FnOnce(&Cpu)) -> Vec<usize> {
     let counter = Arc::new(TaskCounter::default());
     let cpu = Cpu::serial(SimdLevel::best(), threads);
     tracing::subscriber::with_default(counter.clone(), || work(&cpu));
-    let operations = std::mem::take(&mut counter.0.lock().unwrap().operations);
-    operations.into_iter().filter(|it| it.0.starts_with(name)).map(|it| it.1).collect()
+    std::mem::take(&mut counter.0.lock().unwrap().loops)
 }
 
 #[derive(Default)]
@@ -30,23 +28,18 @@ struct TaskCounter(Mutex<Counts>);
 
 #[derive(Default)]
 struct Counts {
-    operations: Vec<(String, Vec<usize>)>,
-    /// The number of open spans. Regions within a task are not counted.
+    loops: Vec<usize>,
+    /// The number of open spans. Loops within a task are not counted.
     depth: usize,
 }
 
 impl Subscriber for TaskCounter {
     fn new_span(&self, span: &Attributes<'_>) -> Id {
-        let Counts { operations, depth } = &mut *self.0.lock().unwrap();
-        match (span.metadata().name(), *depth) {
-            ("operation", 0) => span.record(&mut |field: &Field, value: &dyn std::fmt::Debug| {
-                if field.name() == "name" {
-                    operations.push((format!("{value:?}").replace('"', ""), Vec::new()));
-                }
-            }),
-            ("parallel_region", 0) => operations.last_mut().unwrap().1.push(0),
-            ("task", 1) => *operations.last_mut().unwrap().1.last_mut().unwrap() += 1,
-            _ => {}
+        let Counts { loops, depth } = &mut *self.0.lock().unwrap();
+        if *depth == 0 {
+            span.record(&mut |_: &Field, count: &dyn std::fmt::Debug| {
+                loops.push(format!("{count:?}").parse().unwrap());
+            });
         }
         Id::from_u64(1)
     }
@@ -109,9 +102,9 @@ fn attention_tasks(
     precision: Precision,
     e: Extents,
     lengths: &[usize],
-) -> Vec<Vec<usize>> {
-    task_counts(threads, "attention", |cpu| {
-        let inputs = attention_inputs(cpu, precision, e);
+) -> Vec<usize> {
+    let inputs = attention_inputs(&Cpu::serial(SimdLevel::best(), 1), precision, e);
+    task_counts(threads, |cpu| {
         attend(cpu, precision, e, lengths, inputs.each_ref().map(Tensor::view));
     })
 }
@@ -122,11 +115,11 @@ fn attention_of_one_sequence_has_a_task_for_each_of_64_threads() {
     let e = extents([1, 512, 12, 4, 4]);
     for precision in PROFILES {
         for lengths in [&[512][..], &[400, 3, 109]] {
-            let operations = attention_tasks(64, precision, e, lengths);
-            assert_eq!(operations.len(), 2, "forward and backward");
-            for regions in operations {
-                let [packing, queries] = regions[..] else { panic!("{regions:?}") };
-                assert!(packing >= 16 && queries >= 64, "{precision:?}, {lengths:?}: {regions:?}");
+            let loops = attention_tasks(64, precision, e, lengths);
+            assert_eq!(loops.len(), 4, "two loops forward, and two backward: {loops:?}");
+            for pass in loops.chunks(2) {
+                let [packing, queries] = [pass[0], pass[1]];
+                assert!(packing >= 16 && queries >= 64, "{precision:?}, {lengths:?}: {loops:?}");
             }
         }
     }
@@ -136,7 +129,7 @@ fn attention_of_one_sequence_has_a_task_for_each_of_64_threads() {
 fn attention_is_not_split_further_if_its_groups_keep_all_threads_busy() {
     for threads in [1, 2, 4] {
         let tasks = attention_tasks(threads, Precision::Grid, extents([1, 200, 12, 4, 4]), &[200]);
-        assert_eq!(tasks, [[4], [4]], "{threads} threads");
+        assert_eq!(tasks, [4, 4], "{threads} threads");
     }
 }
 
@@ -170,7 +163,7 @@ fn packed_documents_match_separate_sequences_on_any_number_of_threads() {
 fn matmuls_have_a_task_for_nearly_every_thread() {
     for precision in PROFILES {
         for threads in [16, 64] {
-            let tasks = task_counts(threads, "matmul", |cpu| {
+            let tasks = task_counts(threads, |cpu| {
                 let [dout, inp] = [(); 2].map(|()| matrix(cpu, precision, [4, 768]));
                 let mut dweight = Tensor::zeros(DType::F32, &[768, 768]);
                 let args = matmul::BackwardWeight {
@@ -182,7 +175,6 @@ fn matmuls_have_a_task_for_nearly_every_thread() {
                 };
                 matmul::backward_weight(cpu, args).unwrap();
             });
-            let tasks = tasks.concat();
             assert!(tasks.last() >= Some(&(threads * 7 / 8)), "{precision:?}: {tasks:?}");
         }
     }
@@ -215,10 +207,9 @@ fn operands_that_are_packed_together_give_the_same_bits() {
         results.iter().chain(&gradients).map(bytes).collect::<Vec<_>>()
     };
     let want = products(&Cpu::new(SimdLevel::best(), 1).unwrap());
-    for (threads, packings) in [(2, 0), (16, 5), (64, 5)] {
-        let trace = task_counts(threads, "matmul packing", |cpu| assert!(products(cpu) == want));
-        assert_eq!(trace.len(), packings, "{threads} threads");
-    }
+    let loops = |threads| task_counts(threads, |cpu| assert!(products(cpu) == want)).len();
+    // Two threads pack nothing together. With more, each of the five products has a loop for that.
+    assert_eq!([loops(16), loops(64)], [loops(2) + 5; 2]);
     for level in SimdLevel::available() {
         assert!(products(&Cpu::new(level, 16).unwrap()) == want, "{level}");
     }

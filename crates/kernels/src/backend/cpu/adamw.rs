@@ -20,7 +20,6 @@ impl Kernel for Cpu {
         checksum: Option<RunningChecksum<'_>>,
     ) -> Result<(), OpError> {
         let len = tensors.iter().map(|t| t.param.shape().len()).sum::<usize>();
-        self.begin_operation("adamw", len * BYTES_PER_WEIGHT);
         let task = self.rows_per_task(len.div_ceil(CHUNK), CHUNK) * CHUNK;
         let mut parts = Vec::new();
         for tensor in tensors {
@@ -212,5 +211,3 @@ impl<V: Lanes> Broadcast<V> {
 
 /// Tasks are multiples of this: whole cache lines and whole pages.
 const CHUNK: usize = 1024;
-/// Four f32 arrays are read, three of them are written, and so is the bf16 copy.
-const BYTES_PER_WEIGHT: usize = 30;

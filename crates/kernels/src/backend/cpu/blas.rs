@@ -8,7 +8,6 @@ use crate::tensor::{MemMut, View, ViewMut};
 impl Kernel for Cpu {
     fn blas_scale(&self, out: ViewMut<'_>, factor: f32) -> Result<(), OpError> {
         let out: &mut [f32] = host_slice_mut("blas::scale out", out)?;
-        self.begin_operation("elementwise", 2 * size_of_val(out));
         let task = self.rows_per_task(out.len(), 1);
         self.for_each(out.len(), out.chunks_mut(task), move |out| {
             out.iter_mut().for_each(move |x| *x *= factor);
@@ -19,7 +18,6 @@ impl Kernel for Cpu {
     fn blas_add_scaled(&self, out: ViewMut<'_>, inp: View<'_>, factor: f32) -> Result<(), OpError> {
         let out: &mut [f32] = host_slice_mut("blas::add_scaled out", out)?;
         let inp: &[f32] = host_slice("blas::add_scaled inp", inp)?;
-        self.begin_operation("elementwise", 2 * size_of_val(out) + size_of_val(inp));
         let task = self.rows_per_task(out.len(), 1);
         self.for_each(out.len(), out.chunks_mut(task).zip(inp.chunks(task)), move |(out, inp)| {
             out.iter_mut().zip(inp).for_each(move |(x, y)| *x += factor * y);
@@ -34,7 +32,6 @@ impl Kernel for Cpu {
             return Err(OpError::DTypeOrDevice { what: "blas::copy_strided", want, got: want });
         };
         let size = want.size_bytes();
-        self.begin_operation("elementwise", 2 * rows * columns * size);
         let task = self.rows_per_task(rows, columns).min(rows);
         let out =
             out[..((rows - 1) * out_stride + columns) * size].chunks_mut(task * out_stride * size);

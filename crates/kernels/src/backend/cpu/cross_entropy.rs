@@ -40,7 +40,6 @@ impl Cpu {
         let targets: &[u32] = host_slice("cross_entropy::forward targets", args.targets)?;
         expect_targets("cross_entropy::forward targets", targets, v)?;
         let level = self.level();
-        self.begin_operation("cross-entropy", size_of_val(logits));
         let task = self.rows_per_task(n, v);
         let items = losses.chunks_mut(task).zip(targets.chunks(task));
         let items = items.zip(logits.chunks((task * v).max(1)));
@@ -66,7 +65,6 @@ impl Cpu {
         expect_targets("cross_entropy::forward_backward targets", targets, v)?;
         let level = self.level();
         let scale = args.scale;
-        self.begin_operation("cross-entropy", 2 * size_of_val(logits));
         let task = self.rows_per_task(n, 2 * v);
         let items = losses.chunks_mut(task).zip(targets.chunks(task));
         let items = items.zip(logits.chunks_mut((task * v).max(1)));

@@ -30,7 +30,6 @@ impl Cpu {
         let rows = x.shape()[0];
         let width = x.shape()[1].max(1);
         let x: &mut [E] = host_slice_mut("cut::round x", x)?;
-        self.begin_operation("cut", 2 * size_of_val(x));
         self.for_each(x.len(), x.chunks_mut(self.rows_per_task(rows, width) * width), |rows| {
             let mut buffer = [0; HEADER_BYTES + GROUP];
             for group in rows.chunks_mut(width).flat_map(|row| row.chunks_mut(GROUP)) {

@@ -18,7 +18,6 @@ impl Kernel for super::Cpu {
         let got = args.inp.dtype();
         let elsewhere = OpError::DTypeOrDevice { what: "digest::subtrees inp", want, got };
         let bytes = args.inp.host_bytes().ok_or(elsewhere)?;
-        self.begin_operation("hash", bytes.len());
         let pieces = bytes.chunks(SUBTREE_BYTES).zip(args.values).enumerate();
         self.for_each(bytes.len(), pieces, |(i, (bytes, value))| {
             let mut hasher = blake3::Hasher::new_from_context_key(args.key);
@@ -32,7 +31,6 @@ impl Kernel for super::Cpu {
         const WHAT: &str = "digest::add_checksum inp";
         let level = self.level();
         let len = inp.shape().len();
-        self.begin_operation("checksum", inp.size_bytes());
         let task = self.rows_per_task(len.div_ceil(PIECE), PIECE) * PIECE;
         let parts: Vec<Part<'_>> = match (inp.dtype(), as_bf16) {
             (DType::Bf16, _) => host_slice(WHAT, inp)?.chunks(task).map(Part::Bf16).collect(),

@@ -32,7 +32,6 @@ impl Kernel for Cpu {
             return Err(OpError::DTypeOrDevice { what: "elementwise::copy inp", want, got });
         };
         let words = to.len().div_ceil(size_of::<f32>());
-        self.begin_operation("elementwise", 2 * to.len());
         let task = self.rows_per_task(words.div_ceil(CHUNK), CHUNK) * CHUNK * size_of::<f32>();
         self.for_each(2 * words, to.chunks_mut(task).zip(from.chunks(task)), |(to, from)| {
             to.copy_from_slice(from);
@@ -73,7 +72,6 @@ impl Cpu {
         let level = self.level();
         let len = out.len();
         let stream = should_stream(out, CHUNK);
-        self.begin_operation("elementwise", size_of_val(out));
         let task = self.rows_per_task(len.div_ceil(CHUNK), CHUNK) * CHUNK;
         self.for_each(len, out.chunks_mut(task), |out| {
             at_level!(level, fill<E: Activation>(out: &mut [E], value: f32, stream: bool));
@@ -86,7 +84,6 @@ impl Cpu {
         let inp: &[E] = host_slice("elementwise::add inp", inp)?;
         let level = self.level();
         let len = out.len();
-        self.begin_operation("elementwise", 2 * size_of_val(out) + size_of_val(inp));
         let task = self.rows_per_task(len.div_ceil(CHUNK), CHUNK) * CHUNK;
         self.for_each(2 * len, out.chunks_mut(task).zip(inp.chunks(task)), |(out, inp)| {
             at_level!(level, add_like<E: Activation>(out: &mut [E], inp: &[E]));
@@ -97,7 +94,6 @@ impl Cpu {
     fn convert<To: Activation, From: Activation>(&self, out: &mut [To], inp: &[From]) {
         let level = self.level();
         let len = out.len();
-        self.begin_operation("elementwise", size_of_val(out) + size_of_val(inp));
         let task = self.rows_per_task(len.div_ceil(CHUNK), CHUNK) * CHUNK;
         self.for_each(2 * len, out.chunks_mut(task).zip(inp.chunks(task)), |(out, inp)| {
             at_level!(level, convert<To: Activation, From: Activation>(
@@ -110,7 +106,6 @@ impl Cpu {
         let inp: &[E] = host_slice("elementwise::first_non_finite inp", inp)?;
         let level = self.level();
         let len = inp.len();
-        self.begin_operation("elementwise", size_of_val(inp));
         let task = self.rows_per_task(len.div_ceil(CHUNK), CHUNK) * CHUNK;
         let mut found = vec![None; len.div_ceil(task)];
         self.for_each(len, found.iter_mut().zip(inp.chunks(task)), |(found, inp)| {

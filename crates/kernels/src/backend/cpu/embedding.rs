@@ -30,7 +30,6 @@ impl Kernel for Cpu {
         let tokens = args.tokens;
         expect_tokens("embedding::forward tokens", tokens, vocab)?;
         let elements = out.len();
-        self.begin_operation("embedding forward", 2 * size_of_val(out));
         let rows = out.chunks_mut(c.max(1)).zip(tokens);
         if args.table.precision() == Precision::Grid {
             let table = PackedMatrix::new(TABLE, self.level(), args.table)?;
@@ -67,7 +66,6 @@ impl Cpu {
         }
         let level = self.level();
         let stream = should_stream(out, c);
-        self.begin_operation("embedding forward", size_of_val(out) + n * c * size_of::<E>());
         let task = self.rows_per_task(n, 2 * c);
         let items = out.chunks_mut(task * c).zip(tokens.chunks(task));
         self.for_each(2 * n * c, items, |(out, tokens)| {
@@ -89,10 +87,6 @@ impl Cpu {
         if c == 0 {
             return Ok(());
         }
-        self.begin_operation(
-            "embedding backward",
-            size_of_val(dout) + 2 * n * c * size_of::<f32>(),
-        );
         let mut order: Vec<(u32, usize)> = tokens.iter().copied().zip(0..).collect();
         order.sort_unstable();
         let level = self.level();

@@ -100,8 +100,7 @@ impl Cpu {
     }
 
     /// Kernels that split their work for `threads` threads, but run the tasks one after the other
-    /// on the calling thread. Their results are the usual ones. `benches/scaling` times those
-    /// tasks, to predict the speed on cores that are not there.
+    /// on the calling thread. Their results are the usual ones.
     pub fn serial(level: SimdLevel, threads: usize) -> Self {
         Self {
             level,
@@ -125,14 +124,6 @@ impl Cpu {
     /// The number of threads for which work is split.
     pub fn threads(&self) -> usize {
         self.threads
-    }
-
-    /// Tells a trace the name and the memory traffic of the work that follows.
-    #[inline]
-    fn begin_operation(&self, name: &'static str, bytes: usize) {
-        if self.pool.is_none() {
-            tracing::trace_span!("operation", name, bytes);
-        }
     }
 
     /// The error for a tensor that does not fit.

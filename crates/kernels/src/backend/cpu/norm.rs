@@ -22,7 +22,6 @@ impl Kernel for Cpu {
             elements += inp.len();
             parts.extend(sums.chunks_mut(task).zip(inp.chunks(task * BLOCK)));
         }
-        self.begin_operation("norm", elements * size_of::<f32>());
         self.for_each(elements, parts.into_iter(), |(sums, inp)| {
             at_level!(level, sum_blocks(sums: &mut [f32], inp: &[f32]));
         });

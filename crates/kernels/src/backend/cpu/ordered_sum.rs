@@ -49,8 +49,6 @@ impl<'a> OrderedSum<'a> {
             state = woken.unwrap_or_else(PoisonError::into_inner).0;
             state.sleepers -= 1;
         }
-        let sum = std::ptr::from_ref(self).addr();
-        let _span = cpu.pool.is_none().then(|| tracing::trace_span!("ordered_sum", sum).entered());
         add(state.sums);
         self.next_term.store(term + 1, Ordering::Relaxed);
         let has_sleepers = state.sleepers > 0;

@@ -39,7 +39,6 @@ impl Cpu {
         let tables = Tables { cos, sin, sign, half, heads: args.heads };
         let level = self.level();
         let tables = &tables;
-        self.begin_operation("rope", 2 * n * columns * size_of::<E>());
         let task = self.rows_per_task(n, columns);
         let items = x.chunks_mut(task * w).enumerate();
         self.for_each(n * columns, items, |(i, x)| {

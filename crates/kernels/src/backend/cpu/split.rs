@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use rayon::prelude::*;
-use tracing::trace_span;
 
 use super::Cpu;
 use super::activation::Activation;
@@ -47,8 +46,8 @@ impl Cpu {
     /// It is not generic, so that rayon's scheduler is compiled once instead of for each kernel.
     pub(super) fn parallel_for(&self, count: usize, task: &(dyn Fn(usize) + Sync)) {
         if self.pool.is_none() {
-            let _region = trace_span!("parallel_region").entered();
-            return (0..count).for_each(|index| trace_span!("task").in_scope(|| task(index)));
+            let _span = tracing::trace_span!("parallel_for", count).entered();
+            return (0..count).for_each(task);
         }
         let next = AtomicUsize::new(0);
         let panics = Mutex::new(Vec::new());

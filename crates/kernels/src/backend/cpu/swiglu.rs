@@ -39,7 +39,6 @@ impl Cpu {
         }
         let level = self.level();
         let stream = should_stream(out, f);
-        self.begin_operation("swiglu", size_of_val(out) + size_of_val(inp));
         let task = self.rows_per_task(n, 3 * f);
         let items = out.chunks_mut(task * f).zip(inp.chunks(task * 2 * f));
         self.for_each(3 * n * f, items, |(out, inp)| {
@@ -61,7 +60,6 @@ impl Cpu {
         }
         let level = self.level();
         let stream = should_stream(dinp, f);
-        self.begin_operation("swiglu", size_of_val(dinp) + size_of_val(dout) + size_of_val(inp));
         let task = self.rows_per_task(n, 5 * f);
         let items = dinp.chunks_mut(task * 2 * f);
         let items = items.zip(dout.chunks(task * f).zip(inp.chunks(task * 2 * f)));

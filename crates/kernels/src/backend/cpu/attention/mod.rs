@@ -38,8 +38,6 @@ impl Kernel for super::Cpu {
         args: Forward<'_>,
         lengths: &[usize],
     ) -> Result<(), OpError> {
-        let bytes = args.qkv.size_bytes() + args.out.as_view().size_bytes();
-        self.begin_operation("attention forward", bytes);
         let e = args.extents;
         let groups = HeadGroup::of_documents(e, lengths);
         if args.precision == Precision::Grid {
@@ -65,8 +63,6 @@ impl Kernel for super::Cpu {
         args: Backward<'_>,
         lengths: &[usize],
     ) -> Result<(), OpError> {
-        let bytes = 2 * (args.qkv.size_bytes() + args.out.size_bytes());
-        self.begin_operation("attention backward", bytes);
         let e = args.extents;
         let groups = HeadGroup::of_documents(e, lengths);
         if args.precision == Precision::Grid {
@@ -88,9 +84,6 @@ impl Kernel for super::Cpu {
     }
 
     fn attention_decode(&self, args: Decode<'_>) -> Result<(), OpError> {
-        let keys: usize = args.sequences.iter().map(|sequence| sequence.positions.end).sum();
-        let key_bytes = 2 * args.kv_heads * args.head_dim * args.qkv.dtype().size_bytes();
-        self.begin_operation("attention forward", keys * key_bytes + args.qkv.size_bytes());
         if args.precision == Precision::Grid {
             return grid::attention::decode(self, args);
         }

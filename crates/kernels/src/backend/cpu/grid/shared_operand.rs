@@ -52,7 +52,6 @@ pub(super) fn pack_shared<'a>(
     if total == 0 {
         return [None; 2];
     }
-    cpu.begin_operation("matmul packing", 2 * total * size_of::<f32>());
     let all = scratch.insert(Scratch::take_shared(cpu, total)).elements();
     let sides = [OperandSide::Left, OperandSide::Right];
     let (left, right) = all.split_at_mut(sizes[0]);
@@ -74,7 +73,6 @@ pub(super) fn pack_shared<'a>(
             part.pack(level, *side, to);
         }
     });
-    cpu.begin_operation("matmul from packed operands", total * size_of::<f32>());
     let all = &*all;
     [0, 1].map(|i| {
         let (words, _) = all[i * sizes[0]..][..sizes[i]].as_chunks();

@@ -29,8 +29,6 @@ use crate::tensor::View;
 
 impl Kernel for super::Cpu {
     fn matmul_forward(&self, args: Forward<'_>, start: AccumulatorInit) -> Result<(), OpError> {
-        let bytes = args.out.as_view().size_bytes() + args.inp.size_bytes();
-        self.begin_operation("matmul forward", bytes + args.weight.size_bytes());
         if args.precision == Precision::Grid {
             return grid::matmul::forward(self, args, start);
         }
@@ -56,9 +54,6 @@ impl Kernel for super::Cpu {
         args: ForwardPacked<'_>,
         start: AccumulatorInit,
     ) -> Result<(), OpError> {
-        let bytes = args.out.as_view().size_bytes() + args.inp.size_bytes();
-        let words: usize = args.weight.blocks().iter().map(ExactSizeIterator::len).sum();
-        self.begin_operation("matmul forward", bytes + words * size_of::<f32>());
         if args.weight.precision() == Precision::Grid {
             return grid::matmul::forward_packed(self, args, start);
         }
@@ -81,8 +76,6 @@ impl Kernel for super::Cpu {
     }
 
     fn matmul_backward_input(&self, args: BackwardInput<'_>) -> Result<(), OpError> {
-        let bytes = args.dinp.as_view().size_bytes() + args.dout.size_bytes();
-        self.begin_operation("matmul input gradient", bytes + args.weight.size_bytes());
         if args.precision == Precision::Grid {
             return grid::matmul::backward_input(self, args);
         }
@@ -97,8 +90,6 @@ impl Kernel for super::Cpu {
     }
 
     fn matmul_backward_weight(&self, args: BackwardWeight<'_>) -> Result<(), OpError> {
-        let bytes = 2 * args.dweight.as_view().size_bytes() + args.dout.size_bytes();
-        self.begin_operation("matmul weight gradient", bytes + args.inp.size_bytes());
         if args.precision == Precision::Grid {
             return grid::matmul::backward_weight(self, args);
         }

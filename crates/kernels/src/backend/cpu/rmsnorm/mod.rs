@@ -65,7 +65,6 @@ impl Cpu {
         let level = self.level();
         let eps = args.eps;
         let stream = should_stream(out, c);
-        self.begin_operation("rmsnorm", size_of_val(out) + size_of_val(inp));
         let task = self.rows_per_task(n, 2 * c);
         let items = out.chunks_mut(task * c).zip(rstd.chunks_mut(task)).zip(inp.chunks(task * c));
         self.for_each(2 * n * c, items, |((out, rstd), inp)| {
@@ -95,7 +94,6 @@ impl Cpu {
         let level = self.level();
         let eps = args.eps;
         let stream = should_stream(out, c) && should_stream(sum, c);
-        self.begin_operation("rmsnorm", 2 * (size_of_val(out) + size_of_val(sum)));
         let task = self.rows_per_task(n, 4 * c);
         let outputs = out.chunks_mut(task * c).zip(sum.chunks_mut(task * c));
         let inputs = residual.chunks(task * c).zip(inp.chunks(task * c));
@@ -125,7 +123,6 @@ impl Cpu {
         if n == 0 || c == 0 {
             return Ok(());
         }
-        self.begin_operation("rmsnorm", 3 * size_of_val(inp) + size_of_val(dout));
         gradients(self, dweight, Rows { dinp, dout, inp, rstd, weight });
         Ok(())
     }
