@@ -8,7 +8,8 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::diagnostic::{Blame, Diagnostic};
 use neuroshard_base::units::format_duration;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole};
-use neuroshard_node::node::{self, NodeStatus};
+use neuroshard_diloco::spool::{Spool, TrainerMonitor};
+use neuroshard_node::node::{self, NodeStatus, SPOOL};
 use neuroshard_train::train::StopSignal;
 
 use crate::job::federation::error::FederationError;
@@ -157,21 +158,24 @@ fn keep_working<E: From<Error> + Into<Diagnostic>>(
     let mut start = Some(Instant::now());
     let mut trainer = RetryPause::new();
     let mut auditor = RetryPause::new();
+    let spool = open_spool(dir)?;
+    let mut monitor = TrainerMonitor::default();
     while !stop.is_requested() {
-        let status = dir.live_status();
         // After a failure, the operator may have started a trainer elsewhere.
-        let is_replaced = |status: &NodeStatus| status.has_trainer && !trainer.length.is_zero();
-        let status = status.filter(|status| status.needs_trainer() && !is_replaced(status));
-        let has_audits = status.as_ref().is_some_and(|status| status.audits.own_pending > 0);
+        let is_replaced = !trainer.length.is_zero()
+            && monitor.poll(&spool, Instant::now()).is_ok()
+            && monitor.is_alive();
+        let has_work = !is_replaced && needs_trainer(&spool);
+        let has_audits = has_work && spool.pending_audits().is_ok_and(|all| !all.is_empty());
         if !has_audits {
             auditor = RetryPause::new();
         }
-        let (role, pause) = if status.is_some() && trainer.is_over() {
+        let (role, pause) = if has_work && trainer.is_over() {
             (own_role, &mut trainer)
         } else if has_audits && auditor.is_over() {
             (TrainerRole::Auditor, &mut auditor)
         } else {
-            sleep(STATUS_PERIOD, stop);
+            sleep(SPOOL_PERIOD, stop);
             continue;
         };
         let begun = Instant::now();
@@ -194,10 +198,19 @@ fn keep_working<E: From<Error> + Into<Diagnostic>>(
                 report(&failure, &retry_notice(role, pause.length));
             }
         }
-        // The status may still show the work that has just been done.
-        sleep(STATUS_PERIOD, stop);
+        // The spool may still ask for the work that has just been done.
+        sleep(SPOOL_PERIOD, stop);
     }
     Ok(MemberEnding::Stopped(stop.reasons()))
+}
+
+pub(super) fn open_spool(dir: &NodeDir) -> Result<Spool, Error> {
+    Ok(Spool::open(&dir.path().join(SPOOL))?)
+}
+
+/// A spool that cannot be read also starts the trainer, which then reports why.
+pub(super) fn needs_trainer(spool: &Spool) -> bool {
+    spool.needs_trainer().unwrap_or(true)
 }
 
 /// A member whose clock runs in a dispute must have time for several attempts.
@@ -241,7 +254,7 @@ const FIRST_PAUSE: Duration = Duration::from_secs(5);
 /// After a run of at least this length, the pauses start over.
 const MAX_PAUSE: Duration = Duration::from_secs(600);
 const ATTEMPTS_PER_WINDOW: u32 = 8;
-/// How often a node writes its status.
-const STATUS_PERIOD: Duration = Duration::from_secs(1);
+/// How often the spool is read while no trainer runs.
+const SPOOL_PERIOD: Duration = Duration::from_secs(1);
 /// How soon a stop request is noticed.
 const STOP_PERIOD: Duration = Duration::from_millis(50);

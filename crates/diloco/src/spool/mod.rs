@@ -141,6 +141,22 @@ impl Spool {
         &self.history
     }
 
+    /// Tells whoever starts the trainer whether the member has rounds to train. Unlike the training
+    /// order, this also holds while the node catches up.
+    pub fn write_has_rounds(&self, has_rounds: bool) -> Result<(), Error> {
+        let path = self.dir.join(HAS_ROUNDS);
+        write_json(&path, &has_rounds)?;
+        files::keep(&path);
+        Ok(())
+    }
+
+    /// Whether a trainer has rounds to train, spans to replay or a volunteer to check.
+    pub fn needs_trainer(&self) -> Result<bool, Error> {
+        Ok(self.read_orders(HAS_ROUNDS)?.unwrap_or(false)
+            || !self.pending_audits()?.is_empty()
+            || self.pending_check()?.is_some())
+    }
+
     /// Tells the trainer what to train. `None`: nothing, while the node catches up.
     pub fn write_training_order(&self, order: Option<&TrainingOrder>) -> Result<(), Error> {
         write_json(&self.dir.join(TRAINING_ORDER), &order)
@@ -228,6 +244,7 @@ const VERSION_FILE: &str = "version";
 /// Holds a directory for each audit and each dispute, with its lock and its result.
 const AUDITS: &str = "audits";
 const EVALUATION: &str = "evaluation.json";
+const HAS_ROUNDS: &str = "has-rounds.json";
 const MEMBER: &str = "member";
 /// Exists once the membership has ended.
 const NO_MEMBER: &str = "no-member";

@@ -23,7 +23,7 @@ use super::{Activity, Backoff, Volunteer, VolunteerConfig};
 use crate::job::federation::agreed::node_history;
 use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::Ballot;
-use crate::job::federation::member::sleep;
+use crate::job::federation::member::{needs_trainer, open_spool, sleep};
 use crate::job::federation::node::{Dashboard, Node, NodeConfig, NodeNetwork};
 use crate::job::federation::trainer::{FederatedTrainer, IdleLimit, TrainerConfig};
 use crate::job::{Error, JobOptions};
@@ -234,15 +234,15 @@ fn keep_training(
     run: &Run,
     stop: &StopSignal,
 ) -> Result<MemberEnding, Error> {
-    let has_work = || config.dir.node().live_status().is_some_and(|status| status.needs_trainer());
+    let spool = open_spool(config.dir.node())?;
     loop {
         let ending = train(config, run, stop)?;
         if ending != MemberEnding::Finished {
             return Ok(ending);
         }
-        // The status may still show the work that has just been done.
+        // The spool may still ask for the work that has just been done.
         sleep(POLL_PERIOD, stop);
-        while !stop.is_requested() && !has_work() {
+        while !stop.is_requested() && !needs_trainer(&spool) {
             sleep(POLL_PERIOD, stop);
         }
         if stop.is_requested() {

@@ -109,6 +109,7 @@ impl Node {
     /// The periodic work, most of which has a longer interval of its own.
     fn poll(&mut self) -> Result<(), Error> {
         let Self { chain, sync, planner, storage, trainer, tasks, clock, .. } = self;
+        trainer.signal_rounds(chain.ledger())?;
         trainer.read(chain.ledger(), &planner.inventory, tasks);
         sync.sync_if_behind(clock.now(), chain.replica(), tasks);
         sync.probe_offers(clock.now(), chain.replica(), tasks);

@@ -33,6 +33,8 @@ pub(crate) struct TrainerLink {
     reader: Option<SpoolReader>,
     /// `None` while it runs in the background.
     writer: Option<SpoolWriter>,
+    /// What the spool says, once this node has written it.
+    has_rounds: Option<bool>,
     spool: Spool,
     seat: Seat,
     dir: PathBuf,
@@ -55,6 +57,7 @@ impl TrainerLink {
             check: None,
             reader: Some(SpoolReader::new(setup, sampler, spool.clone(), blobs.clone())),
             writer: Some(SpoolWriter::new(spool.clone(), blobs.clone(), setup.archive)),
+            has_rounds: None,
             spool,
             seat: own.seat,
             dir: setup.dir.clone(),
@@ -98,6 +101,17 @@ impl TrainerLink {
             reporter.add_evaluation(ledger, &evaluation);
         }
         news.update
+    }
+
+    /// Signals in the spool whether this member has rounds to train, which starts its trainer.
+    pub fn signal_rounds(&mut self, ledger: &Ledger) -> Result<(), Error> {
+        let has_shares = ledger.members().get(self.seat).is_some_and(|own| own.shares() > 0);
+        let has_rounds = has_shares && !ledger.is_finished();
+        if self.has_rounds != Some(has_rounds) {
+            self.spool.write_has_rounds(has_rounds)?;
+            self.has_rounds = Some(has_rounds);
+        }
+        Ok(())
     }
 
     /// Starts writing the current orders, unless they are written or a write is running.
