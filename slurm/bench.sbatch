@@ -60,6 +60,7 @@ for ((ranks = 1; ranks <= SLURM_NTASKS; ranks *= 2)); do
   only="srun: error: [^:]*:? *($BUSY)" ask "$PATIENTLY" srun --mpi="$plugin" --nodes="$hosts" --ntasks="$ranks" \
     --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" "$NEUROSHARD" train --out "$dir" "${arguments[@]}" "$@"
   code=$?
+  # shellcheck disable=SC2154  # `ask` sets it.
   printf '%s\n' "$answer" > "$dir.log"
   if [ $code != 0 ]; then
     echo "$ranks ranks: FAILED; the last lines of $dir.log:"

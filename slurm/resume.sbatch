@@ -73,7 +73,7 @@ if [ "$LINKS" -gt 1 ]; then
 fi
 
 # train.sbatch exits with 85 after a checkpoint. Signals are forwarded to it.
-ON_STOP=exit bash "$SCRIPTS/train.sbatch" "$@" &
+ON_STOP='exit' bash "$SCRIPTS/train.sbatch" "$@" &
 train=$!
 trap 'kill -USR1 "$train"' USR1
 trap 'kill -TERM "$train"' TERM
@@ -81,10 +81,10 @@ while :; do
   wait "$train"
   code=$?
   # A code above 128 means that a signal interrupted `wait` or killed train.sbatch.
-  [ $code -gt 128 ] && kill -0 "$train" 2> /dev/null || break
+  if [ "$code" -le 128 ] || ! kill -0 "$train" 2> /dev/null; then break; fi
 done
-if [ $code != 85 ] && [ $code -le 128 ] && [ -n "$successor" ]; then
-  [ $code = 0 ] || echo "the run failed; job $successor is taken out of the queue"
+if [ "$code" != 85 ] && [ "$code" -le 128 ] && [ -n "$successor" ]; then
+  [ "$code" = 0 ] || echo "the run failed; job $successor is taken out of the queue"
   ask "$PATIENTLY" scancel "$successor"
 fi
-exit $code
+exit "$code"

@@ -123,7 +123,7 @@ describe() {
   local end=$((SECONDS + $1))
   while ask $((end - SECONDS)) scontrol -o show job "$2"; do
     [[ $answer = *JobState=* ]] && return
-    [ $SECONDS -lt $end ] && sleep 1 || break
+    if [ $SECONDS -ge $end ] || ! sleep 1; then break; fi
   done
   return 1
 }
@@ -162,6 +162,7 @@ done
 # which srun and mpirun forward to the ranks (SIGTERM would make mpirun kill them): they abandon
 # their step, write a checkpoint, and exit with code 85.
 signals=0 ranks=''
+# shellcheck disable=SC2329  # A trap calls it.
 forward_signal() {
   signals=$((signals + 1))
   say "SIG$1: asking the ranks for a checkpoint"
@@ -378,7 +379,7 @@ while :; do
     cause="$(hardware_fault); no spare node can take over" spare=0
     unset NEUROSHARD_SPARE_NODES
   fi
-  [ -n "$cause" ] && is_running $PATIENTLY || break
+  if [ -z "$cause" ] || ! is_running $PATIENTLY; then break; fi
   this_start | grep -E ' step [0-9]+: saved | trainer: round ' > /dev/null && retries=0
   [ $((retries += 1)) -le "$RETRIES" ] || break
   say "$cause"

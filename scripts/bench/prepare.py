@@ -155,8 +155,9 @@ def write_chats(files: list[Path], path: Path) -> None:
     paragraphs = (" ".join(it.split()) for file in files for it in file.read_text(encoding="utf-8").split("\n\n"))
     usual = (text for text in paragraphs if 100 < len(text) < 900)
     with path.open("w", encoding="utf-8") as out:
-        for texts in zip(usual, usual, usual, usual):
-            messages = [{"role": role, "content": text} for role, text in zip(["user", "assistant"] * 2, texts)]
+        for texts in zip(usual, usual, usual, usual, strict=False):
+            turns = zip(["user", "assistant"] * 2, texts, strict=True)
+            messages = [{"role": role, "content": text} for role, text in turns]
             print(json.dumps({"messages": messages}), file=out)
             if out.tell() > CHAT_BYTES:
                 break
@@ -191,7 +192,8 @@ def compare(bench: Bench, books: Path, models: list[Path]) -> None:
     write_chats(files, chats)
     of_chats = bench.prepare(chats, "--tokenizer", models[0] / "tokenizer.json")
 
-    rows = ["| input | MB | MB per CPU second | peak MB | peers' MB per CPU second: our ratio |", "|---|--:|--:|--:|---|"]
+    rows = ["| input | MB | MB per CPU second | peak MB | peers' MB per CPU second: our ratio |"]
+    rows.append("|---|--:|--:|--:|---|")
     for name, path in tokenizers.items():
         peers = {"tiktoken": time_tiktoken(bench, files, path), "Gigatoken": time_gigatoken(bench, files, path)}
         rows.append(format_row(name, files, texts[name], peers))

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Lints what cannot run here: the GitHub workflows, the release script and the files in deploy/.
+# Lints what cannot run here: the GitHub workflows and the files in deploy/.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
@@ -10,7 +10,6 @@ lint() {
   if require "$1"; then "$@"; fi
 }
 
-lint shellcheck --external-sources scripts/release.sh scripts/wheel.sh tests/stored/*.sh
 # It also runs shellcheck on the steps.
 lint actionlint .github/workflows/*.yml
 # No package registry has hadolint, so it is optional.

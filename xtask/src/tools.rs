@@ -25,6 +25,8 @@ const TOOLS: &[(&str, Install)] = &[
     ("mdbook", || rust_program("mdbook", "0.5.2")),
     ("actionlint", || conda_programs(&["actionlint"], "actionlint=1.7")),
     ("shellcheck", || conda_programs(&["shellcheck"], "shellcheck=0.11")),
+    ("ruff", || conda_programs(&["ruff"], "ruff=0.16")),
+    ("mypy", || conda_programs(&["mypy"], "mypy=2.3")),
     ("llama-cpp", || conda_programs(LLAMA_CPP_PROGRAMS, "llama.cpp=*=cpu*")),
     ("python-clients", python_clients),
     ("nccl", nccl),

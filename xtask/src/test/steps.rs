@@ -36,6 +36,8 @@ pub static STEPS: &[Step] = &[
         .after(&[]).needs(&["cargo-deny"]),
     Step::function("book", "build the book and check its links", actions::book)
         .after(&[]).needs(&["mdbook"]),
+    Step::command("lint", "ruff, mypy and shellcheck", &["scripts/checks/lint.sh"])
+        .uses(&["ruff", "mypy", "shellcheck"]).after(&["tools"]),
 
     Step::lab("lab-slurm", "job scripts under a real Slurm", &["scripts/lab/slurm.sh"])
         .uses(&["slurm", "intel-mpi"]),
