@@ -168,6 +168,7 @@ impl<'a> Printer<'a> {
             JobEvent::Sample { step, text } => {
                 events::show(&[summary::sample_after(step, text), ScreenLine::Blank]);
             }
+            _ => {}
         }
     }
 

@@ -55,6 +55,7 @@ mod setup;
 mod speed;
 mod stored_config;
 mod train;
+mod weights_view;
 
 pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};
 pub use audit::{
@@ -122,6 +123,7 @@ pub(crate) use setup::{
 };
 pub(crate) use speed::{measure_rank_speed, ranks_on_a_device};
 pub use train::{Job, JobEvent, JobOptions, JobOutcome};
+pub use weights_view::WeightsView;
 
 pub use crate::config::{Error as ConfigError, RunConfig};
 

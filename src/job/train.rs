@@ -16,6 +16,7 @@ use neuroshard_train::train::{
 
 use super::ranks::{PeakMemory, RankDevice};
 use super::sample::SampleRecorder;
+use super::weights_view::WeightsView;
 use super::{
     AuditReport, Error, Rank, RankMesh, ResolvedJob, RunAudit, RunAuditOptions, attachments,
 };
@@ -65,6 +66,8 @@ pub enum JobEvent<'a> {
         /// The start of a document or, after training on chats, a reply.
         text: &'a str,
     },
+    /// The weights, which the observer may read: at step 0, after each step, and at the end.
+    Weights(WeightsView<'a>),
 }
 
 /// How a job ended. Except for the sample, it is the same on all ranks.
@@ -142,7 +145,7 @@ impl Job {
                 if let Some(text) = samples.as_mut().and_then(|it| it.sample_if_due(trainer)) {
                     observer(JobEvent::Sample { step: trainer.steps_done(), text: &text });
                 }
-                return;
+                return observer(JobEvent::Weights(WeightsView { trainer }));
             }
             // By its first step, the run has a checkpoint of its own.
             if matches!(event, TrainEvent::Step(_)) {
@@ -154,6 +157,7 @@ impl Job {
             observer(JobEvent::Train(*event));
         };
         let run = train::run(self.setup()?, &mut forward)?;
+        observer(JobEvent::Weights(WeightsView { trainer: &run.trainer }));
         self.finish(run, samples)
     }
 

@@ -7,6 +7,7 @@ use neuroshard::job::{
     AuditVerdict, ClaimResult, Error, Job, JobConfig, JobEvent, JobOptions, Rank, ResumeMode,
     RunAuditError, RunAuditOptions, RunEnding, Segments, StopReasons, TrainEvent,
 };
+use neuroshard_base::metrics::MetricsRecord;
 use neuroshard_page::SampleLog;
 
 use crate::process::{small_run, state_hash, train};
@@ -117,6 +118,50 @@ fn a_run_keeps_its_first_sample_and_a_branch_starts_with_its_parents_last() {
     train(&JobConfig { from: Some(dir), ..JobConfig::new(&branch) }.set("train.steps", 14));
     assert_eq!(labels(&branch)[0], "At the start");
     assert_eq!(SampleLog::read(&branch)[0].text, last);
+}
+
+#[test]
+fn logged_norms_agree_with_the_observed_weights_and_change_no_bit() {
+    let temp = tempfile::tempdir().unwrap();
+    let [plain, watched] = ["plain", "watched"].map(|name| temp.path().join(name));
+    let plain = open(&config(&plain)).unwrap().train(|_| {}).unwrap();
+    let mut history = Vec::new();
+    let mut grad_norms = Vec::new();
+    let job = open(&config(&watched).set("metrics.norms_every", 6)).unwrap();
+    let outcome = job.train(|event| match event {
+        JobEvent::Weights(weights) => {
+            assert_eq!(weights.step(), history.len() as u64);
+            assert!(weights.read("blocks.0").is_err());
+            let names = weights.shapes().into_iter().map(|(name, _)| name);
+            history.push(Vec::from_iter(names.map(|it| (weights.read(&it).unwrap(), it))));
+        }
+        JobEvent::Train(TrainEvent::Step(step)) => grad_norms.push(step.grad_norm),
+        _ => {}
+    });
+    assert_eq!((outcome.unwrap().state_hash, history.len()), (plain.state_hash, 13));
+
+    let log = fs::read_to_string(watched.join("metrics.jsonl")).unwrap();
+    let mut squares = [0.0; 2];
+    for line in log.lines() {
+        let MetricsRecord::Norms(norms) = serde_json::from_str(line).unwrap() else { continue };
+        let layer = |step: u64| {
+            let is_in_layer = |name: &str| match name {
+                "final_norm" | "lm_head" => norms.layer == "head",
+                _ => format!("{name}.").starts_with(&format!("{}.", norms.layer)),
+            };
+            let weights = history[step as usize].iter().filter(|(_, name)| is_in_layer(name));
+            Vec::from_iter(weights.flat_map(|(values, _)| values).map(|&it| f64::from(it)))
+        };
+        let [old, new] = [norms.step - 1, norms.step].map(layer);
+        let weight = new.iter().map(|w| w * w).sum::<f64>().sqrt();
+        let update = new.iter().zip(old).map(|(w, v)| (w - v).powi(2)).sum::<f64>().sqrt();
+        assert!(update > 0.0 && (norms.update / update - 1.0).abs() < 1e-5, "{norms:?}: {update}");
+        assert!((norms.weight / weight - 1.0).abs() < 1e-5, "{norms:?}: {weight}");
+        squares[norms.step as usize / 6 - 1] += norms.gradient.powi(2);
+    }
+    for (squares, whole) in squares.into_iter().zip([grad_norms[5], grad_norms[11]]) {
+        assert!((squares.sqrt() / whole - 1.0).abs() < 1e-9, "{squares}, {whole}");
+    }
 }
 
 #[test]

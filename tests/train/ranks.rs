@@ -44,6 +44,8 @@ checkpoint_every = 4
 [optim]
 lr = 3e-3
 warmup_steps = 4
+[metrics]
+norms_every = 3
 "#;
 
 /// One rank's part of a run in `dir`, with `sets` over the micro configuration.

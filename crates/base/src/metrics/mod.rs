@@ -13,5 +13,5 @@ mod tensorboard;
 pub use config::Config;
 pub use dir::{DeviceRecord, RunDir};
 pub use log::{StepLog, heldout_losses};
-pub use record::{EvalRecord, MetricsRecord, SourceEvalRecord, StepRecord};
+pub use record::{EvalRecord, MetricsRecord, NormsRecord, SourceEvalRecord, StepRecord};
 pub use tensorboard::EventFile;

@@ -15,6 +15,8 @@ pub enum MetricsRecord {
     Eval(EvalRecord),
     /// The part of the next evaluation that is about one dataset of a mixture, or a validation set.
     SourceEval(SourceEvalRecord),
+    /// The norms of one layer in the last step.
+    Norms(NormsRecord),
     /// A line of another kind, such as an annotation in a node's log.
     #[serde(other)]
     Unknown,
@@ -101,6 +103,24 @@ pub struct SourceEvalRecord {
     pub eval_tokens: u64,
 }
 
+/// The Euclidean norms of one layer's trained weights in a step.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct NormsRecord {
+    /// Number of the step, from 1.
+    pub step: u64,
+    /// `embedding`, `blocks.0` and so on, or `head`. A tied LM head counts as the embedding.
+    pub layer: String,
+    /// Of the weights after the step.
+    #[serde(deserialize_with = "number")]
+    pub weight: f64,
+    /// Of their gradient, before clipping.
+    #[serde(deserialize_with = "number")]
+    pub gradient: f64,
+    /// Of their change in this step, weight decay included.
+    #[serde(deserialize_with = "number")]
+    pub update: f64,
+}
+
 impl Default for StepRecord {
     /// Every value is unknown.
     fn default() -> Self {
@@ -160,6 +180,7 @@ impl MetricsRecord {
             Self::Step(step) => step.step,
             Self::Eval(eval) => eval.step,
             Self::SourceEval(eval) => eval.step,
+            Self::Norms(norms) => norms.step,
             Self::Unknown => 0,
         }
     }
@@ -188,6 +209,10 @@ impl MetricsRecord {
             ],
             Self::SourceEval(eval) => {
                 return vec![(format!("eval_loss/{}", eval.source), eval.loss)];
+            }
+            Self::Norms(NormsRecord { layer, weight, gradient, update, .. }) => {
+                let norms = [("weight", *weight), ("gradient", *gradient), ("update", *update)];
+                return norms.map(|(of, norm)| (format!("{of}_norm/{layer}"), norm)).into();
             }
             Self::Unknown => Vec::new(),
         };

@@ -25,6 +25,7 @@ mod error;
 mod growth;
 mod integrity;
 mod memory;
+mod norms;
 mod observer;
 mod optimizer;
 mod passes;

@@ -226,6 +226,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
                 .observe(&TrainEvent::Warning("the last checkpoint is gone; saving again"));
             stop |= StopReasons::CHECKPOINT;
         }
+        let norms_every = self.setup.metrics.norms_every.unwrap_or(0);
+        self.trainer.norms = is_due(step + 1, norms_every).then(Vec::new);
         let outcome = match &self.private {
             Some(private) => private.step(self.setup.loader, &mut self.trainer, stop),
             None => self.trainer.next_step(self.setup.loader, stop),
@@ -245,6 +247,9 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
         self.observer.observe(&TrainEvent::Step(&record));
         self.append(MetricsRecord::Step(record));
+        for norms in self.trainer.norms.take().unwrap_or_default() {
+            self.append(MetricsRecord::Norms(norms));
+        }
         Ok(())
     }
 

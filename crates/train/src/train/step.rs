@@ -118,11 +118,15 @@ impl Trainer {
         // 5. The optimizer.
         let scheduled = || self.plan.optim.learning_rate(self.done, self.plan.train.steps);
         let lr = self.span_lr.unwrap_or_else(scheduled);
+        let before = self.norms.is_some().then(|| self.begin_norms()).transpose()?;
         if let Some(update) = update {
             ops::run_in_pool(kernels.as_ref(), || self.update(update, lr))?;
         }
 
         self.done = step;
+        if let Some(before) = before {
+            self.norms = Some(self.finish_norms(&before, means.rescale)?);
+        }
         self.report_straggler(&totals)?;
         Ok(StepOutcome {
             step,

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::metrics::NormsRecord;
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops;
 use neuroshard_kernels::ops::{Kernels, elementwise};
@@ -58,6 +59,8 @@ pub struct Trainer {
     /// Hash of the per-block gradient norms of the last step.
     pub(super) gradient_digest: Hash,
     pub(super) checks: SelfChecks,
+    /// If it is set before a step, that step fills it.
+    pub(super) norms: Option<Vec<NormsRecord>>,
 }
 
 impl Trainer {
@@ -180,6 +183,7 @@ impl Trainer {
             heldout: None,
             range_buffer: Mutex::default(),
             span_lr: None,
+            norms: None,
             gradient_digest: Hash([0; 32]),
             done: 0,
             plan: plan.clone(),

@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 
-use bytemuck::{cast_slice, pod_collect_to_vec, pod_read_unaligned};
+use bytemuck::{cast_slice, cast_slice_mut, pod_collect_to_vec, pod_read_unaligned};
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 
 use crate::collective::Communicator;
@@ -22,6 +22,8 @@ use crate::train::{Error, StopReasons};
 pub(crate) struct StepReduction {
     /// In canonical order: a world rank, and how many blocks it has of the next tensor.
     order: Vec<(usize, usize)>,
+    /// The name of each layer with trained weights, and its part of `order`.
+    layers: Vec<(String, Range<usize>)>,
     /// Blocks of each world rank.
     blocks: Vec<usize>,
     /// Shards of each rank.
@@ -51,9 +53,18 @@ impl StepReduction {
     /// For stages of the blocks `stages`, each with `dp_size` ranks of `shards` shards.
     pub fn new(dims: &Dims, stages: &[Range<usize>], dp_size: usize, shards: usize) -> Self {
         let mut order = Vec::new();
+        let mut names = Vec::new();
         let mut blocks = vec![0; stages.len() * dp_size];
         for (stage, layers) in stages.iter().enumerate() {
             for bucket in Bucket::shapes(dims, layers.clone(), TiedHead::Shared) {
+                let name = match &bucket {
+                    Bucket::Block { layer, .. } | Bucket::Adapter { layer, .. } => {
+                        format!("blocks.{layer}")
+                    }
+                    Bucket::Embedding(_) => "embedding".to_owned(),
+                    Bucket::Head { .. } | Bucket::Empty => "head".to_owned(),
+                };
+                let first = order.len();
                 for (_, shape) in bucket.into_named() {
                     let parts = parts_of(shape.iter().product(), dp_size);
                     for rank in 0..dp_size {
@@ -63,10 +74,13 @@ impl StepReduction {
                         blocks[rank] += count;
                     }
                 }
+                if order.len() > first {
+                    names.push((name, first..order.len()));
+                }
             }
         }
         let last_stage = (stages.len() - 1) * dp_size..stages.len() * dp_size;
-        Self { order, blocks, shards, last_stage }
+        Self { order, layers: names, blocks, shards, last_stage }
     }
 
     /// All-gathers every rank's numbers and sums them. Collective over the world.
@@ -98,14 +112,8 @@ impl StepReduction {
             last_stage.iter().flat_map(|m| pod_collect_to_vec(&m[losses_at..sums_at])).collect();
         let sums: Vec<Vec<f32>> =
             messages.iter().map(|m| pod_collect_to_vec(&m[sums_at..])).collect();
-        let mut next = vec![0; sums.len()];
-        let in_order = self.order.iter().map(|&(rank, count)| {
-            let first = next[rank];
-            next[rank] += count;
-            &sums[rank][first..first + count]
-        });
         let mut hasher = Hasher::new(Domain::ExecutionKey);
-        let norm = GradNorm::from_block_sums(in_order.inspect(|sums| {
+        let norm = GradNorm::from_block_sums(self.in_order(&sums).inspect(|sums| {
             hasher.update(cast_slice(sums));
         }));
         let report = |message: &&[u8]| pod_read_unaligned(&message[16..losses_at]);
@@ -117,6 +125,35 @@ impl StepReduction {
             norm,
             digest: hasher.finish(),
             loss: tree_sum(&losses),
+        })
+    }
+
+    /// The names of the layers that have trained weights.
+    pub fn layers(&self) -> impl Iterator<Item = &str> {
+        self.layers.iter().map(|(name, _)| name.as_str())
+    }
+
+    /// The norm of each of [`Self::layers`], from the sums of squares of the blocks that each rank
+    /// owns. Collective over the world.
+    pub fn layer_norms(&self, world: &dyn Communicator, sums: &[f32]) -> Result<Vec<f64>, Error> {
+        let most = self.blocks.iter().max().copied().unwrap_or(0).max(1);
+        let mut mine = sums.to_vec();
+        mine.resize(most, 0.0);
+        let mut all = vec![0f32; most * self.blocks.len()];
+        world.all_gather(cast_slice(&mine), cast_slice_mut(&mut all))?;
+        let by_rank = Vec::from_iter(all.chunks_exact(most));
+        let in_order = Vec::from_iter(self.in_order(&by_rank));
+        let norm = |part: &Range<usize>| GradNorm::from_block_sums(in_order[part.clone()].to_vec());
+        Ok(self.layers.iter().map(|(_, part)| norm(part).0).collect())
+    }
+
+    /// The block sums of all ranks in canonical order.
+    fn in_order<'a>(&'a self, by_rank: &'a [impl AsRef<[f32]>]) -> impl Iterator<Item = &'a [f32]> {
+        let mut next = vec![0; by_rank.len()];
+        self.order.iter().map(move |&(rank, count)| {
+            let first = next[rank];
+            next[rank] += count;
+            &by_rank[rank].as_ref()[first..first + count]
         })
     }
 }

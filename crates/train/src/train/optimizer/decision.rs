@@ -27,7 +27,7 @@ pub struct StepMeans {
     pub grad_norm: GradNorm,
     targets: u64,
     /// Turns the computed gradient into that of `loss`.
-    rescale: f64,
+    pub(crate) rescale: f64,
 }
 
 /// How the optimizer applies a step.

@@ -29,7 +29,7 @@ impl PrivacyConfig {
         !self.is_on() || disclosure == Disclosure::Weights
     }
 
-    /// `record` without what it must not disclose. The gradient's norm includes the noise, and a
+    /// `record` without what it must not disclose. Norms of gradients include the noise, and a
     /// validation set is another text.
     pub fn redact(&self, record: MetricsRecord) -> MetricsRecord {
         match record {
@@ -38,7 +38,9 @@ impl PrivacyConfig {
             MetricsRecord::Eval(EvalRecord { step, epsilon, eval_ms, .. }) => {
                 MetricsRecord::Eval(EvalRecord { step, epsilon, eval_ms, ..EvalRecord::default() })
             }
-            MetricsRecord::SourceEval(_) | MetricsRecord::Unknown => record,
+            MetricsRecord::SourceEval(_) | MetricsRecord::Norms(_) | MetricsRecord::Unknown => {
+                record
+            }
         }
     }
 }
