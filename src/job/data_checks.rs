@@ -6,13 +6,13 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::{Corpus, Dataset, InputList, open_validation_sets};
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::train::Plan;
-use neuroshard_train::train::provenance::{Lineage, TrainingTexts};
+use neuroshard_train::train::provenance::Lineage;
 
 use super::data::is_stories;
 use super::inputs::{FirstState, JobInputs};
 use super::little_data::warn_of_little_data;
 use super::model::check_tokenizer_of;
-use super::private_text::{PrivateText, check_is_public};
+use super::private_text::{PrivateText, check_inputs_are_known, check_is_public};
 use super::{Error, PreparationLevel, check_vocab};
 
 impl JobInputs {
@@ -103,8 +103,9 @@ impl JobInputs {
         let Some((saved, name)) = self.open_parent()?.zip(self.request.from.as_ref()) else {
             return Ok(());
         };
+        let texts = self.parent_texts(&saved)?;
         let mut has_read = saved.manifest().plan.get("data") == Some(&dataset.hash().to_string())
-            || text.is_among(&TrainingTexts::from_checkpoint(&saved)?)?;
+            || text.is_among(&texts)?;
         let parent = self.new_run.as_ref().and_then(|run| run.parent.as_ref());
         for dir in parent.iter().flat_map(|it| it.config.data.dirs()) {
             has_read |= text.is_in_dataset(dir)?;
@@ -115,7 +116,7 @@ impl JobInputs {
             "was trained by a private member, whose text may be this one and would get a second \
              budget"
         } else {
-            return Ok(());
+            return check_inputs_are_known(&texts, name.display());
         };
         Err(Diagnostic::new(format!("{} {problem}", name.display()))
             .with_remedy("start from a new model, or from one that was trained on other text")
@@ -123,7 +124,7 @@ impl JobInputs {
     }
 
     /// The checkpoint that a new run starts from. It may lack its tensors.
-    fn open_parent(&self) -> Result<Option<SavedCheckpoint>, Error> {
+    pub(super) fn open_parent(&self) -> Result<Option<SavedCheckpoint>, Error> {
         let Some(checkpoint) = self.parent_checkpoint() else { return Ok(None) };
         Ok(Some(match &self.pretrained {
             Some(model) => model.describe()?,

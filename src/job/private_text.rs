@@ -3,7 +3,8 @@
 //! Noise hides a document only from what the steps compute. So nothing else that is published may
 //! have read it. These checks are for new runs and federations; stored ones go on as they began.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
@@ -47,7 +48,8 @@ impl<'a> PrivateText<'a> {
         let dir = corpus.dir();
         let mut words = ["prepare", "FILES", "--private", "--out"].map(String::from).to_vec();
         words.push(super::free_name(dir));
-        let has_own = corpus.manifest().recipe.tokenizer.is_some() && !self.is_in_tokenizer()?;
+        let has_own = corpus.manifest().recipe.tokenizer.is_some()
+            && self.find_tokenizer_problem()?.is_none();
         if let Some(source) = public.or(has_own.then_some(dir)) {
             words.extend(["--tokenizer".into(), source.display().to_string()]);
         }
@@ -84,8 +86,8 @@ impl<'a> PrivateText<'a> {
         let manifest = self.dataset.corpus().manifest();
         let options = &manifest.recipe.options;
         let may_learn = self.privacy.may_depend_on_text(Disclosure::Tokenizer);
-        Ok(Some(if !may_learn && self.is_in_tokenizer()? {
-            "its tokenizer was learned from the same files, and would spell out their words"
+        Ok(Some(if !may_learn && let Some(problem) = self.find_tokenizer_problem()? {
+            problem
         } else if !manifest.split.has_streams() || manifest.split.is_adapted(options.heldout_one_in)
         {
             "whether a document is held out depends on the others"
@@ -108,9 +110,16 @@ impl<'a> PrivateText<'a> {
             || matches!(index(), Err(DataError::Input { .. }))
     }
 
-    fn is_in_tokenizer(&self) -> Result<bool, Error> {
+    fn find_tokenizer_problem(&self) -> Result<Option<&'static str>, Error> {
         let corpus = self.dataset.corpus();
-        Ok(self.has_any(&tokenizer_inputs(corpus.dir(), corpus.manifest())?))
+        let history = TokenizerHistory::load(corpus.dir(), corpus.manifest())?;
+        Ok(if self.has_any(&history.inputs) {
+            Some("its tokenizer was learned from the same files, and would spell out their words")
+        } else if history.is_incomplete {
+            Some("its tokenizer is from a model that has lost the list of the files that it read")
+        } else {
+            None
+        })
     }
 
     /// Whether the dataset in `dir`, or the text that its tokenizer was learned from, has a file of
@@ -127,7 +136,8 @@ impl<'a> PrivateText<'a> {
             return Ok(true);
         }
         let inputs = InputList::load(dir, &manifest.recipe)?;
-        Ok(self.has_any(&file_hashes(&inputs)) || self.has_any(&tokenizer_inputs(dir, &manifest)?))
+        let history = TokenizerHistory::load(dir, &manifest)?;
+        Ok(self.has_any(&file_hashes(&inputs)) || self.has_any(&history.inputs))
     }
 
     /// Whether a model that has been trained on these `texts` has read a file of this one.
@@ -135,9 +145,25 @@ impl<'a> PrivateText<'a> {
         Ok(!texts.sharing_inputs(&self.inputs)?.is_empty())
     }
 
-    fn has_any(&self, files: &HashSet<Hash>) -> bool {
+    fn has_any(&self, files: &BTreeSet<Hash>) -> bool {
         !file_hashes(&self.inputs).is_disjoint(files)
     }
+}
+
+/// Refuses private training of a `model` unless its `texts` show everything that it has read.
+pub(super) fn check_inputs_are_known(
+    texts: &TrainingTexts,
+    model: impl Display,
+) -> Result<(), Error> {
+    if texts.is_complete() {
+        return Ok(());
+    }
+    let problem = format!(
+        "{model} or an ancestor of it has lost the list of its inputs, so it may have read the \
+         private text without noise"
+    );
+    let remedy = format!("restore that {}, or start from another model", InputList::FILE);
+    Err(Diagnostic::new(problem).with_remedy(remedy).into())
 }
 
 /// Refuses a dataset that its owner has prepared as private, for a `usage` that would reveal it.
@@ -163,37 +189,48 @@ pub(super) fn has_private_tokenizer(run: Option<&Path>, dataset: &Path) -> bool 
 #[serde(deny_unknown_fields)]
 struct TokenizerHistory {
     inputs: BTreeSet<Hash>,
+    /// Whether there may have been others.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_incomplete: bool,
+}
+
+impl TokenizerHistory {
+    /// What is known about the tokenizer of the dataset in `dir`.
+    fn load(dir: &Path, manifest: &Manifest) -> Result<Self, Error> {
+        if learns_tokenizer(&manifest.recipe) {
+            let inputs = file_hashes(&InputList::load(dir, &manifest.recipe)?);
+            return Ok(Self { inputs, is_incomplete: false });
+        }
+        Ok(FORMAT.read(&dir.join(HISTORY_FILE))?.unwrap_or_default())
+    }
+
+    fn save(&self, dir: &Path) -> Result<(), Error> {
+        if self.inputs.is_empty() && !self.is_incomplete {
+            return Ok(());
+        }
+        Ok(FORMAT.write(&dir.join(HISTORY_FILE), self)?)
+    }
 }
 
 /// Notes in the new `dataset` from which files its `tokenizer` was learned, as far as the dataset,
 /// checkpoint or export around that file says so.
 pub(super) fn record_tokenizer_history(tokenizer: &Path, dataset: &Path) -> Result<(), Error> {
     let dir = tokenizer.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
-    let mut inputs = BTreeSet::new();
     if let Ok(manifest) = Manifest::load(dir) {
-        inputs.extend(tokenizer_inputs(dir, &manifest)?);
-    } else {
-        let texts = match SavedCheckpoint::open(dir) {
-            Ok(saved) => TrainingTexts::from_checkpoint(&saved)?,
-            Err(_) => TrainingTexts::from_export(dir),
-        };
-        for dataset in texts.datasets().iter().filter(|it| learns_tokenizer(&it.recipe)) {
-            inputs.extend(texts.inputs_of(dataset)?.iter().flat_map(file_hashes));
+        return TokenizerHistory::load(dir, &manifest)?.save(dataset);
+    }
+    let texts = match SavedCheckpoint::open(dir) {
+        Ok(saved) => TrainingTexts::from_checkpoint(&saved)?,
+        Err(_) => TrainingTexts::from_export(dir),
+    };
+    let mut history = TokenizerHistory::default();
+    for earlier in texts.datasets().iter().filter(|it| learns_tokenizer(&it.recipe)) {
+        match texts.inputs_of(earlier)? {
+            Some(list) => history.inputs.extend(file_hashes(&list)),
+            None => history.is_incomplete = true,
         }
     }
-    if inputs.is_empty() {
-        return Ok(());
-    }
-    Ok(FORMAT.write(&dataset.join(HISTORY_FILE), &TokenizerHistory { inputs })?)
-}
-
-/// The files from which the tokenizer of the dataset in `dir` is known to have been learned.
-fn tokenizer_inputs(dir: &Path, manifest: &Manifest) -> Result<HashSet<Hash>, Error> {
-    if learns_tokenizer(&manifest.recipe) {
-        return Ok(file_hashes(&InputList::load(dir, &manifest.recipe)?));
-    }
-    let history: TokenizerHistory = FORMAT.read(&dir.join(HISTORY_FILE))?.unwrap_or_default();
-    Ok(HashSet::from_iter(history.inputs))
+    history.save(dataset)
 }
 
 /// The smallest vocabulary has only the bytes.
@@ -201,7 +238,7 @@ fn learns_tokenizer(recipe: &Recipe) -> bool {
     recipe.tokenizer.is_none() && recipe.options.vocab_size != MIN_VOCAB
 }
 
-fn file_hashes(list: &InputList) -> HashSet<Hash> {
+fn file_hashes(list: &InputList) -> BTreeSet<Hash> {
     list.entries().iter().flat_map(|input| input.file.hashes()).collect()
 }
 

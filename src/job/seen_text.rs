@@ -12,7 +12,6 @@ use super::inputs::JobInputs;
 impl JobInputs {
     /// Adds those datasets to `data.seen`, so that the run measures no held-out loss on them.
     pub(super) fn note_seen_text(&mut self) -> Result<(), Error> {
-        let Some(checkpoint) = self.parent_checkpoint() else { return Ok(()) };
         // A dataset that cannot be read is reported when it is opened.
         let dirs = self.config.data.dirs();
         let datasets =
@@ -20,10 +19,11 @@ impl JobInputs {
         if datasets.is_empty() {
             return Ok(());
         }
-        let texts = TrainingTexts::from_checkpoint(&match &self.pretrained {
-            Some(model) => model.describe()?,
-            None => SavedCheckpoint::open(checkpoint)?,
-        })?;
+        let Some(saved) = self.open_parent()? else { return Ok(()) };
+        let mut texts = self.parent_texts(&saved)?;
+        for (dir, manifest) in &datasets {
+            texts.restore_from(dir, manifest);
+        }
         let mut seen = Vec::new();
         for (dir, manifest) in &datasets {
             if have_read_heldout(&texts, dir, manifest)? {
@@ -33,6 +33,12 @@ impl JobInputs {
         self.edit_settings(|config| config.data.seen.extend(seen.iter().cloned()));
         Ok(())
     }
+
+    /// What the parent has read, whose checkpoint is `saved`.
+    pub(super) fn parent_texts(&self, saved: &SavedCheckpoint) -> Result<TrainingTexts, Error> {
+        let parent = self.new_run.as_ref().and_then(|run| run.parent.as_ref());
+        Ok(TrainingTexts::with_moved_data(saved, parent.map(|it| &it.config.data))?)
+    }
 }
 
 /// Whether a model's `texts` may include something that the dataset in `dir` holds out.
@@ -41,8 +47,8 @@ pub(super) fn have_read_heldout(
     dir: &Path,
     manifest: &Manifest,
 ) -> Result<bool, Error> {
-    if texts.datasets().is_empty() {
-        return Ok(false);
+    if !texts.is_complete() || texts.datasets().is_empty() {
+        return Ok(!texts.is_complete());
     }
     let shared = texts.sharing_inputs(&InputList::load(dir, &manifest.recipe)?)?;
     Ok(shared.iter().any(|earlier| has_trained_on_heldout(earlier, manifest)))

@@ -46,6 +46,13 @@ fn a_child_measures_no_loss_on_text_that_an_ancestor_has_trained_on() {
     run(dir, "export other-text exported");
     fs::copy(dir.join("text/a.txt"), dir.join("valid.txt")).unwrap();
     assert!(!is_measured("new.txt valid.txt", "exported", "renamed"));
+
+    // Without the list of its inputs, a model may have read anything, and so may its descendants.
+    run(dir, "export first lost");
+    fs::write(dir.join("lost/inputs.jsonl"), "damaged\n").unwrap();
+    assert!(!is_measured("text", "lost", "orphan"));
+    assert!(!is_measured("new.txt", "orphan", "grandchild"));
+    assert!(is_measured("text/a.txt", "lost", "same-files"));
 }
 
 #[test]

@@ -210,6 +210,17 @@ fn a_parent_that_has_read_the_text_is_refused_in_every_form() {
     assert_refused(tune("saved.jsonl.gz", "merged", "r", private), "same text without noise");
     tune("saved.jsonl.gz", "clean", "other", "").ok();
     assert_refused(tune("letters.jsonl", "other", "r", private), "same text without noise");
+    // A parent that cannot show what it has read is refused, whatever the reason.
+    fs::remove_file(dir.join("merged/inputs.jsonl")).unwrap();
+    let lost = "has lost the list";
+    assert_refused(tune("saved.jsonl.gz", "merged", "r", private), lost);
+    run(dir, "prepare letters.jsonl --private --out borrowed --tokenizer merged").ok();
+    assert_refused(self::private(dir, "borrowed", "r"), lost);
+    fs::remove_dir_all(dir.join(".datasets")).unwrap();
+    for file in ["inputs.jsonl", "recipe.json"] {
+        fs::remove_file(dir.join("other").join(file)).unwrap();
+        assert_refused(tune("letters.jsonl", "other", "r", private), lost);
+    }
     tune("letters.jsonl", "base", "r", private).ok();
 }
 

@@ -254,8 +254,8 @@ impl Corpus {
             return None;
         }
         Some(if !self.split.has_heldout {
-            "the parent has already read some of these files, and held out other parts of them; \
-             to measure the loss, add a validation file with new text"
+            "the parent has already read some of the held-out text, or that cannot be ruled out; \
+             to measure a loss, evaluate on new text"
         } else if self.manifest.split.has_validation_files() {
             "its validation files are shorter than one sequence; add text to them"
         } else if self.manifest.recipe.options.heldout_one_in == 0 {

@@ -186,6 +186,11 @@ impl InputLists {
         recipe.own_list().map(InputList::bytes).or_else(stored)
     }
 
+    /// Whether the list of `recipe` is at hand.
+    pub fn has(&self, recipe: &Recipe) -> bool {
+        self.find(recipe).is_some()
+    }
+
     /// The list of `recipe`, unless it is missing. Errors name `path`.
     pub fn parse(&self, recipe: &Recipe, path: &Path) -> Result<Option<InputList>, DataError> {
         if let Some(list) = recipe.own_list() {

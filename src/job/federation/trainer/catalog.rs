@@ -26,7 +26,7 @@ use super::dispute_memory::dispute_memory_warning;
 use crate::config::{Devices, RunConfig};
 use crate::job::federation::agreed::{FederatedJob, model_files, with_local_data};
 use crate::job::federation::error::FederationError;
-use crate::job::private_text::PrivateText;
+use crate::job::private_text::{PrivateText, check_inputs_are_known};
 use crate::job::sample::{or_warn, sample_bytes, sample_text};
 use crate::job::{Error, Rank, RankMesh, check_gpu_heads, memory_of_ranks, place_in_memory};
 
@@ -108,6 +108,7 @@ impl<'a> JobCatalog<'a> {
                           this text without noise; leave those out";
             return Err(Error::invalid("--private-text", reason));
         }
+        check_inputs_are_known(&earlier, "the federation's first model")?;
         text.check_preparation(Some(job.plan().train.seq_len), Some(public))
     }
 

@@ -312,7 +312,12 @@ pub(super) fn own_texts(
 ) -> Result<TrainingTexts, Error> {
     let mut texts = TrainingTexts::default();
     let Some(data) = public_data(saved, moved_data)? else { return Ok(texts) };
-    for (dataset, dir) in find_datasets(saved, &data)? {
+    let found = find_datasets(saved, &data)?;
+    let manifest = saved.manifest();
+    if found.is_empty() && data.first_dir().is_some() && manifest.progress.step > 0 {
+        texts.unknown = manifest.plan.get("data").iter().flat_map(|it| it.parse()).collect();
+    }
+    for (dataset, dir) in found {
         let mut lists = InputLists::default();
         if let Err(error) = lists.add_from(&dir, &dataset.recipe)
             && run_of(saved).is_none_or(|run| lists.add_from(run.path(), &dataset.recipe).is_err())

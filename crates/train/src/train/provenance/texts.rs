@@ -3,9 +3,10 @@
 //! A run's directory has its own, and its checkpoints have those of its ancestors. An export has
 //! all. So a child can tell which of its files the weights have seen, in whatever form it got them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 
+use neuroshard_base::crypto::Hash;
 use neuroshard_data::{self as data, DatasetIdentity, InputEntry, InputList, InputLists};
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +20,9 @@ use crate::train::Error;
 #[serde(deny_unknown_fields)]
 pub struct TrainingTexts {
     pub(super) datasets: Vec<DatasetIdentity>,
+    /// The hashes of datasets and mixtures whose recipes are lost too.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) unknown: BTreeSet<Hash>,
     #[serde(skip)]
     pub(super) lists: InputLists,
 }
@@ -91,6 +95,12 @@ impl TrainingTexts {
         for dataset in manifest.earlier_datasets.iter().chain(own) {
             texts.add(dataset.clone(), &lists);
         }
+        if let ModelOrigin::Run(run) = &manifest.origin
+            && own.is_empty()
+            && run.step > run.first_step()
+        {
+            texts.unknown.extend(run.planned("data").parse::<Hash>());
+        }
         texts
     }
 
@@ -109,6 +119,25 @@ impl TrainingTexts {
         for dataset in &other.datasets {
             self.add(dataset.clone(), &other.lists);
         }
+        self.unknown.extend(&other.unknown);
+    }
+
+    /// Takes what has been lost from the dataset in `dir`, if that has the same files or tokens.
+    pub fn restore_from(&mut self, dir: &Path, manifest: &data::Manifest) {
+        if self.unknown.contains(&manifest.dataset_hash()) {
+            self.add(DatasetIdentity::new(manifest), &InputLists::default());
+        }
+        if self.datasets.iter().any(|it| it.recipe.inputs == manifest.recipe.inputs) {
+            // The list then stays lost.
+            _ = self.lists.add_from(dir, &manifest.recipe);
+        }
+    }
+
+    /// Whether it lists every file that has been read. If not, any text may be among them.
+    pub fn is_complete(&self) -> bool {
+        let is_found = |hash: &Hash| self.datasets.iter().any(|it| it.hash == *hash);
+        self.unknown.iter().all(is_found)
+            && self.datasets.iter().all(|it| self.lists.has(&it.recipe))
     }
 
     /// Oldest first.
@@ -124,8 +153,7 @@ impl TrainingTexts {
         Ok(self.lists.parse(&dataset.recipe, InputList::FILE.as_ref())?)
     }
 
-    /// The datasets that have a file of `list`. One whose own list is lost is among them only if
-    /// that was the very same.
+    /// The datasets that are known to have a file of `list`: see [`Self::is_complete`].
     ///
     /// # Errors
     /// If a list is malformed.
@@ -136,10 +164,7 @@ impl TrainingTexts {
         }
         let mut shared = Vec::new();
         for dataset in &self.datasets {
-            let theirs = match &dataset.recipe {
-                recipe if recipe.inputs == list.summary() => Some(list.clone()),
-                _ => self.inputs_of(dataset)?,
-            };
+            let theirs = self.inputs_of(dataset)?;
             let find = |it: &InputEntry| it.file.hashes().find_map(|hash| ours.get(&hash).copied());
             let pair = |it: &InputEntry| Some((it.clone(), find(it)?.clone()));
             let inputs =
@@ -159,7 +184,7 @@ impl TrainingTexts {
     /// Stores them among the attachments of a checkpoint.
     pub fn attach(&self, files: &mut Vec<Attachment>) {
         files.retain(|file| !Self::is_stored_in(&file.name));
-        if self.datasets.is_empty() {
+        if self.datasets.is_empty() && self.unknown.is_empty() {
             return;
         }
         let bytes = serde_json::to_vec(self).unwrap_or_default();

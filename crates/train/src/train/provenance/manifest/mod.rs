@@ -241,7 +241,8 @@ impl ExportManifest {
 
     /// The same manifest, for a model that has read these `texts`.
     #[must_use]
-    pub fn with_texts(self, TrainingTexts { mut datasets, lists }: TrainingTexts) -> Self {
+    pub fn with_texts(self, texts: TrainingTexts) -> Self {
+        let TrainingTexts { mut datasets, lists, .. } = texts;
         if let ModelOrigin::Run(run) = &self.origin {
             datasets.retain(|dataset| !run.datasets.iter().any(|own| is_same(own, dataset)));
         }
