@@ -16,7 +16,7 @@ use neuroshard_diloco::codec::{self, SLAB};
 use neuroshard_diloco::diloco::{Cluster, InnerTrainer, OuterState, RankPlace};
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint};
 use neuroshard_diloco::history::{
-    History, Locator, OuterModel, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob,
+    History, Locator, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob,
 };
 use neuroshard_diloco::member::JobFailure;
 use neuroshard_diloco::spool::{Spool, UpdateWork};
@@ -166,11 +166,6 @@ impl<'a> OverheadBench<'a> {
         })?;
         costs.memory_bytes = train::resident_bytes().unwrap_or(0).saturating_sub(before);
         Ok(costs)
-    }
-
-    /// Advances the outer state of a single rank: `1..1` loads it, and `1..2` then applies a round.
-    pub fn catch_up(&self, model: &mut Option<OuterModel>, rounds: Range<u64>) {
-        self.history.catch_up(&self.setup, model, RankPlace::SINGLE, rounds, &|| true).unwrap();
     }
 
     fn write_snapshot(&self) -> Result<(), JobFailure> {

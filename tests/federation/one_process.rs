@@ -45,6 +45,27 @@ fn a_trainer_that_panics_is_tried_again() {
 }
 
 #[test]
+fn a_member_trains_although_its_status_cannot_be_written() {
+    let founders = Founders::new(1);
+    std::fs::create_dir_all(founders.dirs[0].path().join("status.json")).unwrap();
+    let node = founders.start(&[]).remove(0);
+    let config = TrainerConfig::new(node.dir()).set("device.threads", 1);
+    let stop = &StopSignal::new();
+    let mut has_trained = false;
+    let observer = |event: MemberEvent<'_>| {
+        if let MemberEvent::Training(TrainingEvent::Round(_)) = event {
+            has_trained = true;
+            stop.request();
+        }
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| stop_in_time(stop));
+        node.run_with_trainer(&config, stop, observer).unwrap();
+    });
+    assert!(has_trained);
+}
+
+#[test]
 fn a_member_that_cannot_train_still_audits() {
     let founders = Founders::new(2);
     let mut nodes = founders.start(&["federation.audit_percent=100", "federation.span_steps=8"]);

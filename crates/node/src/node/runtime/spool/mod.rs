@@ -105,7 +105,7 @@ impl TrainerLink {
 
     /// Signals in the spool whether this member has rounds to train, which starts its trainer.
     pub fn signal_rounds(&mut self, ledger: &Ledger) -> Result<(), Error> {
-        let has_shares = ledger.members().get(self.seat).is_some_and(|own| own.shares() > 0);
+        let has_shares = ledger.members().get(self.seat).is_some_and(|own| own.grant.shares > 0);
         let has_rounds = has_shares && !ledger.is_finished();
         if self.has_rounds != Some(has_rounds) {
             self.spool.write_has_rounds(has_rounds)?;
