@@ -6,7 +6,7 @@ work is rolled back. Two volunteers help for a while, and the model grows once. 
 audited. Then one member trains the same model alone, until it is as good.
 
 The run takes hours on a small machine. Stop it with Ctrl-C at any time; the same command continues.
-DIR keeps every log, and gets results.json and picture.svg. docs/evidence/reference-run.md describes a result.
+DIR keeps every log, and gets results.json and picture.svg. docs/evidence/benchmarks.md describes a result.
 """
 
 import argparse
