@@ -73,7 +73,7 @@ fn print_report(
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
     let EvalReport { evaluation, sources, seq_len, bits_per_byte, .. } = report;
-    let Evaluation { loss, tokens, sequences, endings } = evaluation;
+    let Evaluation { loss, tokens, sequences, endings, .. } = evaluation;
     if args.json {
         out.json(&json!({
             "checkpoint": model.path(),

@@ -103,11 +103,12 @@ const RUN: &[LastingEntry] = &[
     stays("parent-state"),
     stays("receipts.jsonl"),
     stays("metrics.jsonl"),
+    stays("scores.jsonl"),
     stays("privacy-secret"),
     stays("exports"),
 ];
 const RUN_REPLACEABLE: &[&str] =
-    &["events.out.tfevents.*", "index.html", "rendezvous*", "samples.json"];
+    &["events.out.tfevents.*", "failure.json", "index.html", "rendezvous*", "samples.json"];
 
 const POOL: &[LastingEntry] = &[
     inherited("access.json", Inheritance::Copy),

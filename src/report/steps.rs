@@ -119,7 +119,7 @@ impl Steps {
                 let point = [self.tokens_at(eval.step), eval.loss];
                 self.curves.source_losses.entry(eval.source).or_default().add(point);
             }
-            MetricsRecord::Norms(_) | MetricsRecord::Unknown => {}
+            MetricsRecord::TaskEval(_) | MetricsRecord::Norms(_) | MetricsRecord::Unknown => {}
         }
     }
 

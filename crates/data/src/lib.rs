@@ -8,6 +8,7 @@
 //! be loaded again, and an input file is never trusted: sizes are checked before allocating.
 
 mod chat;
+mod choices;
 mod error;
 mod input;
 mod loading;
@@ -24,6 +25,7 @@ pub use chat::{
     InvalidChat, NAMED_TEMPLATES, OutputFormat, OutputParser, ParsedCall, ParsedOutput,
     ReasoningMode, ToolCallFormat,
 };
+pub use choices::{ChoiceItem, ChoiceTask, Continuations, EncodedTask, TaskFiles};
 pub use error::DataError;
 pub use input::PARQUET_WORKER;
 pub use input::{Columns, MIN_CHAT_SEQ_LEN, NamedSplit, decode_text, is_prepared, unpack_records};

@@ -307,6 +307,9 @@ impl Scorer<'_, '_> {
                 loss: own.evaluation.loss,
                 bits_per_byte: own.bits_per_byte,
                 eval_tokens: own.evaluation.tokens,
+                loss_se: own.evaluation.loss_se,
+                bits_per_byte_se: None,
+                eval_sequences: own.evaluation.sequences,
             });
         }
         all.evaluation.loss /= weights;

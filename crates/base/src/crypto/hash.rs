@@ -101,6 +101,8 @@ pub enum Domain {
     Dispute,
     /// The values of an execution trace.
     Trace,
+    /// The sequences or items that an evaluation has scored.
+    Evaluation,
 }
 
 impl Domain {
@@ -150,6 +152,7 @@ impl Domain {
             Self::DriftSample => "neuroshard 2026 v2 drift sample",
             Self::Dispute => "neuroshard 2026 v2 dispute",
             Self::Trace => "neuroshard 2026 v2 trace",
+            Self::Evaluation => "neuroshard 2027 v1 evaluation",
         }
     }
 }

@@ -50,6 +50,16 @@ impl RunDir {
         self.path.join("metrics.jsonl")
     }
 
+    /// The result of each sequence or item of each evaluation. A private run has none.
+    pub fn scores(&self) -> PathBuf {
+        self.path.join("scores.jsonl")
+    }
+
+    /// Why its last process has failed, until another one trains it.
+    pub fn failure(&self) -> PathBuf {
+        self.path.join("failure.json")
+    }
+
     /// The receipt log, if the run writes receipts.
     pub fn receipts(&self) -> PathBuf {
         self.path.join("receipts.jsonl")

@@ -130,15 +130,7 @@ mod tests {
     fn record(step: u64) -> MetricsRecord {
         let loss = 1.5;
         let perplexity = 4.5;
-        MetricsRecord::Eval(EvalRecord {
-            step,
-            loss,
-            perplexity,
-            bits_per_byte: None,
-            epsilon: None,
-            eval_tokens: 10,
-            eval_ms: 1.0,
-        })
+        MetricsRecord::Eval(EvalRecord { step, loss, perplexity, ..EvalRecord::default() })
     }
 
     #[test]

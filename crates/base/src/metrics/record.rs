@@ -5,6 +5,8 @@
 
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::{Estimate, Metric, Samples};
+
 /// One line: a JSON object, tagged by `kind`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
@@ -15,6 +17,8 @@ pub enum MetricsRecord {
     Eval(EvalRecord),
     /// The part of the next evaluation that is about one dataset of a mixture, or a validation set.
     SourceEval(SourceEvalRecord),
+    /// The part of the next evaluation that is about one multiple-choice task.
+    TaskEval(TaskEvalRecord),
     /// The norms of one layer in the last step.
     Norms(NormsRecord),
     /// A line of another kind, such as an annotation in a node's log.
@@ -82,6 +86,15 @@ pub struct EvalRecord {
     pub epsilon: Option<f64>,
     /// Tokens it was computed on.
     pub eval_tokens: u64,
+    /// The standard error of the loss over the sequences, if there are several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss_se: Option<f64>,
+    /// The same for the bits per byte.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bits_per_byte_se: Option<f64>,
+    /// The sequences with a target; 0 if that is not known.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub eval_sequences: u64,
     #[serde(deserialize_with = "number")]
     pub eval_ms: f64,
 }
@@ -101,6 +114,54 @@ pub struct SourceEvalRecord {
     pub bits_per_byte: Option<f64>,
     /// Tokens it was computed on.
     pub eval_tokens: u64,
+    /// The standard error of the loss over the sequences, if there are several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss_se: Option<f64>,
+    /// The same for the bits per byte.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bits_per_byte_se: Option<f64>,
+    /// The sequences with a target; 0 if that is not known.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub eval_sequences: u64,
+}
+
+/// An evaluation on a multiple-choice task.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TaskEvalRecord {
+    /// Steps done before it.
+    pub step: u64,
+    /// The task's name.
+    pub source: String,
+    /// The share of items whose likeliest choice is the right one.
+    #[serde(deserialize_with = "number")]
+    pub acc: f64,
+    /// Its standard error, if there are several items.
+    pub acc_se: Option<f64>,
+    /// The same share, with each log-likelihood divided by the characters of its choice.
+    #[serde(deserialize_with = "number")]
+    pub acc_norm: f64,
+    /// Its standard error, if there are several items.
+    pub acc_norm_se: Option<f64>,
+    /// Items it was computed on.
+    pub items: u64,
+}
+
+impl TaskEvalRecord {
+    /// The means of the results of a task's items.
+    pub fn from_samples(step: u64, source: &str, samples: &Samples) -> Self {
+        let [acc, acc_norm] = [Metric::Accuracy, Metric::NormalizedAccuracy].map(|metric| {
+            samples.estimate(metric).unwrap_or(Estimate { value: f64::NAN, standard_error: None })
+        });
+        Self {
+            step,
+            source: source.to_owned(),
+            acc: acc.value,
+            acc_se: acc.standard_error,
+            acc_norm: acc_norm.value,
+            acc_norm_se: acc_norm.standard_error,
+            items: samples.count(),
+        }
+    }
 }
 
 /// The Euclidean norms of one layer's trained weights in a step.
@@ -145,12 +206,18 @@ impl Default for StepRecord {
 impl Default for EvalRecord {
     /// Every value is unknown.
     fn default() -> Self {
-        let loss = f64::NAN;
-        let perplexity = f64::NAN;
-        let eval_ms = f64::NAN;
-        let bits_per_byte = None;
-        let epsilon = None;
-        Self { step: 0, loss, perplexity, bits_per_byte, epsilon, eval_tokens: 0, eval_ms }
+        Self {
+            step: 0,
+            loss: f64::NAN,
+            perplexity: f64::NAN,
+            bits_per_byte: None,
+            epsilon: None,
+            eval_tokens: 0,
+            loss_se: None,
+            bits_per_byte_se: None,
+            eval_sequences: 0,
+            eval_ms: f64::NAN,
+        }
     }
 }
 
@@ -168,6 +235,10 @@ impl EvalRecord {
     }
 }
 
+fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
 /// A number; NaN for null.
 fn number<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or(f64::NAN))
@@ -180,6 +251,7 @@ impl MetricsRecord {
             Self::Step(step) => step.step,
             Self::Eval(eval) => eval.step,
             Self::SourceEval(eval) => eval.step,
+            Self::TaskEval(eval) => eval.step,
             Self::Norms(norms) => norms.step,
             Self::Unknown => 0,
         }
@@ -209,6 +281,10 @@ impl MetricsRecord {
             ],
             Self::SourceEval(eval) => {
                 return vec![(format!("eval_loss/{}", eval.source), eval.loss)];
+            }
+            Self::TaskEval(TaskEvalRecord { source, acc, acc_norm, .. }) => {
+                let shares = [("acc", *acc), ("acc_norm", *acc_norm)];
+                return shares.map(|(of, share)| (format!("eval_{of}/{source}"), share)).into();
             }
             Self::Norms(NormsRecord { layer, weight, gradient, update, .. }) => {
                 let norms = [("weight", *weight), ("gradient", *gradient), ("update", *update)];

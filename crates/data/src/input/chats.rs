@@ -279,7 +279,7 @@ impl Input {
         }
     }
 
-    fn row_name(&self) -> &'static str {
+    pub(super) fn row_name(&self) -> &'static str {
         if self.kind == FileKind::Parquet { "row" } else { "line" }
     }
 

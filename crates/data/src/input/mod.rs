@@ -28,6 +28,7 @@ mod recorded;
 pub(crate) mod row_limit;
 mod split_names;
 mod table_header;
+mod table_rows;
 mod text_check;
 pub(crate) mod tidy;
 mod token_check;
@@ -61,6 +62,7 @@ use row_limit::RowLimit;
 pub(super) use row_limit::limit_rows;
 pub use split_names::NamedSplit;
 pub(super) use split_names::assign_splits;
+pub(super) use table_rows::Cells;
 pub(super) use text_check::check_rendered_chats;
 pub(super) use token_check::check_foreign_tokens;
 

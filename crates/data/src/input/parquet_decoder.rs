@@ -21,6 +21,7 @@ use parquet::schema::types::Type as SchemaType;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
+use super::columns::fold;
 use super::packed_pages::PackedPages;
 use super::parquet_json::{is_json, parse_json_values};
 use super::{Columns, Missing, max_records};
@@ -38,6 +39,8 @@ pub enum Query {
     /// One of these two, in which values of the logical type JSON are parsed, and the columns of
     /// chats may have any case. Recipes of version 3 need the other two as they are.
     Parsed(Columns),
+    /// The columns of each row whose names in lower case are among these, as a JSON object.
+    Cells(Vec<String>),
 }
 
 /// Why decoding ended early.
@@ -77,6 +80,12 @@ pub fn decode<E>(file: File, query: &Query, emit: Emit<'_, E>) -> Result<(), Dec
             })
         }
         Query::Parsed(columns) => decode_parsed(&file.into(), &metadata, columns, emit),
+        Query::Cells(names) => {
+            let is_wanted = |name: &str| names.contains(&fold(name));
+            decode_rows(&file.into(), &metadata, &is_wanted, &mut |row| {
+                emit(row.to_string().into())
+            })
+        }
     }
 }
 
@@ -116,7 +125,7 @@ fn check_codecs_of_version_3(
         Query::Chats(read) => {
             column.column_path().parts().iter().take(1).any(|it| read.include(it))
         }
-        Query::ColumnNames | Query::Parsed(_) => false,
+        Query::ColumnNames | Query::Parsed(_) | Query::Cells(_) => false,
     };
     let columns = metadata.row_groups().iter().flat_map(RowGroupMetaData::columns).filter(is_read);
     let mut codecs = columns.map(ColumnChunkMetaData::compression);

@@ -119,6 +119,8 @@ impl SpanEngine<'_> {
             loss: found.loss,
             perplexity: found.perplexity(),
             eval_tokens: found.tokens,
+            loss_se: found.loss_se,
+            eval_sequences: found.sequences,
             eval_ms: begun.elapsed().as_secs_f64() * 1e3,
             ..EvalRecord::default()
         };

@@ -16,12 +16,17 @@ pub struct TokenLogprobs {
 impl TokenLogprobs {
     /// Scores `token`, which must be in the vocabulary, and the `top` likeliest tokens.
     pub fn from_logits(logits: &[f32], token: u32, top: usize) -> Self {
-        let best = f64::from(largest(logits));
-        let sum: f64 = logits.iter().map(|&logit| libm::exp(f64::from(logit) - best)).sum();
-        let log_sum = libm::log(sum);
-        let logprob = |token: u32| (f64::from(logits[token as usize]) - best) - log_sum;
+        let logprob = log_softmax(logits);
         let ranks = top_ranks(logits, top);
         let top = ranks.iter().map(|&rank| (token_of(rank), logprob(token_of(rank)))).collect();
         Self { token, logprob: logprob(token), top }
     }
+}
+
+/// The log-probability of each token, as a function of it.
+pub(super) fn log_softmax(logits: &[f32]) -> impl Fn(u32) -> f64 {
+    let best = f64::from(largest(logits));
+    let sum: f64 = logits.iter().map(|&logit| libm::exp(f64::from(logit) - best)).sum();
+    let log_sum = libm::log(sum);
+    move |token| (f64::from(logits[token as usize]) - best) - log_sum
 }

@@ -8,6 +8,7 @@
 mod activations;
 mod bucket;
 mod buffer_plan;
+mod choices;
 mod config;
 mod decoder;
 mod decoding_batch;

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::event::{Event, Notice};
-use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
+use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord, TaskEvalRecord};
 
 use super::{HardwareFault, Trainer};
 
@@ -35,6 +35,8 @@ pub enum TrainEvent<'a> {
     Evaluated(&'a EvalRecord),
     /// The loss on a dataset of a mixture, or on a validation set, was measured.
     SourceEvaluated(&'a SourceEvalRecord),
+    /// The accuracy on a multiple-choice task was measured.
+    TaskEvaluated(&'a TaskEvalRecord),
     /// A checkpoint was written.
     Saved {
         /// Steps done.
@@ -85,6 +87,11 @@ impl Event for TrainEvent<'_> {
             }
             Self::SourceEvaluated(SourceEvalRecord { step, loss, source, .. }) => {
                 Notice::routine(format!("step {step}: loss {loss:.4} on {source}"))
+            }
+            Self::TaskEvaluated(TaskEvalRecord { step, source, acc, acc_norm, .. }) => {
+                Notice::info(format!(
+                    "step {step}: acc {acc:.4}, acc_norm {acc_norm:.4} on {source}"
+                ))
             }
             Self::Saved { step, path, hash } => Notice::routine(format!(
                 "step {step}: saved {} (state {:.16})",

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_base::metrics;
-use neuroshard_base::metrics::{EvalRecord, EventFile, MetricsRecord, StepLog, StepRecord};
+use neuroshard_base::metrics::{
+    EvalRecord, EventFile, MetricsRecord, Samples, SamplesRecord, StepLog, StepRecord,
+};
 use neuroshard_data::Batch;
 
 use super::communication::timeouts::Timeouts;
@@ -15,10 +17,10 @@ use super::integrity::recovery::{Recovery, is_recoverable};
 use super::memory::MemoryGauge;
 use super::observer::{Observer, TrainEvent};
 use super::optimizer::loss_spike::SpikeDecision;
-use super::passes::evaluate::{EvalOutcome, Evaluation, evaluate_run};
+use super::passes::evaluate::{Evaluation, evaluate_run};
 use super::persistence::receipts::SegmentReceiptWriter;
 use super::persistence::run_dir::{inherit, keep_parent, load_trainer, open_run_dir};
-use super::persistence::run_log::{open_events, open_log};
+use super::persistence::run_log::{open_events, open_log, open_scores};
 use super::persistence::save::Saver;
 use super::private::{Disclosure, PrivacyStatement, PrivateTraining, open_private};
 use super::settings::setup::RunSetup;
@@ -81,6 +83,8 @@ struct RunLoop<'a, 'o> {
     revealed: Option<(u64, PrivacyStatement)>,
     /// Only on rank 0.
     log: Option<StepLog>,
+    /// Only on rank 0 of a run that is not private.
+    scores: Option<StepLog>,
     /// Set unless the run is private.
     receipts: Option<SegmentReceiptWriter>,
     /// The log's copy for TensorBoard, if it is on.
@@ -118,6 +122,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let log = agree(world.as_ref(), open_log(&setup, done))?;
         let losses = setup.mesh.is_rank_zero().then(|| CheckpointLosses::read(&setup.dir));
         saver.losses = agree(world.as_ref(), losses.transpose())?.unwrap_or_default();
+        let scores = open_scores(&setup, done);
         let events = open_events(&setup, done);
         let receipts = SegmentReceiptWriter::open(&setup, &trainer, observer)?;
         let mut run = Self {
@@ -128,6 +133,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             private,
             revealed: None,
             log,
+            scores,
             receipts,
             events,
             memory,
@@ -149,7 +155,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
     /// its parent's, or a signal came between its last step and that step's evaluation.
     fn catch_up_on_evaluation(&mut self) -> Result<(), Error> {
         let done = self.trainer.steps_done();
-        let mut missing = [u8::from(done > 0 && !self.saver.losses.is_evaluated(done))];
+        let is_trained = done > 0 || self.setup.plan.parent.is_some();
+        let mut missing = [u8::from(is_trained && !self.saver.losses.is_evaluated(done))];
         self.world.broadcast(0, &mut missing)?;
         if missing[0] == 1 {
             self.evaluate_if_due()?;
@@ -297,8 +304,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
     }
 
-    /// Evaluates every `train.eval_every` steps, and after the last. A run that continues another
-    /// one also evaluates before its first step, so that it can be judged against its parent.
+    /// Evaluates every `train.eval_every` steps, and after the last. A run that starts from another
+    /// run or a model also evaluates before its first step, so that it can be judged against that.
     fn evaluate_if_due(&mut self) -> Result<(), Error> {
         let step = self.trainer.steps_done();
         let train = &self.setup.plan.train;
@@ -310,38 +317,43 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         self.world.set_timeout(self.timeouts.step_timeout());
         let started = Instant::now();
         let mut losses = |batch: &Batch| self.trainer.losses(batch);
-        let (found, sources) = evaluate_run(&self.setup, step, &mut losses)?;
-        for source in &sources {
-            self.observer.observe(&TrainEvent::SourceEvaluated(source));
-            self.append(MetricsRecord::SourceEval(source.clone()));
-        }
-        let found = match found {
-            EvalOutcome::Done(found) => found,
-            EvalOutcome::NoHeldout => return Ok(()),
-            EvalOutcome::Stopped(stop) => {
+        let found = match evaluate_run(&self.setup, &mut losses) {
+            Err(Error::Interrupted(stop)) => {
                 self.stop |= stop;
                 return Ok(());
             }
+            found => found?,
         };
-        self.evaluation = Some((found, sources));
+        let mut sources = Vec::new();
+        for (name, text) in found.texts {
+            let record = text.source_record(step, &name);
+            self.observer.observe(&TrainEvent::SourceEvaluated(&record));
+            self.keep_samples(Some(name), text.samples);
+            self.append(MetricsRecord::SourceEval(record.clone()));
+            sources.push(record);
+        }
+        let Some(heldout) = found.heldout else { return Ok(()) };
+        self.evaluation = Some((heldout.evaluation, sources));
+        let record = EvalRecord {
+            epsilon: self.privacy_statement().and_then(|statement| statement.epsilon),
+            eval_ms: started.elapsed().as_secs_f64() * 1e3,
+            ..heldout.record(step)
+        };
         // Which checkpoint is kept as the best would tell about the held-out text.
         let may_choose = self.setup.plan.privacy.may_depend_on_text(Disclosure::Losses);
-        self.saver.losses.add_evaluation(step, if may_choose { found.loss } else { f64::NAN });
-        let dataset = self.setup.loader.dataset();
-        let seq_len = self.setup.plan.train.seq_len;
-        let text_bytes = dataset.heldout_bytes(found.sequences, seq_len)?;
-        let record = EvalRecord {
-            step,
-            loss: found.loss,
-            perplexity: found.perplexity(),
-            bits_per_byte: found.bits_per_byte(text_bytes),
-            epsilon: self.privacy_statement().and_then(|statement| statement.epsilon),
-            eval_tokens: found.tokens,
-            eval_ms: started.elapsed().as_secs_f64() * 1e3,
-        };
+        self.saver.losses.add_evaluation(step, if may_choose { record.loss } else { f64::NAN });
+        self.keep_samples(None, heldout.samples);
         self.observer.observe(&TrainEvent::Evaluated(&record));
         self.append(MetricsRecord::Eval(record));
         Ok(())
+    }
+
+    /// Logs what a paired comparison with this step's score on `text` needs.
+    fn keep_samples(&mut self, text: Option<String>, samples: Samples) {
+        let record = SamplesRecord { step: self.trainer.steps_done(), text, samples };
+        if let Some(scores) = self.scores.as_mut().filter(|_| record.fits_a_line()) {
+            scores.append(&record);
+        }
     }
 
     /// Shows the trainer to the observer, unless the run is about to end and return it.
@@ -368,6 +380,9 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             files::restore_kept(self.setup.dir.path());
             if let Some(log) = &mut self.log {
                 files::optional(&self.setup.dir.metrics(), || log.sync());
+            }
+            if let Some(scores) = &mut self.scores {
+                files::optional(&self.setup.dir.scores(), || scores.sync());
             }
             self.receipts.as_mut().map_or(Ok(()), SegmentReceiptWriter::sync)
         })?;

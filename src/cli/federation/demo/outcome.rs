@@ -103,15 +103,16 @@ impl Outcome {
     fn save_page(&self, host: &Path, path: &Path) -> Result<(), Failure> {
         SampleLog::record(host, self.sample.clone())?;
         let mut record = FederationRecord::read(host)?;
-        if let Some(Evaluation { loss, tokens, .. }) = self.evaluation {
+        if let Some(Evaluation { loss, loss_se, tokens, sequences, .. }) = self.evaluation {
             record.add_evaluation(EvalRecord {
                 step: self.model.rounds(),
                 loss,
                 perplexity: loss.exp(),
-                bits_per_byte: None,
-                epsilon: None,
+                loss_se,
+                eval_sequences: sequences,
                 eval_tokens: tokens,
                 eval_ms: 0.0,
+                ..EvalRecord::default()
             });
         }
         let page = record.member_page(&NodeDir::new(host).start_commands(), unix_time());

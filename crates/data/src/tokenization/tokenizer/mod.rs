@@ -274,7 +274,7 @@ impl Tokenizer {
     }
 
     /// The bytes of text that `tokens` stand for. Special and masked tokens have none.
-    pub(crate) fn text_bytes(&self, tokens: &[u32]) -> u64 {
+    pub fn text_bytes(&self, tokens: &[u32]) -> u64 {
         let is_text = |&token: &u32| {
             token & MASKED == 0 && token != self.end_of_text && !self.special.contains(token)
         };

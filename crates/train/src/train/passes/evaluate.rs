@@ -1,41 +1,15 @@
 //! Loss on held-out sequences.
 
 use neuroshard_base::metrics::SourceEvalRecord;
-use neuroshard_data::{Batch, Loader};
+use neuroshard_data::{Batch, Dataset, Loader};
 
-use super::answer_endings::AnswerEndings;
+pub use super::tally::Evaluation;
+use super::tally::{LossTally, TextEvaluation};
 use crate::collective::Communicator;
 use crate::parallel::Mesh;
 use crate::train::Error;
 use crate::train::settings::setup::RunSetup;
 use crate::train::signals::{StopReasons, StopSignal};
-
-/// Result of an evaluation.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Evaluation {
-    /// Mean loss in nats per token, accumulated in f64 in token order.
-    pub loss: f64,
-    /// The number of unmasked tokens.
-    pub tokens: u64,
-    /// The number of sequences.
-    pub sequences: u64,
-    /// Whether the model ends the answers of the chats among them.
-    pub endings: AnswerEndings,
-}
-
-impl Evaluation {
-    /// `exp(loss)`, computed in software so that it is bitwise identical everywhere.
-    pub fn perplexity(&self) -> f64 {
-        libm::exp(self.loss)
-    }
-
-    /// The loss in bits per byte for a text of `text_bytes`, which does not depend on the
-    /// vocabulary. `None` if the text is empty.
-    pub fn bits_per_byte(&self, text_bytes: u64) -> Option<f64> {
-        let bits = self.loss * self.tokens as f64 / std::f64::consts::LN_2;
-        (text_bytes > 0).then(|| bits / text_bytes as f64)
-    }
-}
 
 /// How an evaluation ended.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -72,106 +46,121 @@ pub fn evaluate_sources(
     stop: &StopSignal,
     losses: &mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
 ) -> Result<(EvalOutcome, Vec<SourceEvalRecord>), Error> {
-    let sources = loader.dataset().sources();
-    let mut records = Vec::new();
-    if sources.is_empty() {
-        return Ok((evaluate_dataset(loader, sequences, mesh, stop, losses)?, records));
-    }
-    let mut all = Evaluation::default();
-    let mut weights = 0.0;
-    for source in sources {
-        let own = Loader::new(source.dataset.clone(), 0, loader.seq_len(), 1)?;
-        let found = match evaluate_dataset(&own, sequences, mesh, stop, losses)? {
-            EvalOutcome::Done(found) => found,
-            EvalOutcome::NoHeldout => continue,
-            stopped @ EvalOutcome::Stopped(_) => return Ok((stopped, Vec::new())),
-        };
-        weights += f64::from(source.weight);
-        all.loss += f64::from(source.weight) * found.loss;
-        all.endings += found.endings;
-        all.tokens += found.tokens;
-        all.sequences += found.sequences;
-        records.push(source_record(&source.name, &own, found)?);
-    }
-    all.loss /= weights;
-    Ok((if records.is_empty() { EvalOutcome::NoHeldout } else { EvalOutcome::Done(all) }, records))
+    let mut evaluator = Evaluator { mesh, stop, losses };
+    let found = match evaluator.heldout(loader, sequences) {
+        Err(Error::Interrupted(stop)) => return Ok((EvalOutcome::Stopped(stop), Vec::new())),
+        found => found?,
+    };
+    let records = found.texts.iter().map(|(name, text)| text.source_record(0, name)).collect();
+    let outcome = found.heldout.map(|all| EvalOutcome::Done(all.evaluation));
+    Ok((outcome.unwrap_or(EvalOutcome::NoHeldout), records))
 }
 
-/// [`evaluate_sources`] of a run at `step`, with a further record for each validation set.
+/// One evaluation of a run.
+#[derive(Debug, Default)]
+pub(crate) struct RunEvaluation {
+    /// Of all its held-out text, if it has any.
+    pub heldout: Option<TextEvaluation>,
+    /// Of each dataset of a mixture, and each validation set, by name.
+    pub texts: Vec<(String, TextEvaluation)>,
+}
+
+/// Evaluates a run on all its texts. A stop request gives [`Error::Interrupted`]. Collective.
 pub(crate) fn evaluate_run(
     setup: &RunSetup<'_>,
-    step: u64,
     losses: &mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
-) -> Result<(EvalOutcome, Vec<SourceEvalRecord>), Error> {
+) -> Result<RunEvaluation, Error> {
     let RunSetup { loader, mesh, stop, .. } = setup;
     let sequences = setup.plan.train.eval_sequences;
-    let (outcome, mut records) = evaluate_sources(loader, sequences, mesh, stop, losses)?;
+    let mut evaluator = Evaluator { mesh, stop, losses };
+    let mut found = evaluator.heldout(loader, sequences)?;
     for set in setup.validation {
-        let own = Loader::new(set.dataset.clone(), 0, loader.seq_len(), 1)?;
-        match evaluate_dataset(&own, sequences, mesh, stop, losses)? {
-            EvalOutcome::Done(found) => records.push(source_record(&set.name, &own, found)?),
-            EvalOutcome::NoHeldout => {}
-            stopped @ EvalOutcome::Stopped(_) => return Ok((stopped, Vec::new())),
-        }
+        let own = evaluator.dataset(&set.dataset, loader.seq_len(), sequences)?;
+        found.texts.extend(own.map(|own| (set.name.clone(), own)));
     }
-    for record in &mut records {
-        record.step = step;
-    }
-    Ok((outcome, records))
+    Ok(found)
 }
 
-fn source_record(name: &str, own: &Loader, found: Evaluation) -> Result<SourceEvalRecord, Error> {
-    let text_bytes = own.dataset().heldout_bytes(found.sequences, own.seq_len())?;
-    Ok(SourceEvalRecord {
-        step: 0,
-        source: name.to_owned(),
-        loss: found.loss,
-        bits_per_byte: found.bits_per_byte(text_bytes),
-        eval_tokens: found.tokens,
-    })
+/// Shares sequences among the ranks. A stop request gives [`Error::Interrupted`] on all of them.
+struct Evaluator<'a> {
+    mesh: &'a Mesh,
+    stop: &'a StopSignal,
+    losses: &'a mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
 }
 
-fn evaluate_dataset(
-    loader: &Loader,
-    sequences: u64,
-    mesh: &Mesh,
-    stop: &StopSignal,
-    losses: &mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
-) -> Result<EvalOutcome, Error> {
-    let sequences = sequences.min(loader.num_heldout());
-    if sequences == 0 {
-        return Ok(EvalOutcome::NoHeldout);
-    }
-    let dp_size = mesh.dp_group().size() as u64;
-    let mut sum = 0.0;
-    let mut tokens = 0;
-    let mut endings = AnswerEndings::default();
-    let has_chats = loader.dataset().corpus().manifest().is_masked();
-    let stop_tokens = if has_chats { loader.dataset().stop_tokens() } else { Vec::new() };
-    for first in (0..sequences).step_by(dp_size as usize) {
-        // In the last pass some ranks have no sequence of their own, but must still take part.
-        let index = (first + mesh.dp_group().rank() as u64).min(sequences - 1);
-        let batch = loader.heldout(index)?;
-        let request = stop.reasons();
-        let mine =
-            if request.is_empty() { losses(&batch)? } else { vec![0.0; batch.targets.len()] };
-        let (reasons, all) = gather(mesh.world().as_ref(), request, &mine)?;
-        if !reasons.is_empty() {
-            return Ok(EvalOutcome::Stopped(reasons));
+impl Evaluator<'_> {
+    fn heldout(&mut self, loader: &Loader, sequences: u64) -> Result<RunEvaluation, Error> {
+        let sources = loader.dataset().sources();
+        if sources.is_empty() {
+            let heldout = self.dataset(loader.dataset(), loader.seq_len(), sequences)?;
+            return Ok(RunEvaluation { heldout, ..RunEvaluation::default() });
         }
-        let count = (sequences - first).min(dp_size) as usize;
-        for (index, losses) in (first..).zip(all.chunks_exact(mine.len()).take(count)) {
-            sum = losses.iter().fold(sum, |sum, &l| sum + f64::from(l));
-            let batch = loader.heldout(index)?;
-            tokens += batch.unmasked_targets();
-            endings.count(&batch, losses, &stop_tokens);
+        let mut texts = Vec::new();
+        let mut weights = Vec::new();
+        for source in sources {
+            if let Some(own) = self.dataset(&source.dataset, loader.seq_len(), sequences)? {
+                texts.push((source.name.clone(), own));
+                weights.push(f64::from(source.weight));
+            }
         }
+        let parts = weights.into_iter().zip(texts.iter().map(|(_, own)| own));
+        let heldout = TextEvaluation::from_mixture(parts);
+        Ok(RunEvaluation { heldout, texts })
     }
-    if tokens == 0 {
-        return Ok(EvalOutcome::NoHeldout);
+
+    fn dataset(
+        &mut self,
+        dataset: &Dataset,
+        seq_len: usize,
+        sequences: u64,
+    ) -> Result<Option<TextEvaluation>, Error> {
+        let has_chats = dataset.corpus().manifest().is_masked();
+        let mut tally = LossTally::new(if has_chats { dataset.stop_tokens() } else { Vec::new() });
+        let count = sequences.min(dataset.num_heldout(seq_len)?);
+        let read = |index| Ok(dataset.heldout_sequence(index, seq_len)?);
+        self.share(count, &read, &mut |sequence, batch, losses| {
+            tally.add(batch, losses, dataset.tokenizer().text_bytes(&sequence[1..]));
+        })?;
+        Ok(tally.finish())
     }
-    Ok(EvalOutcome::Done(Evaluation { loss: sum / tokens as f64, tokens, sequences, endings }))
+
+    /// Computes the losses of `count` sequences, and passes them to `take` in order, on all ranks.
+    fn share(
+        &mut self,
+        count: u64,
+        read: &dyn Fn(u64) -> Result<Vec<u32>, Error>,
+        take: &mut TakeLosses<'_>,
+    ) -> Result<(), Error> {
+        let group = self.mesh.dp_group();
+        let to_batch = |sequence: &[u32]| {
+            let mut batch = Batch::default();
+            batch.push(sequence);
+            batch
+        };
+        for first in (0..count).step_by(group.size()) {
+            // In the last pass some ranks have no sequence of their own, but must still take part.
+            let batch = to_batch(&read((first + group.rank() as u64).min(count - 1))?);
+            let request = self.stop.reasons();
+            let mine = match request.is_empty() {
+                true => (self.losses)(&batch)?,
+                false => vec![0.0; batch.targets.len()],
+            };
+            let (reasons, all) = gather(self.mesh.world().as_ref(), request, &mine)?;
+            if !reasons.is_empty() {
+                return Err(Error::Interrupted(reasons));
+            }
+            let all = all.chunks_exact(mine.len()).take(group.size());
+            for (index, losses) in (first..count).zip(all) {
+                let sequence = read(index)?;
+                take(&sequence, &to_batch(&sequence), losses);
+            }
+        }
+        Ok(())
+    }
 }
+
+/// Receives a sequence, the same as a batch, and the losses of its targets.
+type TakeLosses<'a> = dyn FnMut(&[u32], &Batch, &[f32]) + 'a;
 
 /// The stop requests and losses of all ranks, in the order of world ranks, which begins
 /// with the data-parallel ranks of the first stage.

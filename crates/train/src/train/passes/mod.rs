@@ -6,3 +6,4 @@ pub(crate) mod gradients;
 pub(crate) mod heldout;
 pub(crate) mod model_stage;
 pub(crate) mod non_finite;
+pub(crate) mod tally;

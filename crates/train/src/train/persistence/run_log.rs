@@ -4,7 +4,7 @@ use neuroshard_base::files;
 use neuroshard_base::metrics::{DeviceRecord, EventFile, StepLog};
 use neuroshard_data::DatasetIdentity;
 
-use crate::train::{Error, RunSetup};
+use crate::train::{Disclosure, Error, RunSetup};
 
 /// Writes the settings, and opens the metrics log truncated to step `done`, on rank 0.
 pub(crate) fn open_log(setup: &RunSetup<'_>, done: u64) -> Result<Option<StepLog>, Error> {
@@ -32,6 +32,15 @@ pub(crate) fn open_log(setup: &RunSetup<'_>, done: u64) -> Result<Option<StepLog
         tracing::warn!("{} has lost steps {} to {done}", path.display(), logged + 1);
     }
     Ok(log)
+}
+
+/// Opens `scores.jsonl` truncated to step `done`, on rank 0. A private run keeps no such results.
+pub(crate) fn open_scores(setup: &RunSetup<'_>, done: u64) -> Option<StepLog> {
+    if !setup.mesh.is_rank_zero() || !setup.plan.privacy.may_depend_on_text(Disclosure::Losses) {
+        return None;
+    }
+    let path = setup.dir.scores();
+    files::optional(&path, || StepLog::resume(&path, done).map_err(Error::file("open", &path)))
 }
 
 /// A TensorBoard file for the steps after `done`, on rank 0 and if enabled.

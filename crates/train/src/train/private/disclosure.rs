@@ -38,9 +38,10 @@ impl PrivacyConfig {
             MetricsRecord::Eval(EvalRecord { step, epsilon, eval_ms, .. }) => {
                 MetricsRecord::Eval(EvalRecord { step, epsilon, eval_ms, ..EvalRecord::default() })
             }
-            MetricsRecord::SourceEval(_) | MetricsRecord::Norms(_) | MetricsRecord::Unknown => {
-                record
-            }
+            MetricsRecord::SourceEval(_)
+            | MetricsRecord::TaskEval(_)
+            | MetricsRecord::Norms(_)
+            | MetricsRecord::Unknown => record,
         }
     }
 }
