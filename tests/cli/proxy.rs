@@ -15,7 +15,7 @@ use hyper::{Request, Response};
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_node::billing::CustomerKey;
 use neuroshard_node::p2p::StreamListener;
-use neuroshard_serve::http;
+use neuroshard_serve::{LIMITS, http};
 use serde_json::{Value, json};
 
 use crate::process::{neuroshard, train};
@@ -150,7 +150,8 @@ fn interrupt(server: &mut Server) {
 fn start_mirror(key: &SigningKey) -> (tokio::runtime::Runtime, SocketAddr) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let address = "127.0.0.1:0".parse().unwrap();
-    let listener = runtime.block_on(StreamListener::bind(address, key)).unwrap();
+    let listener =
+        runtime.block_on(StreamListener::bind(address, key, LIMITS.connections)).unwrap();
     let address = listener.address().addresses[0].socket().unwrap();
     runtime.spawn(async move {
         listener

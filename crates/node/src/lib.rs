@@ -11,8 +11,10 @@
 extern crate self as neuroshard_node;
 
 pub mod billing;
+pub mod customers;
 pub mod invitation;
 pub mod node;
 pub mod p2p;
 pub mod pool;
+pub mod pool_error;
 pub mod tunnel;

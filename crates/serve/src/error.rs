@@ -4,6 +4,7 @@ use hyper::StatusCode;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion};
 use neuroshard_data::DataError;
+use neuroshard_train::generation::FieldError;
 use neuroshard_train::model::ModelError;
 use serde_json::{Value, json};
 
@@ -122,5 +123,14 @@ impl ApiError {
         let field = &self.field;
         let code = self.code.or(code);
         json!({ "error": { "message": message, "type": kind, "param": field, "code": code } })
+    }
+}
+
+impl From<FieldError> for ApiError {
+    fn from(error: FieldError) -> Self {
+        match error {
+            FieldError::NoObject(why) => Self::new(StatusCode::BAD_REQUEST, why),
+            FieldError::Invalid(name, why) => Self::wrong_field(name, why),
+        }
     }
 }

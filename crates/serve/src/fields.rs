@@ -1,23 +1,19 @@
-//! Parses and validates the fields of a request, or of a `generation_config.json`.
+//! Parses and validates the fields of a request.
 
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
 
 use hyper::StatusCode;
 use neuroshard_data::{Chat, ChatMessage, Tokenizer};
-use neuroshard_train::model::{BANNED_LOGIT, LogitBias, Sampling};
+use neuroshard_train::generation::{JsonFields, is_unsupported};
+use neuroshard_train::model::{BANNED_LOGIT, LogitBias};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::unsupported::is_unsupported;
 use super::{ApiError, ServedModel};
 
-/// The fields of a JSON object, which are removed as they are read. A null counts as absent.
+/// The fields of a request.
 pub struct Fields {
-    unread: Map<String, Value>,
-    /// The names that were asked for.
-    supported: Vec<&'static str>,
+    pub json: JsonFields,
     /// Fields that were accepted, but have no effect.
     pub ignored: BTreeSet<String>,
 }
@@ -25,98 +21,7 @@ pub struct Fields {
 impl Fields {
     /// Parses the JSON object in `body`.
     pub fn parse(body: &[u8]) -> Result<Self, ApiError> {
-        let bad = |why: String| ApiError::new(StatusCode::BAD_REQUEST, why);
-        match serde_json::from_slice(body) {
-            Ok(Value::Object(mut unread)) => {
-                unread.retain(|_, value| !value.is_null());
-                Ok(Self { unread, supported: Vec::new(), ignored: BTreeSet::new() })
-            }
-            Ok(_) => Err(bad("expected a JSON object".into())),
-            Err(error) => Err(bad(format!("not JSON: {error}"))),
-        }
-    }
-
-    /// The fields that have not been read.
-    pub fn unread(&self) -> &Map<String, Value> {
-        &self.unread
-    }
-
-    /// Removes and parses a field.
-    pub fn take<T: DeserializeOwned>(
-        &mut self,
-        name: &'static str,
-        wanted: &str,
-    ) -> Result<Option<T>, ApiError> {
-        self.supported.push(name);
-        let value = self.unread.remove(name).map(serde_json::from_value).transpose();
-        value.map_err(|_| ApiError::wrong_field(name, wanted))
-    }
-
-    /// Removes a boolean.
-    pub fn flag(&mut self, name: &'static str) -> Result<Option<bool>, ApiError> {
-        self.take(name, "expected true or false")
-    }
-
-    /// Removes an integer in `range`, which may be written as `40.0`.
-    pub fn integer(
-        &mut self,
-        name: &'static str,
-        range: RangeInclusive<i64>,
-    ) -> Result<Option<i64>, ApiError> {
-        let wanted = match range.clone().into_inner() {
-            (min, i64::MAX) => format!("expected an integer of at least {min}"),
-            (min, max) => format!("expected an integer from {min} to {max}"),
-        };
-        match self.take::<f64>(name, &wanted)? {
-            Some(x) if x.fract() != 0.0 || !range.contains(&(x as i64)) => {
-                Err(ApiError::wrong_field(name, wanted))
-            }
-            x => Ok(x.map(|x| x as i64)),
-        }
-    }
-
-    /// Of the names that servers have for one setting, the first that is given.
-    fn choose_alias(&self, names: &[&'static str]) -> &'static str {
-        names.iter().find(|&&name| self.unread.contains_key(name)).unwrap_or(&names[0])
-    }
-
-    /// The sampling settings. Those that are missing are taken from `defaults`.
-    pub fn sampling(&mut self, defaults: Sampling) -> Result<Sampling, ApiError> {
-        let mut sampling = defaults;
-        let do_sample = self.flag("do_sample")?;
-        if do_sample == Some(true) && defaults.temperature == 0.0 {
-            sampling.temperature = 1.0;
-        }
-        let repetition = self.choose_alias(&["repetition_penalty", "repeat_penalty", "rep_pen"]);
-        for (name, setting) in [
-            ("temperature", &mut sampling.temperature),
-            ("top_p", &mut sampling.top_p),
-            ("min_p", &mut sampling.min_p),
-            (repetition, &mut sampling.repetition_penalty),
-            ("frequency_penalty", &mut sampling.frequency_penalty),
-            ("presence_penalty", &mut sampling.presence_penalty),
-        ] {
-            *setting = self.take(name, "expected a number")?.unwrap_or(*setting);
-        }
-        if let Some(top_k) = self.integer("top_k", -1..=i64::MAX)? {
-            sampling.top_k = top_k.max(0) as usize;
-        }
-        if do_sample == Some(false) {
-            sampling.temperature = 0.0;
-        }
-        // Some clients mean "no penalty" by 0, which as a divisor has no other meaning.
-        if sampling.repetition_penalty == 0.0 {
-            sampling.repetition_penalty = 1.0;
-        }
-        let name =
-            self.choose_alias(&["repeat_last_n", "repetition_penalty_range", "rep_pen_range"]);
-        // To llama.cpp, 0 means no tokens; to the others, all.
-        let all = if name == "repeat_last_n" { -1 } else { 0 };
-        let window = self.integer(name, -1..=i64::MAX)?.filter(|&window| window > all);
-        sampling.penalty_window = window.filter(|_| sampling.has_penalty()).map(|n| n as usize);
-        let Some((name, range)) = sampling.find_invalid() else { return Ok(sampling) };
-        let why = format!("expected a number from {} to {}", range.start(), range.end());
-        Err(ApiError::wrong_field(name, why))
+        Ok(Self { json: JsonFields::parse(body)?, ignored: BTreeSet::new() })
     }
 
     /// OpenAI's map from tokens to biases, or llama.cpp's list of pairs. As in llama.cpp,
@@ -124,7 +29,7 @@ impl Fields {
     pub fn logit_bias(&mut self, model: &ServedModel) -> Result<LogitBias, ApiError> {
         let vocab = model.packed.vocab();
         let wanted = format!("expected token ids below {vocab}, each with a bias from -100 to 100");
-        let bias = match self.take("logit_bias", &wanted)? {
+        let bias = match self.json.take("logit_bias", &wanted)? {
             Some(Value::Array(mut pairs)) => {
                 // `false` bans a token.
                 let biases = pairs.iter_mut().filter_map(|pair| pair.get_mut(1));
@@ -140,7 +45,7 @@ impl Fields {
             |(&token, bias): (&u32, &f64)| (token as usize) < vocab && bias.abs() <= 100.0;
         let bias = bias.ok().filter(|bias| bias.iter().all(is_valid));
         let mut bias = bias.ok_or_else(|| ApiError::wrong_field("logit_bias", wanted))?;
-        if self.flag(self.choose_alias(&["ignore_eos", "ban_eos_token"]))? == Some(true) {
+        if self.json.flag(self.json.choose_alias(&["ignore_eos", "ban_eos_token"]))? == Some(true) {
             bias.extend(model.stop_tokens.iter().map(|&token| (token, BANNED_LOGIT.into())));
         }
         Ok(bias)
@@ -149,44 +54,44 @@ impl Fields {
     /// The number of alternatives per token, if log-probabilities are requested. Completions have
     /// it in `logprobs`; chats have a boolean there, and the number in `top_logprobs`.
     pub fn logprobs(&mut self) -> Result<Option<usize>, ApiError> {
-        let top = self.integer("top_logprobs", 0..=MAX_TOP_LOGPROBS)?;
-        let top = if self.unread.get("logprobs").is_some_and(Value::is_boolean) {
-            let is_on = self.flag("logprobs")? == Some(true);
+        let top = self.json.integer("top_logprobs", 0..=MAX_TOP_LOGPROBS)?;
+        let top = if self.json.unread.get("logprobs").is_some_and(Value::is_boolean) {
+            let is_on = self.json.flag("logprobs")? == Some(true);
             if !is_on && top > Some(0) {
                 self.ignored.insert("top_logprobs".into());
             }
             is_on.then_some(top.unwrap_or(0))
         } else {
-            self.integer("logprobs", 0..=MAX_TOP_LOGPROBS)?.max(top.filter(|&top| top > 0))
+            self.json.integer("logprobs", 0..=MAX_TOP_LOGPROBS)?.max(top.filter(|&top| top > 0))
         };
         Ok(top.map(|top| top as usize))
     }
 
     /// The seed, unless the server is to draw one: -1 means any.
     pub fn seed(&mut self) -> Result<Option<u64>, ApiError> {
-        if self.unread.get("seed").is_some_and(Value::is_u64) {
-            return self.take("seed", "expected an integer");
+        if self.json.unread.get("seed").is_some_and(Value::is_u64) {
+            return Ok(self.json.take("seed", "expected an integer")?);
         }
-        let seed = self.take::<i64>("seed", "expected a 64-bit integer")?;
+        let seed = self.json.take::<i64>("seed", "expected a 64-bit integer")?;
         Ok(seed.filter(|&seed| seed != -1).map(i64::cast_unsigned))
     }
 
     /// The number of prompts, without tokenizing them.
     pub fn prompt_count(&self) -> usize {
-        let list = self.unread.get("prompt").and_then(Value::as_array);
+        let list = self.json.unread.get("prompt").and_then(Value::as_array);
         list.filter(|list| !list.iter().all(Value::is_number)).map_or(1, Vec::len)
     }
 
     /// A string, a list of strings, a list of tokens, or a list of token lists.
     pub fn prompts(&mut self, model: &ServedModel) -> Result<Vec<Vec<u32>>, ApiError> {
-        let is_plain = self.flag("split_special_tokens")? == Some(true);
+        let is_plain = self.json.flag("split_special_tokens")? == Some(true);
         let encode =
             if is_plain { Tokenizer::encode_plain_prompt } else { Tokenizer::encode_prompt };
         let encode = |text: &String| {
             check_length("prompt", text.len(), model)?;
             encode(&model.tokenizer, text).map_err(|error| ApiError::wrong_field("prompt", error))
         };
-        Ok(match self.take("prompt", "expected a string, or a list of strings or tokens")? {
+        Ok(match self.json.take("prompt", "expected a string, or a list of strings or tokens")? {
             None => vec![encode(&String::new())?],
             Some(Prompts::Text(text)) => vec![encode(&text)?],
             Some(Prompts::Tokens(tokens)) => vec![tokens],
@@ -198,7 +103,7 @@ impl Fields {
     /// The messages, at least one, with the `tools` and the template's variables.
     pub fn chat(&mut self, tools: Vec<Value>, model: &ServedModel) -> Result<Chat, ApiError> {
         let wanted = "expected a list of messages, each with `role` and `content`";
-        let messages: Vec<Value> = self.take("messages", wanted)?.unwrap_or_default();
+        let messages: Vec<Value> = self.json.take("messages", wanted)?.unwrap_or_default();
         if messages.is_empty() || !messages.iter().all(Value::is_object) {
             return Err(ApiError::wrong_field("messages", wanted));
         }
@@ -213,7 +118,7 @@ impl Fields {
     /// Variables for the chat template.
     fn template_variables(&mut self) -> Result<Value, ApiError> {
         let name = "chat_template_kwargs";
-        let variables = self.take(name, "expected JSON")?.unwrap_or_else(|| Map::new().into());
+        let variables = self.json.take(name, "expected JSON")?.unwrap_or_else(|| Map::new().into());
         Chat::check_variables(&variables).map_err(|why| ApiError::wrong_field(name, why))?;
         Ok(variables)
     }
@@ -222,17 +127,17 @@ impl Fields {
     pub fn max_tokens(&mut self) -> Result<Option<usize>, ApiError> {
         let names =
             ["max_completion_tokens", "max_tokens", "max_new_tokens", "n_predict", "num_predict"];
-        self.supported.extend(names);
-        let count = self.integer(self.choose_alias(&names), -1..=i64::MAX)?;
+        self.json.supported.extend(names);
+        let count = self.json.integer(self.json.choose_alias(&names), -1..=i64::MAX)?;
         Ok(count.map(|count| usize::try_from(count).unwrap_or(usize::MAX)))
     }
 
     /// The stop strings. Empty ones are dropped.
     pub fn stop(&mut self) -> Result<Vec<String>, ApiError> {
-        let name = self.choose_alias(&["stop", "stop_sequences", "stopping_strings"]);
+        let name = self.json.choose_alias(&["stop", "stop_sequences", "stopping_strings"]);
         let wanted =
             format!("expected up to {MAX_LIST_ITEMS} strings of at most {MAX_STOP_BYTES} bytes");
-        let mut stop = match self.take(name, &wanted)? {
+        let mut stop = match self.json.take(name, &wanted)? {
             None => Vec::new(),
             Some(Strings::One(text)) => vec![text],
             Some(Strings::Many(texts)) => texts,
@@ -246,16 +151,16 @@ impl Fields {
 
     /// The number of completions per prompt.
     pub fn choices_per_prompt(&mut self) -> Result<u64, ApiError> {
-        let count = self.integer("n", 1..=MAX_CHOICES_PER_PROMPT)?.unwrap_or(1);
+        let count = self.json.integer("n", 1..=MAX_CHOICES_PER_PROMPT)?.unwrap_or(1);
         // `best_of` equal to `n` selects every completion.
-        self.unread.retain(|name, value| name != "best_of" || *value != count);
+        self.json.unread.retain(|name, value| name != "best_of" || *value != count);
         Ok(count.cast_unsigned())
     }
 
     /// Whether the client wants token counts at the end of a stream.
     pub fn stream_options(&mut self) -> Result<bool, ApiError> {
         let wanted = "expected an object such as {\"include_usage\": true}";
-        let options = self.take("stream_options", wanted)?.unwrap_or_default();
+        let options = self.json.take("stream_options", wanted)?.unwrap_or_default();
         self.ignore_others("stream_options", &options, &["include_usage"]);
         match options.get("include_usage") {
             None | Some(Value::Null) => Ok(false),
@@ -274,13 +179,14 @@ impl Fields {
     /// Refuses the remaining fields that are known to change a completion, and misspellings of
     /// supported ones. Returns the names of the others, which the response reports as ignored.
     pub fn finish(mut self) -> Result<BTreeSet<String>, ApiError> {
-        if self.unread.len() + self.ignored.len() > MAX_LIST_ITEMS {
+        if self.json.unread.len() + self.ignored.len() > MAX_LIST_ITEMS {
             let why = format!("more than {MAX_LIST_ITEMS} fields have no effect; omit them");
             return Err(ApiError::new(StatusCode::BAD_REQUEST, why));
         }
         let letters = |name: &str| name.replace(['_', '-'], "").to_ascii_lowercase();
-        let supported = self.supported.iter().map(|name| (letters(name), name)).collect::<Vec<_>>();
-        for (name, value) in self.unread {
+        let supported =
+            self.json.supported.iter().map(|name| (letters(name), name)).collect::<Vec<_>>();
+        for (name, value) in self.json.unread {
             if is_unsupported(&name, &value) {
                 let why = match &name[..] {
                     "tool_choice" | "functions" | "function_call" => {

@@ -6,7 +6,6 @@
 //! * `server` accepts connections; `access` decides which hosts and web pages may use it.
 //! * `api` routes requests; `request` and `fields` parse them.
 //! * `output_options` reads tools and schemas; `grammar` restricts the tokens to them.
-//! * `unsupported` lists the features that are refused.
 //! * `engine` decodes with continuous batching; `completion_text` applies stop strings, and
 //!   runs the parser of reasoning and tool calls.
 //! * `response` builds the JSON or the event stream; `receipt` is its completion receipt.
@@ -27,7 +26,6 @@ mod completion_text;
 mod engine;
 mod error;
 mod fields;
-mod generation_config;
 mod grammar;
 pub mod http;
 mod logprobs;
@@ -40,7 +38,6 @@ mod saved_completion;
 mod server;
 pub mod slots;
 mod transport;
-mod unsupported;
 mod verify;
 
 pub use access::{AccessPolicy, parse_origin};
@@ -48,12 +45,11 @@ pub use api::{Billing, Charge, EVENT_STREAM, JSON, error_response, read_body, re
 pub use client_id::{CLIENT_ID_HEADER, ClientIds};
 pub use engine::PIPELINE_LANES;
 pub use error::{ApiError, Error};
-pub use generation_config::GenerationConfig;
 pub use grammar::{GRAMMAR_WORKER, TokenTrie};
 pub use model::{ModelIdentity, ServedModel};
 pub(crate) use receipt::{ChoiceReceipt, CompletionReceipt};
 pub use request::{ApiEndpoint, CompletionRequest};
 pub use saved_completion::{SavedCompletion, Usage};
-pub use server::{LIMITS, Server, ServerOptions, new_runtime, wait_until};
+pub use server::{LIMITS, Server, ServerOptions, new_runtime};
 pub use transport::{ConnectionHandler, Transport};
 pub use verify::{CompletionMismatch, verify};

@@ -8,10 +8,11 @@ use neuroshard_data::{
 };
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::checkpoint::ARITHMETIC;
+use neuroshard_train::generation::GenerationConfig;
 use neuroshard_train::model::{Dims, PackedModel};
 
 use super::output_options::OutputOptions;
-use super::{ApiEndpoint, GenerationConfig, TokenTrie};
+use super::{ApiEndpoint, TokenTrie};
 
 /// A model that is ready to serve.
 pub struct ServedModel {

@@ -59,7 +59,7 @@ impl OutputOptions {
         let name = "response_format";
         let wanted = "expected the `type` \"text\", \"json_object\", or \"json_schema\" with an \
                       object in `json_schema.schema`";
-        let mut format: Map<String, Value> = fields.take(name, wanted)?.unwrap_or_default();
+        let mut format: Map<String, Value> = fields.json.take(name, wanted)?.unwrap_or_default();
         if format.is_empty() {
             return Ok(());
         }
@@ -112,7 +112,7 @@ impl OutputOptions {
             return Ok(Vec::new());
         }
         let wanted = format!("expected a list of at most {MAX_TOOLS} functions");
-        let tools: Vec<Value> = fields.take("tools", &wanted)?.unwrap_or_default();
+        let tools: Vec<Value> = fields.json.take("tools", &wanted)?.unwrap_or_default();
         if tools.len() > MAX_TOOLS || !tools.iter().all(Value::is_object) {
             return Err(ApiError::wrong_field("tools", wanted));
         }
@@ -141,7 +141,7 @@ impl OutputOptions {
             self.shows_special_tokens = true;
             return Ok(tools);
         }
-        self.single_call |= fields.flag("parallel_tool_calls")? == Some(false);
+        self.single_call |= fields.json.flag("parallel_tool_calls")? == Some(false);
         if !shows_tools && tools.iter().any(|it| it["function"]["description"].is_string()) {
             fields.ignored.insert("tools[].function.description".into());
         }
@@ -187,7 +187,7 @@ enum ToolChoice {
 
 fn read_choice(fields: &mut Fields) -> Result<ToolChoice, ApiError> {
     let wanted = "expected \"none\", \"auto\", \"required\", or an object with a `function.name`";
-    let choice: Value = fields.take("tool_choice", wanted)?.unwrap_or_else(|| "auto".into());
+    let choice: Value = fields.json.take("tool_choice", wanted)?.unwrap_or_else(|| "auto".into());
     match (choice.as_str(), choice["function"]["name"].as_str()) {
         (Some("none"), _) => Ok(ToolChoice::None),
         (Some("auto"), _) => Ok(ToolChoice::Auto),

@@ -53,7 +53,7 @@ impl CompletionRequest {
         max_completions: usize,
     ) -> Result<Self, ApiError> {
         let mut fields = Fields::parse(body)?;
-        let name = fields.take::<String>("model", "expected a string")?;
+        let name = fields.json.take::<String>("model", "expected a string")?;
         name.filter(|name| !name.is_empty()).map_or(Ok(()), |name| check_name(&name, model))?;
         let is_chat = endpoint == ApiEndpoint::ChatCompletions;
         let default_tokens = if is_chat { usize::MAX } else { DEFAULT_TOKENS };
@@ -90,7 +90,7 @@ impl CompletionRequest {
             logprobs: fields.logprobs()?,
             max_tokens,
             stop: fields.stop()?,
-            echo: !is_chat && fields.flag("echo")?.unwrap_or(false),
+            echo: !is_chat && fields.json.flag("echo")?.unwrap_or(false),
             output_format: model.output_format(endpoint, &output),
             output,
             choices: choices.collect(),
@@ -110,8 +110,8 @@ impl CompletionRequest {
         Ok(Self {
             endpoint,
             stop: StopStrings::new(&receipt.stop),
-            cache_salt: fields.take("cache_salt", "expected a string")?,
-            stream: fields.flag("stream")?.unwrap_or(false),
+            cache_salt: fields.json.take("cache_salt", "expected a string")?,
+            stream: fields.json.flag("stream")?.unwrap_or(false),
             include_usage: fields.stream_options()?,
             ignored: fields.finish()?,
             grammar: GrammarState::compile(&receipt, model)
@@ -141,7 +141,7 @@ fn check_completions(total: usize, limit: usize) -> Result<(), ApiError> {
 
 /// The sampling settings of the request, or else of the model.
 fn read_sampling(fields: &mut Fields, model: &ServedModel) -> Result<Sampling, ApiError> {
-    let sampling = fields.sampling(model.generation.sampling.unwrap_or_default())?;
+    let sampling = fields.json.sampling(model.generation.sampling.unwrap_or_default())?;
     let Some(name) = model.generation.find_unsupported(&sampling) else { return Ok(sampling) };
     let why = format!("with this value, the model needs its `{name}`, which is unsupported");
     Err(ApiError::wrong_field("temperature", why).with_code("unsupported_parameter"))
@@ -154,7 +154,7 @@ fn read_chat(
     model: &ServedModel,
 ) -> Result<Chat, ApiError> {
     if model.chat.is_some() {
-        output.shows_special_tokens = fields.flag("skip_special_tokens")? == Some(false);
+        output.shows_special_tokens = fields.json.flag("skip_special_tokens")? == Some(false);
     }
     let tools = output.read_tools(fields, model)?;
     fields.chat(tools, model)

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::SigningKey;
 use tokio::runtime::Runtime;
-use tokio::time::sleep;
 
 use super::api::Api;
 use super::blocking::BLOCKING_THREADS;
 use super::engine::Engine;
 use super::{AccessPolicy, Billing, ConnectionHandler, ServedModel, Transport};
 use crate::http;
-use crate::http::Limits;
+use crate::http::{Limits, wait_until};
 
 /// The settings of a server.
 pub struct ServerOptions {
@@ -103,18 +102,10 @@ pub fn new_runtime() -> io::Result<Runtime> {
     runtime.worker_threads(1).max_blocking_threads(BLOCKING_THREADS).enable_all().build()
 }
 
-/// Waits until `stop` is true.
-pub async fn wait_until(stop: impl Fn() -> bool) {
-    while !stop() {
-        sleep(STOP_PERIOD).await;
-    }
-}
-
 /// Bounds for the requests of a server or a proxy.
 pub const LIMITS: Limits = Limits { connections: MAX_CONNECTIONS, duration: MAX_DURATION };
 /// Many connections are only waiting.
 const MAX_CONNECTIONS: usize = 256;
 /// OpenAI's clients do not wait longer.
 const MAX_DURATION: Duration = Duration::from_secs(600);
-const STOP_PERIOD: Duration = Duration::from_millis(50);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);

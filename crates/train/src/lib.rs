@@ -11,6 +11,7 @@ pub mod checkpoint;
 pub mod collective;
 pub mod defaults;
 pub mod export;
+pub mod generation;
 pub mod model;
 pub mod optim;
 pub mod parallel;

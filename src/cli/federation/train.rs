@@ -67,7 +67,7 @@ impl TrainerLaunch<'_> {
         };
         let report = |failure: &Failure, next: &str| print_error(failure, &[next]);
         let narration = Narration::start(&self.config.dir, Listener::Member, stop);
-        node.run_with(stop, self.config.role, train, report)?;
+        node.0.run_with(stop, self.config.role, train, report)?;
         drop(narration);
         let (reasons, status) = match last {
             _ if stop.is_requested() => (stop.reasons(), CommandStatus::Done),

@@ -7,8 +7,9 @@ use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic};
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::{diloco, history, member, spool};
 use neuroshard_node::invitation::InvitationError;
+use neuroshard_node::node;
 use neuroshard_node::node::{ChainFileError, JoinError};
-use neuroshard_node::{node, pool};
+use neuroshard_node::pool_error::PoolError;
 use neuroshard_protocol::{Refusal, RefusalReason};
 use neuroshard_train::export;
 
@@ -139,7 +140,7 @@ pub enum FederationError {
     OtherSettings(Vec<String>),
     /// A pool cannot be led or joined.
     #[error(transparent)]
-    Pool(#[from] pool::Error),
+    Pool(#[from] PoolError),
     /// A private dataset was not prepared with the federation's tokenizer file.
     #[error(
         "{}: prepared with another tokenizer than the federation's; prepare it again with \

@@ -30,18 +30,7 @@ struct RetryPause {
 
 impl Node {
     /// Runs a trainer beside this node until `stop` is requested, the membership ends or the node
-    /// fails, and then stops both. This is `neuroshard federation start`.
-    ///
-    /// The trainer runs only while the member has work, so it never ends for being idle. A
-    /// validator without shares opens no device, and after the last round the trainer returns if a
-    /// span is challenged.
-    ///
-    /// An error or a panic of the trainer does not stop the node, because the others may need its
-    /// votes and its updates. It is logged with `tracing`, and the trainer is tried again after a
-    /// pause that grows. Until then, an auditor job takes the member's audits and moves.
-    ///
-    /// # Errors
-    /// Those of [`Self::wait`]. Invalid settings, if the trainer finds them right at the start.
+    /// fails, and then stops both. A trainer that fails is tried again.
     pub fn run_with_trainer(
         self,
         config: &TrainerConfig,

@@ -22,6 +22,7 @@
 // `volunteer`. They import from each other by name, and not through the re-exports below, so that a
 // test can rule out cycles.
 mod agreed;
+mod api;
 mod archiving;
 mod error;
 mod founding;
@@ -31,6 +32,7 @@ mod member;
 mod node;
 mod node_dir;
 mod pool;
+mod publishing;
 mod site;
 mod trainer;
 mod verification;
@@ -41,6 +43,7 @@ pub use agreed::verify_chain;
 pub(crate) use agreed::{
     AgreedModel, CHAIN_FILE, FederatedJob, federation_settings, node_history, set_dataset,
 };
+pub use api::Node;
 pub use archiving::Archiving;
 pub(crate) use archiving::{ArchiveSpace, warn_of_missing_history};
 pub use error::FederationError;
@@ -64,14 +67,14 @@ pub use neuroshard_protocol::{
     ATOMS_PER_NEURO, Action, Amount, AuditFinding, BlobRef, DisputeId, Grant, MemberChange,
     Offence, Seat, SpanId, WorkResult,
 };
-pub use node::{Dashboard, Node, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
+pub use node::{Dashboard, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
 pub use node_dir::NodeDir;
 pub(crate) use node_dir::{GENESIS_FILE, read_genesis};
 #[doc(hidden)]
 pub use pool::Task;
 pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader, ServingPool};
-pub use site::Publishing;
-pub(crate) use site::SITE_SETTINGS_FILE;
+pub use publishing::Publishing;
+pub(crate) use publishing::SITE_SETTINGS_FILE;
 pub use trainer::{EpsilonLimit, FederatedTrainer, IdleLimit, MemberEvent, TrainerConfig};
 pub(crate) use verification::{
     Archive, ArchiveAudit, ArchivedExport, ArchivedSpan, InvitationSummary, SpanVerdict,
@@ -98,7 +101,7 @@ pub mod errors {
         AdmissionRefusal, BindAddressError, ChainFileError, Error as NodeError, JoinError,
     };
     pub use neuroshard_node::p2p::{RequestError, StartError};
-    pub use neuroshard_node::pool::Error as PoolError;
+    pub use neuroshard_node::pool_error::PoolError;
     pub use neuroshard_protocol::consensus::ConsensusError;
     pub use neuroshard_protocol::{
         AmountParseError, MoveError, Refusal, RefusalReason, RulesError, SnapshotError,

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
 use neuroshard_data::TextStream;
-use neuroshard_serve::GenerationConfig;
+use neuroshard_train::generation::GenerationConfig;
 use neuroshard_train::model::{DecodingBatch, DecodingRequest, KvCache, Sampling};
 
 use super::generate::Detokenizer;

@@ -1,8 +1,9 @@
 //! Loads a model for serving, or for auditing a served completion.
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_serve::{GenerationConfig, ModelIdentity, ServedModel, TokenTrie};
+use neuroshard_serve::{ModelIdentity, ServedModel, TokenTrie};
 use neuroshard_train::export::GENERATION_CONFIG;
+use neuroshard_train::generation::GenerationConfig;
 use neuroshard_train::model::{PackedModel, Sampling};
 
 use super::{Model, ModelError, TextKind, generation_file};
@@ -62,7 +63,7 @@ impl Model {
         };
         GenerationConfig::parse(&json).map_err(|why| {
             let path = self.path().display();
-            Diagnostic::new(format!("{path}: {GENERATION_CONFIG}: {}", why.message))
+            Diagnostic::new(format!("{path}: {GENERATION_CONFIG}: {why}"))
                 .with_remedy("correct that file in the Hugging Face model")
                 .into()
         })

@@ -3,10 +3,8 @@
 //! [`Sales`] is the server's [`Billing`](neuroshard_serve::Billing), and keeps each customer's
 //! balance. A [`CustomerKey`] is the API key that identifies the payer.
 
-mod book;
 mod customer_key;
 mod sales;
 
-pub use book::inherit_credit;
 pub use customer_key::CustomerKey;
-pub use sales::{FindPayments, Sales, SellerAccount};
+pub use sales::{FindPayments, Sales};

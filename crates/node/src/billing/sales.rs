@@ -3,7 +3,6 @@
 //! The ledger sums payments by the seller's seat, so the accounts stay valid when its key is
 //! replaced. A seller that is removed serves what was prepaid, and asks for no further payment.
 
-use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,31 +15,12 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::files::DirLock;
-use neuroshard_protocol::{Amount, Ledger, Seat};
+use neuroshard_protocol::{Amount, Seat};
 use neuroshard_serve::{ApiError, Billing, Charge};
 use serde_json::{Value, json};
 
 use super::CustomerKey;
-use super::book::{Book, check_not_lost, lock};
-
-/// What the ledger says about a seller.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SellerAccount {
-    pub seat: Seat,
-    /// What each key has paid to that seat so far, in atoms.
-    pub payments: BTreeMap<PeerId, u64>,
-    /// Whether the member was removed, so that the ledger refuses further payments.
-    pub is_removed: bool,
-}
-
-impl SellerAccount {
-    /// The account of the member with this key. `None` if the key has no seat.
-    pub fn find(ledger: &Ledger, key: &PeerId) -> Option<Self> {
-        let member = ledger.members().by_key(key)?;
-        let payments = ledger.accounts().payments_to(member.seat);
-        Some(Self { seat: member.seat, payments, is_removed: member.is_removed() })
-    }
-}
+use crate::customers::{Book, SellerAccount, check_not_lost, lock};
 
 /// Reads the seller's account from the current ledger.
 pub type FindPayments = Box<dyn Fn() -> Result<Option<SellerAccount>, LedgerError> + Send + Sync>;
@@ -284,7 +264,7 @@ mod tests {
         let paid = AtomicU64::new(0);
         let find = Box::new(move || Ok(account(0, id, paid.swap(100, Ordering::Relaxed))));
         let sales = Arc::new(Sales::open(dir.path(), seller, Amount(1000), find).unwrap());
-        let path = dir.path().join(super::super::book::FILE);
+        let path = dir.path().join(crate::customers::FILE);
         std::fs::remove_file(&path).unwrap();
         std::fs::create_dir(&path).unwrap();
         let error = sales.reserve(&key, 60).err().unwrap();

@@ -4,12 +4,14 @@
 //! checksum (docs/internals/network.md). Fields may be secret, so no error quotes the text.
 
 mod earlier;
+mod pool;
 
 use std::fmt;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use data_encoding::BASE32_NOPAD;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic, Section};
+pub use pool::PoolInvitation;
 
 /// Whom an invitation admits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

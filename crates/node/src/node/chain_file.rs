@@ -13,9 +13,8 @@ use neuroshard_base::files;
 use neuroshard_diloco::history::check_tag;
 use neuroshard_protocol::{Block, Ledger, MAX_BLOCK_BYTES, SnapshotError};
 
-use super::Error;
-use super::status::page::PROOFS;
 use super::store::StoredChain;
+use super::{Error, PROOFS};
 
 /// A reader for an exported chain.
 pub struct ChainFile {

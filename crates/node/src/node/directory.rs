@@ -33,3 +33,6 @@ pub fn check_directory(dir: &Path, federation: Option<Hash>) -> Result<(), Error
     }
     Ok(())
 }
+
+/// The directory with the proofs of all convictions: in a node's directory, and beside its page.
+pub const PROOFS: &str = "proofs";

@@ -8,7 +8,7 @@
 //! * [`Invitation`], [`Invitee`]: joining a running federation. [`HostLink`]: as a volunteer.
 //! * `store`: the chain on disk. [`ChainFile`]: its export.
 //! * [`FederationEvent`]: what the node reports.
-//! * [`NodeStatus`]: the node's status. [`FederationRecord`]: its page. [`PageServer`]: serves it.
+//! * [`NodeStatus`]: the node's status. A [`StatusServer`] shows it.
 
 pub mod access;
 mod address_book;
@@ -31,7 +31,7 @@ mod test_ledger;
 
 pub use address_book::SignedContact;
 pub use chain_file::{ChainFile, ChainFileError, append_proofs};
-pub use directory::{KEY_FILE, check_directory, load_or_create_key};
+pub use directory::{KEY_FILE, PROOFS, check_directory, load_or_create_key};
 pub use error::Error;
 pub use fingerprint::validator_fingerprint;
 pub use join::address::JoinAddress;
@@ -71,6 +71,7 @@ pub use status::page::{
     FederationRecord, PageServer, ProofFile, VolunteerPageServer, VolunteerView,
 };
 pub use status::rollback::FraudStatus;
+pub use status::server::{LatestStatus, StatusServer};
 pub use status::storage::{ArchiveStatus, LostFile};
 pub use status::work::{WORK_FILE, WorkTotals};
 pub use status::{

@@ -13,7 +13,6 @@ use iroh::{Endpoint, EndpointAddr, EndpointId, TransportAddr};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_base::error_chain::one_line;
-use neuroshard_serve::LIMITS;
 use neuroshard_serve::slots::SlotQueue;
 use tokio::io::{Join, join};
 use tokio::time::timeout;
@@ -36,14 +35,19 @@ pub struct StreamListener {
 }
 
 impl StreamListener {
-    /// Binds a UDP port. `key` authenticates the listener.
-    pub async fn bind(address: SocketAddr, key: &SigningKey) -> Result<Self, StartError> {
+    /// Binds a UDP port, for a server that has at most this many `connections`. `key` authenticates
+    /// the listener.
+    pub async fn bind(
+        address: SocketAddr,
+        key: &SigningKey,
+        connections: usize,
+    ) -> Result<Self, StartError> {
         let endpoint = bind_to(builder(key, stream_transport().build()), address).await?;
         let listener = Listener::start(ListenerSetup {
             endpoint: endpoint.clone(),
             protocols: vec![PROTOCOL.to_vec()],
             transport: stream_transport(),
-            filter: Arc::new(HandshakeFilter::for_server(2 * LIMITS.connections)),
+            filter: Arc::new(HandshakeFilter::for_server(2 * connections)),
             switch: None,
         });
         Ok(Self { endpoint, listener: Arc::new(listener) })

@@ -13,7 +13,7 @@ use neuroshard_base::format::{self, Format};
 use serde::{Deserialize, Serialize};
 
 use super::status::{LeaderStatus, Removal};
-use super::{Error, MachineId, PoolInvitation};
+use super::{MachineId, PoolError, PoolInvitation};
 use crate::p2p::PeerAddress;
 
 /// The current invitation, the machines that have joined, and those that were removed.
@@ -50,22 +50,26 @@ pub(super) struct Credentials {
 
 impl AccessList {
     /// Reads the list of the pool in `dir`, or begins one.
-    pub fn open(dir: &Path, leader: PeerId) -> Result<Self, Error> {
-        let seed = random_bytes().map_err(Error::System)?;
+    pub fn open(dir: &Path, leader: PeerId) -> Result<Self, PoolError> {
+        let seed = random_bytes().map_err(PoolError::System)?;
         let new = Self::new(leader, seed);
         let path = dir.join(FILE);
         match files::read(&path)?.map(|bytes| FORMAT.parse::<Self>(&bytes)) {
             Some(Ok(stored)) if stored.leader == leader => Ok(Self { seed, ..stored }),
             Some(Ok(stored)) => Ok(Self { removed: stored.removed, ..new }),
-            Some(Err(error @ format::Error::Version(_))) => Err(Error::State(error.in_file(&path))),
+            Some(Err(error @ format::Error::Version(_))) => {
+                Err(PoolError::State(error.in_file(&path)))
+            }
             Some(Err(error)) => {
                 let damage = error.in_file(&path).with_remedy(DAMAGE_REMEDY);
-                let status = LeaderStatus::read(dir).map_err(|_| Error::State(damage))?;
+                let status = LeaderStatus::read(dir).map_err(|_| PoolError::State(damage))?;
                 files::set_aside(&path)?;
                 new.recover(dir, status.removed)
             }
             None => match LeaderStatus::read(dir) {
-                Err(Error::State(why)) if why.is_from_other_release() => Err(Error::State(why)),
+                Err(PoolError::State(why)) if why.is_from_other_release() => {
+                    Err(PoolError::State(why))
+                }
                 status => new.recover(dir, status.map(|it| it.removed).unwrap_or_default()),
             },
         }
@@ -78,7 +82,7 @@ impl AccessList {
 
     /// Takes the removals of the status, and the token of the invitation in `dir`, which is the
     /// newest. Releases before 0.10 had only these two files.
-    fn recover(self, dir: &Path, removed: BTreeMap<MachineId, Removal>) -> Result<Self, Error> {
+    fn recover(self, dir: &Path, removed: BTreeMap<MachineId, Removal>) -> Result<Self, PoolError> {
         let text = files::read(&dir.join(INVITATION_FILE))?.unwrap_or_default();
         let invitation = PoolInvitation::from_text(&String::from_utf8_lossy(&text)).ok();
         let own = invitation.filter(|it| it.leader.peer == self.leader);
@@ -86,8 +90,8 @@ impl AccessList {
     }
 
     /// Writes the list, and then the invitation to the leader at `address`.
-    pub fn save(&self, dir: &Path, address: PeerAddress) -> Result<(), Error> {
-        let list = FORMAT.to_text(self).map_err(Error::State)?;
+    pub fn save(&self, dir: &Path, address: PeerAddress) -> Result<(), PoolError> {
+        let list = FORMAT.to_text(self).map_err(PoolError::State)?;
         let invitation = format!("{}\n", self.invitation(address));
         for (name, text) in [(FILE, list), (INVITATION_FILE, invitation)] {
             let path = dir.join(name);
@@ -181,7 +185,7 @@ mod tests {
         PeerAddress { peer: PeerId::from_index(1), addresses: Vec::new() }
     }
 
-    fn open(dir: &Path) -> Result<AccessList, Error> {
+    fn open(dir: &Path) -> Result<AccessList, PoolError> {
         AccessList::open(dir, address().peer)
     }
 

@@ -24,7 +24,7 @@ use super::reliability::FailureCounts;
 use super::status::StatusWriter;
 use super::wire::{Assignment, Close, Command, Stage};
 use super::{
-    Error, FailureOrigin, FileAccess, Formation, KnownAnswer, MachineId, Offer, PEER_TIMEOUT,
+    FailureOrigin, FileAccess, Formation, KnownAnswer, MachineId, Offer, PEER_TIMEOUT, PoolError,
     PoolInvitation, PoolObserver, ProbeFn, StageFailure, admission, lock,
 };
 use crate::p2p::{self, Channel};
@@ -110,11 +110,11 @@ impl Leader {
         probe: ProbeFn,
         answer: KnownAnswer,
         observer: PoolObserver,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self, PoolError> {
         files::reject_links_out_of(dir)?;
         files::create_dir(dir, 0o700)?;
         let taken = DirLock::take_within(dir, LOCK_TIMEOUT, |_| ())?;
-        let _lock = taken.map_err(|held| Error::InUse(dir.to_owned(), held.owner))?;
+        let _lock = taken.map_err(|held| PoolError::InUse(dir.to_owned(), held.owner))?;
         let path = dir.join("key");
         let is_known = files::read(&path)?.is_some();
         let key = if is_known { SigningKey::load(&path) } else { SigningKey::create(&path) }?;
@@ -139,7 +139,7 @@ impl Leader {
         });
         let (running, stopped) = mpsc::channel();
         let thread = thread::Builder::new().spawn(move || write_status(writer, &stopped));
-        let status_writer = Some((running, thread.map_err(Error::System)?));
+        let status_writer = Some((running, thread.map_err(PoolError::System)?));
         let health = shared.clone();
         let name = offer.name.clone();
         let prober = Prober::new(probe, answer, move |trained_from| {
@@ -176,8 +176,12 @@ impl Leader {
     }
 
     /// Starts `task` on these machines, in the order of their stages. The first is the leader.
-    pub fn begin(&self, placed: &[Candidate], task: serde_json::Value) -> Result<Formation, Error> {
-        let random = random_bytes().map_err(Error::System)?;
+    pub fn begin(
+        &self,
+        placed: &[Candidate],
+        task: serde_json::Value,
+    ) -> Result<Formation, PoolError> {
+        let random = random_bytes().map_err(PoolError::System)?;
         let mut roster = lock(&self.shared.roster);
         roster.formed = Instant::now();
         roster.lost.clear();
@@ -288,9 +292,9 @@ impl Leader {
     }
 
     /// Fails if the leader itself has computed wrongly.
-    pub fn check_own_health(&self) -> Result<(), Error> {
+    pub fn check_own_health(&self) -> Result<(), PoolError> {
         let reason = lock(&self.shared.roster).own_fault.clone();
-        reason.map_or(Ok(()), |reason| Err(Error::FaultyLeader(reason)))
+        reason.map_or(Ok(()), |reason| Err(PoolError::FaultyLeader(reason)))
     }
 
     /// Notes that work was saved, so that earlier failures no longer count as consecutive.

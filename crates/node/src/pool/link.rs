@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 use super::port::Port;
 use super::probe::Prober;
 use super::wire::{self, Assignment, Close, MAX_BYTES, Opening};
-use super::{Error, FailureOrigin, PEER_TIMEOUT, StageFailure, lock};
+use super::{FailureOrigin, PEER_TIMEOUT, PoolError, StageFailure, lock};
 use crate::p2p::{Channel, PeerAddress};
 
 /// One machine's part in a pipeline of some of the pool's machines.
@@ -65,7 +65,7 @@ impl Formation {
 
     /// Waits for the connections, and measures them. Returns the ranks and their machines.
     /// Collective.
-    pub fn connect(&self) -> Result<(Arc<dyn Communicator>, Pipeline), Error> {
+    pub fn connect(&self) -> Result<(Arc<dyn Communicator>, Pipeline), PoolError> {
         let link = &self.0;
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let rank = link.rank();
@@ -76,7 +76,7 @@ impl Formation {
             let is_late = Instant::now() > deadline;
             if is_late || link.is_closed() {
                 link.has_broken.fetch_or(is_late, Ordering::Relaxed);
-                return Err(Error::Unreachable(missing));
+                return Err(PoolError::Unreachable(missing));
             }
             std::thread::sleep(RETRY_PAUSE / 10);
         }

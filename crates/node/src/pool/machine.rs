@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_base::files::Storage;
-use neuroshard_serve::wait_until;
+use neuroshard_serve::http::wait_until;
 use neuroshard_train::train::StopSignal;
 use tokio::io::AsyncRead;
 use tokio::runtime::{Handle, Runtime};
@@ -25,8 +25,8 @@ use super::wire::{
     self, Assignment, Close, Command, MAX_BYTES, MAX_COMMAND_BYTES, MachineReport, Opening,
 };
 use super::{
-    Error, Formation, KnownAnswer, Offer, PEER_TIMEOUT, PoolEvent, PoolInvitation, PoolObserver,
-    ProbeFn, StageFailure,
+    Formation, KnownAnswer, Offer, PEER_TIMEOUT, PoolError, PoolEvent, PoolInvitation,
+    PoolObserver, ProbeFn, StageFailure,
 };
 use crate::p2p::{self, Channel, ChannelEnd, PeerAddress, SecureStream};
 
@@ -75,8 +75,8 @@ impl Machine {
     ///
     /// # Errors
     /// If the leader refuses this machine, or does not respond within a minute of its first try.
-    pub fn run(&self, work: Work<'_>) -> Result<MachineEnding, Error> {
-        let key = SigningKey::generate().map_err(Error::System)?;
+    pub fn run(&self, work: Work<'_>) -> Result<MachineEnding, PoolError> {
+        let key = SigningKey::generate().map_err(PoolError::System)?;
         let leader = &self.invitation.leader;
         let config = p2p::Config::new(Hash(leader.peer.0), (Ipv6Addr::UNSPECIFIED, 0).into());
         let (runtime, port) = Port::bind(config, &key)?;
@@ -98,7 +98,7 @@ impl Machine {
             match end.code {
                 code if Close::Finished.is(code) => break Ok(MachineEnding::Finished),
 
-                code if Close::Refused.is(code) => break Err(Error::Refused(end.reason)),
+                code if Close::Refused.is(code) => break Err(PoolError::Refused(end.reason)),
                 code if Close::Registered.is(code) => continue,
                 _ if self.stop.is_requested() => break Ok(MachineEnding::Stopped),
                 code if Close::Failed.is(code) => end.reason.insert_str(0, "it has failed: "),
@@ -106,7 +106,7 @@ impl Machine {
             }
             let outage = format!("{}: {}", NodeAddress::list(&leader.addresses), end.reason);
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                break Err(Error::NoLeader(outage));
+                break Err(PoolError::NoLeader(outage));
             }
             if last_reason.as_ref() != Some(&end.reason) {
                 last_reason = Some(end.reason.clone());

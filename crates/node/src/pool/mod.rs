@@ -17,10 +17,8 @@
 
 mod access;
 mod admission;
-mod error;
 mod file_service;
 mod health;
-mod invitation;
 mod leader;
 mod link;
 mod machine;
@@ -36,9 +34,7 @@ pub mod wire;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-pub use error::Error;
 pub use file_service::{FileAccess, FileFailure, answer_file_request};
-pub use invitation::PoolInvitation;
 pub use leader::{Candidate, Leader};
 pub use link::{Formation, read_messages};
 pub use machine::{Machine, MachineEnding};
@@ -48,6 +44,9 @@ pub use probe::{KnownAnswer, ProbeFn};
 pub use reliability::{describe_unreliable, without_unreliable};
 pub use status::{LeaderStatus, OperatorRequest, Removal};
 pub use wire::{FailureOrigin, MachineId, Offer, StageFailure};
+
+pub use crate::invitation::PoolInvitation;
+pub use crate::pool_error::PoolError;
 
 /// What happens in a pool, for its operators.
 #[derive(Clone, Debug, PartialEq)]

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::link::PoolLink;
 use super::wire::{self, Close, MAX_BYTES, Opening, Version};
-use super::{Error, PEER_TIMEOUT, lock};
+use super::{PEER_TIMEOUT, PoolError, lock};
 use crate::p2p::{self, Channel, ChannelNetwork, PeerAddress, SecureStream};
 
 /// What the tasks of a machine share.
@@ -32,10 +32,10 @@ pub(super) struct Opened {
 
 impl Port {
     /// Starts a runtime, which must outlive the port, and binds the addresses of `config`.
-    pub fn bind(config: p2p::Config, key: &SigningKey) -> Result<(Runtime, Arc<Self>), Error> {
+    pub fn bind(config: p2p::Config, key: &SigningKey) -> Result<(Runtime, Arc<Self>), PoolError> {
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(1).max_blocking_threads(FILE_THREADS).thread_name("pool");
-        let runtime = builder.enable_all().build().map_err(Error::System)?;
+        let runtime = builder.enable_all().build().map_err(PoolError::System)?;
         let config = p2p::Config { peer_timeout: PEER_TIMEOUT, ..config };
         let network = runtime.block_on(ChannelNetwork::start(&config, key))?;
         Ok((runtime, Arc::new(Self { network, link: Mutex::default() })))

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::access::AccessList;
 use super::leader::Shared;
-use super::{Error, MachineId, lock};
+use super::{MachineId, PoolError, lock};
 
 /// A pool as its leader last saw it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -61,12 +61,14 @@ impl LeaderStatus {
     /// Reads it from the pool's directory.
     ///
     /// # Errors
-    /// [`Error::NoPool`] if there is none, or why it cannot be read.
-    pub fn read(dir: &Path) -> Result<Self, Error> {
+    /// [`PoolError::NoPool`] if there is none, or why it cannot be read.
+    pub fn read(dir: &Path) -> Result<Self, PoolError> {
         let path = dir.join(FILE);
-        let bytes = files::read(&path)?.ok_or_else(|| Error::NoPool(dir.to_owned()))?;
+        let bytes = files::read(&path)?.ok_or_else(|| PoolError::NoPool(dir.to_owned()))?;
         let remedy = "the pool's leader writes it anew";
-        FORMAT.parse(&bytes).map_err(|error| Error::State(error.in_file_with_remedy(&path, remedy)))
+        FORMAT
+            .parse(&bytes)
+            .map_err(|error| PoolError::State(error.in_file_with_remedy(&path, remedy)))
     }
 
     /// Whether the leader still keeps it current.
@@ -75,14 +77,14 @@ impl LeaderStatus {
     }
 
     /// The machine with this name or ID.
-    fn find(&self, machine: &str) -> Result<MachineId, Error> {
+    fn find(&self, machine: &str) -> Result<MachineId, PoolError> {
         let removed = self.removed.iter().map(|(id, removal)| (id, &removal.name));
         let all = BTreeMap::from_iter(removed.chain(&self.away).chain(&self.machines));
         let named = all.iter().filter(|(id, name)| **name == machine || id.to_string() == machine);
         let [(id, _)] = named.collect::<Vec<_>>()[..] else {
             let known: Vec<_> = all.iter().map(|(id, name)| format!("{name} ({id})")).collect();
             let known = if known.is_empty() { "none".into() } else { known.join(", ") };
-            return Err(Error::UnknownMachine(machine.to_owned(), known));
+            return Err(PoolError::UnknownMachine(machine.to_owned(), known));
         };
         Ok(**id)
     }
@@ -115,7 +117,7 @@ fn split_records(mut fields: Fields) -> Result<Fields, Diagnostic> {
 impl OperatorRequest {
     /// Leaves it for the leader of the pool in `dir`. `machine` is a name or an ID. Returns whether
     /// the leader has applied it; one that does not run does so before it admits anybody.
-    pub fn submit(self, dir: &Path, machine: &str) -> Result<bool, Error> {
+    pub fn submit(self, dir: &Path, machine: &str) -> Result<bool, PoolError> {
         let status = LeaderStatus::read(dir)?;
         let id = status.find(machine)?;
         let path = |request: Self| dir.join(format!("{id}{}", request.suffix()));
@@ -161,7 +163,7 @@ impl StatusWriter {
     }
 
     /// Applies the operator's requests, and saves who may join.
-    pub fn update_access(&mut self) -> Result<(), Error> {
+    pub fn update_access(&mut self) -> Result<(), PoolError> {
         let mut applied = Vec::new();
         for file in files::list_names(&self.dir)? {
             let Some((request, id)) = OperatorRequest::parse(&file) else { continue };

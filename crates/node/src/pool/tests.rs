@@ -301,7 +301,7 @@ fn a_leader_that_has_computed_wrongly_gives_up() {
     let (leader, _, _dir) = leader();
     leader.check_own_health().unwrap();
     leader.ban(&leader.machines(&[])[0], "other bits");
-    assert!(matches!(leader.check_own_health(), Err(Error::FaultyLeader(_))));
+    assert!(matches!(leader.check_own_health(), Err(PoolError::FaultyLeader(_))));
 }
 
 /// Waits until a machine has joined, and returns the leader and that one.

@@ -10,7 +10,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use neuroshard_base::crypto::SigningKey;
-use neuroshard_serve::{ConnectionHandler, Server, Transport};
+use neuroshard_serve::{ConnectionHandler, LIMITS, Server, Transport};
 pub use payer::Payer;
 pub use proxy::{Proxy, ServerDescription};
 use tokio::time::timeout;
@@ -29,7 +29,8 @@ impl EncryptedServer {
         let Some(address) = address else { return Ok(Self { server, port: None }) };
         let new_key = SigningKey::generate()?;
         let key = server.key().unwrap_or(&new_key);
-        let port = server.runtime().block_on(StreamListener::bind(address, key));
+        let port =
+            server.runtime().block_on(StreamListener::bind(address, key, LIMITS.connections));
         Ok(Self { port: Some(port.map_err(io::Error::other)?), server })
     }
 

@@ -18,7 +18,7 @@ use neuroshard_base::error_chain::one_line;
 use neuroshard_protocol::Amount;
 use neuroshard_serve::{
     AccessPolicy, ApiError, CLIENT_ID_HEADER, ClientIds, EVENT_STREAM, JSON, LIMITS,
-    error_response, http, new_runtime, read_body, response, wait_until,
+    error_response, http, new_runtime, read_body, response,
 };
 use serde::Deserialize;
 use tokio::runtime::Runtime;
@@ -105,7 +105,7 @@ impl Proxy {
         self.runtime.block_on(async {
             tokio::select! {
                 outcome = http::serve(listener, LIMITS, forward) => outcome,
-                () = wait_until(stop) => Ok(()),
+                () = http::wait_until(stop) => Ok(()),
             }
         })
     }

@@ -118,11 +118,19 @@ where
     }
 }
 
+/// Waits until `stop` is true.
+pub async fn wait_until(stop: impl Fn() -> bool) {
+    while !stop() {
+        sleep(STOP_PERIOD).await;
+    }
+}
+
 type BoxError = Box<dyn Error + Send + Sync>;
 /// Deadline for the request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_HEADER_BYTES: usize = 16 << 10;
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
+const STOP_PERIOD: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 mod tests {

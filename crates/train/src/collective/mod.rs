@@ -57,8 +57,8 @@ pub use channels::thread_links;
 pub use comm_thread::CommThread;
 pub(crate) use comm_thread::PendingResult;
 pub(crate) use device::RECEIVE_BUFFER_BYTES;
-#[cfg(test)]
-pub(crate) use device::fake::on_devices as on_fake_devices;
+#[doc(hidden)]
+pub use device::fake::on_devices as on_fake_devices;
 pub use device::{
     DeviceCommunicator, DeviceEvent, DeviceLink, DeviceRange, DeviceTransport, PartitionedTensor,
     SendRecv, connect_devices, new_device_group,

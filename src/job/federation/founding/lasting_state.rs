@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::files;
-use neuroshard_node::{billing, node};
+use neuroshard_node::{customers, node};
 use neuroshard_protocol::Ledger;
 
 use crate::job::Error;
@@ -27,7 +27,7 @@ impl NodeDir {
         node::access::create(self.path())?;
         // Without it, the files themselves are nearly current.
         let ledger = old.ledger().ok();
-        let seller = ledger.as_ref().and_then(|it| billing::SellerAccount::find(it, &key));
+        let seller = ledger.as_ref().and_then(|it| customers::SellerAccount::find(it, &key));
         let source = Source { ledger: ledger.as_ref(), seller: seller.as_ref() };
         source.hand_on(DirectoryKind::Member, old.path(), self.path())
     }
@@ -36,7 +36,7 @@ impl NodeDir {
 /// What the old federation last agreed on.
 struct Source<'a> {
     ledger: Option<&'a Ledger>,
-    seller: Option<&'a billing::SellerAccount>,
+    seller: Option<&'a customers::SellerAccount>,
 }
 
 impl Source<'_> {
@@ -46,7 +46,7 @@ impl Source<'_> {
             match entry.inheritance.filter(|_| files::exists(&from)) {
                 None => {}
                 Some(Inheritance::Copy) => copy(&from, &to)?,
-                Some(Inheritance::Credit) => billing::inherit_credit(&from, &to, self.seller)?,
+                Some(Inheritance::Credit) => customers::inherit_credit(&from, &to, self.seller)?,
                 Some(Inheritance::Checks) => node::inherit_checks(&from, &to, self.ledger)?,
                 // A colleague's account may lead it. A new pool admits no machine of the old one.
                 Some(Inheritance::Pool) if files::list_names(&from).is_err() => {
@@ -103,8 +103,8 @@ mod tests {
         write(&old, "sales/customers.json", "damaged");
         assert!(new.inherit_from(&old).is_err() && read("key").is_none());
 
-        let customers = r#"{"version":2,"seat":0,"customers":{"ada":{"paid":9,"used":1}}}"#;
-        write(&old, "sales/customers.json", customers);
+        let book = r#"{"version":2,"seat":0,"customers":{"ada":{"paid":9,"used":1}}}"#;
+        write(&old, "sales/customers.json", book);
         new.inherit_from(&old).unwrap();
         assert_eq!(new.signing_key().unwrap().public_key(), key);
         assert!(read("sales/customers.json").unwrap().contains("ada"));

@@ -8,9 +8,10 @@ use std::path::Path;
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
-use neuroshard_node::node::{BindAddress, NetworkOptions, NodeStatus, PageServer};
+use neuroshard_node::node::{BindAddress, NetworkOptions, NodeStatus, StatusServer};
 use neuroshard_node::p2p::TrafficMeter;
 
+use super::NodeViews;
 use crate::job::Error;
 use crate::job::federation::node_dir::NodeDir;
 
@@ -94,11 +95,15 @@ fn is_taken(port: u16) -> bool {
 }
 
 /// Binds the dashboard's port. The node also runs without it.
-pub(super) fn bind_dashboard(options: &NetworkOptions, dir: &NodeDir) -> Option<PageServer> {
+pub(super) fn bind_dashboard(
+    options: &NetworkOptions,
+    views: NodeViews,
+    dir: &NodeDir,
+) -> Option<Box<dyn StatusServer>> {
     if options.no_page {
         return None;
     }
-    let bind = |address| PageServer::bind(address, dir.start_commands());
+    let bind = |address| (views.bind_dashboard)(address, dir.start_commands());
     let address = options.page.unwrap_or(DASHBOARD_ADDRESS);
     if !address.ip().is_loopback() {
         tracing::warn!(

@@ -13,12 +13,13 @@ use neuroshard_base::files::{self, DirLock};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::OuterSetup;
 use neuroshard_node::node::{
-    self, AutoBack, BindAddress, NetworkOptions, NodeSetup, NodeStatus, PageServer, Readiness,
+    self, AutoBack, BindAddress, NetworkOptions, NodeSetup, NodeStatus, Readiness,
 };
 use neuroshard_protocol::Grant;
 use neuroshard_protocol::replica::Pace;
 use neuroshard_train::train::StopSignal;
 
+use super::NodeViews;
 use super::joining::Joiner;
 use super::network::{NodeNetwork, bind_dashboard, with_free_port};
 use crate::job::Error;
@@ -29,7 +30,7 @@ use crate::job::federation::error::FederationError;
 use crate::job::federation::founding::Predecessor;
 use crate::job::federation::governance::check_name;
 use crate::job::federation::node_dir::{NodeDir, read_genesis};
-use crate::job::federation::site::{Publisher, Publishing};
+use crate::job::federation::publishing::Publishing;
 use crate::job::federation::trainer::KeptLimit;
 use crate::job::federation::verification::verifier_kernels;
 use crate::job::readers::readers_of_inputs;
@@ -149,11 +150,7 @@ pub struct NodeInfo {
     pub site: Option<PathBuf>,
 }
 
-/// A member's running node, which signs, takes part in consensus and exchanges updates. It does not
-/// train: a [`FederatedTrainer`](crate::job::federation::FederatedTrainer) does, in another process
-/// or [in this one](Self::run_with_trainer).
-///
-/// The node runs on threads of its own. Dropping this handle stops it.
+/// A member's node, which runs on threads of its own until this handle is dropped.
 #[derive(Debug)]
 #[must_use = "dropping the handle stops the node"]
 pub struct Node {
@@ -165,18 +162,10 @@ pub struct Node {
 
 impl Node {
     /// Locks the directory, joins the federation if necessary, and returns once the node listens.
-    /// The node runs until `stop` is requested, [`Self::stop`] is called, its membership ends or it
-    /// fails. `observer` is called from several threads, and blocks the node while it runs.
-    ///
-    /// Restricts the process's umask, as the methods of [`NodeDir`] do.
-    ///
-    /// # Errors
-    /// [`FederationError::NotAFounder`], [`FederationError::OtherFederation`] or
-    /// [`FederationError::NoNode`] if the directory and the entry do not match;
-    /// [`FederationError::Join`]; [`FederationError::Stopped`] after a stop request while joining;
-    /// [`FederationError::Node`] if the directory or the port is in use.
+    /// `observer` is called from several threads, and blocks the node while it runs.
     pub fn start(
         config: &NodeConfig,
+        views: NodeViews,
         stop: &StopSignal,
         observer: impl Fn(NodeEvent<'_>) + Send + Sync + 'static,
     ) -> Result<Self, Error> {
@@ -188,12 +177,17 @@ impl Node {
         let observer = Arc::new(observer);
         let log = observer.clone();
         let report = Arc::new(move |event| log(NodeEvent::Federation(&event)));
-        let setup = config.setup(genesis, chosen, report)?;
+        let setup = config.setup(genesis, chosen, views, report)?;
         observer(NodeEvent::Starting(&NodeInfo::new(&setup)));
-        Self::spawn(setup, lock, stop.clone())
+        Self::spawn(setup, views, lock, stop.clone())
     }
 
-    fn spawn(setup: NodeSetup, lock: DirLock, shared_stop: StopSignal) -> Result<Self, Error> {
+    fn spawn(
+        setup: NodeSetup,
+        views: NodeViews,
+        lock: DirLock,
+        shared_stop: StopSignal,
+    ) -> Result<Self, Error> {
         let dir = NodeDir::new(&setup.dir);
         let stop = StopSignal::new();
         let own_stop = stop.clone();
@@ -201,7 +195,7 @@ impl Node {
         let run = move || {
             let _lock = lock;
             // It is dropped first, so its last page shows that the node has stopped.
-            let _publisher = Publisher::start(&NodeDir::new(&setup.dir), &setup.genesis);
+            let _publisher = (views.publish)(&NodeDir::new(&setup.dir), &setup.genesis);
             let is_stopped = || own_stop.is_requested() || shared_stop.is_requested();
             node::run(setup, move || _ = started.send(()), is_stopped)
         };
@@ -417,6 +411,7 @@ impl NodeConfig {
         &self,
         genesis: Genesis,
         network: NetworkOptions,
+        views: NodeViews,
         report: node::Report,
     ) -> Result<NodeSetup, Error> {
         let dir = self.dir.path();
@@ -445,7 +440,7 @@ impl NodeConfig {
             name: founder.map(|member| member.name.clone()).or_else(|| self.name.clone()),
             cpu: verifier_kernels()?,
             pace: Pace::default(),
-            page: bind_dashboard(&network, &self.dir),
+            page: bind_dashboard(&network, views, &self.dir),
             commands: self.dir.start_commands(),
             archive,
             auto_back: self.auto_back,
@@ -468,7 +463,7 @@ impl NodeInfo {
             listen: network.listen,
             relay: network.relay,
             advertised: network.advertised,
-            dashboard: setup.page.as_ref().map(PageServer::address),
+            dashboard: setup.page.as_ref().map(|page| page.address()),
             site: NodeDir::new(&setup.dir).site(),
         }
     }

@@ -7,7 +7,7 @@ use neuroshard_base::error_chain::one_line;
 use neuroshard_data::Batch;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_node::pool::{self, KnownAnswer, ProbeFn};
+use neuroshard_node::pool::{KnownAnswer, PoolError, ProbeFn};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Numerics, Plan, Profile, StopReasons, Trainer};
 use neuroshard_train::{collective, model, train};
@@ -19,7 +19,7 @@ use crate::job::speed::trial_plan;
 /// Draws a seed, and computes its answer both with the leader's `kernels` and with the portable
 /// CPU kernels, so that a faulty leader does not condemn the others.
 pub(super) fn known_answer(kernels: &Arc<dyn Kernels>) -> Result<KnownAnswer, Error> {
-    let random = random_bytes().map_err(pool::Error::System).map_err(FederationError::from)?;
+    let random = random_bytes().map_err(PoolError::System).map_err(FederationError::from)?;
     let seed = bytemuck::pod_read_unaligned(&random[..4]);
     let portable =
         backend::Config { level: "portable".into(), threads: 1, ..backend::Config::cpu() };
@@ -32,7 +32,7 @@ pub(super) fn known_answer(kernels: &Arc<dyn Kernels>) -> Result<KnownAnswer, Er
         }
     }
     let reason = format!("{} does not reproduce the portable kernels", kernels.describe());
-    Err(FederationError::from(pool::Error::FaultyLeader(reason)).into())
+    Err(FederationError::from(PoolError::FaultyLeader(reason)).into())
 }
 
 pub(super) fn probe_on(kernels: Arc<dyn Kernels>) -> ProbeFn {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use neuroshard_base::crypto::{Domain, Hash, KEY_FILE, PeerId, SigningKey};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
-use neuroshard_node::pool::{self, MachineId};
+use neuroshard_node::pool::{MachineId, PoolError};
 
 use crate::job::Error;
 use crate::job::federation::error::FederationError;
@@ -20,7 +20,7 @@ pub(super) fn machine_secret(leader: PeerId, id: MachineId) -> Result<Hash, Erro
         );
         SigningKey::generate()
     });
-    let key = key.map_err(pool::Error::System).map_err(FederationError::from)?;
+    let key = key.map_err(PoolError::System).map_err(FederationError::from)?;
     Ok(key.derive(Domain::Invitation, &[&leader.0[..], &id.0.to_le_bytes()].concat()))
 }
 

@@ -15,8 +15,8 @@ use neuroshard_page::{
     count,
 };
 
-use super::settings::SiteSettings;
 use super::weights::{PublishedWeights, WEIGHTS_DIR};
+use crate::job::federation::publishing::SiteSettings;
 
 /// Everything that the public page is made of.
 pub(super) struct PublicPage<'a> {

@@ -7,32 +7,27 @@
 //! ```
 //!
 //! The [`Publisher`] runs on threads of its own and only reads the member's directory, so it can
-//! neither delay the node nor stop it. `settings` remembers where the site is, and `directory`
-//! writes its files safely.
+//! neither delay the node nor stop it.
 
+mod attach;
 mod content;
 mod datasets;
-mod directory;
-mod settings;
 mod weights;
 
 use std::path::Path;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+pub use attach::NODE_VIEWS;
 use content::{PAGE_FILE, PublicPage};
-use directory::{SiteDir, replace_public};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::{FederationRecord, NodeStatus};
+use neuroshard_node::node::{FederationRecord, NodeStatus, PROOFS};
 use neuroshard_page::Table;
 use neuroshard_protocol::DataSource;
 use neuroshard_train::train::StopSignal;
-pub use settings::Publishing;
-pub(crate) use settings::SETTINGS_FILE as SITE_SETTINGS_FILE;
-use settings::SiteSettings;
 use weights::{
     PublishedWeights, WEIGHTS_DIR, WeightsExport, clean_rounds, due_rounds, withdraw_false_work,
 };
@@ -40,6 +35,7 @@ use weights::{
 use crate::job::Error;
 use crate::job::federation::agreed::{newest_sources, node_history};
 use crate::job::federation::node_dir::NodeDir;
+use crate::job::federation::publishing::{SiteDir, SiteSettings, replace_public};
 
 /// Keeps a member's site up to date. When it is dropped, it writes the page a last time.
 #[derive(Debug)]
@@ -243,7 +239,7 @@ impl RepeatedWarning {
 
 /// Copies the fraud proofs that the site lacks.
 fn copy_proofs(record: &FederationRecord, site: &SiteDir) -> Result<(), files::Error> {
-    site.subdirectory(PROOFS_DIR)?;
+    site.subdirectory(PROOFS)?;
     for proof in &record.proof_files() {
         let copy = site.path().join(&proof.link);
         let is_there =
@@ -255,8 +251,6 @@ fn copy_proofs(record: &FederationRecord, site: &SiteDir) -> Result<(), files::E
     Ok(())
 }
 
-/// The directory of [`ProofFile::link`](neuroshard_node::node::ProofFile::link).
-const PROOFS_DIR: &str = "proofs";
 /// The least time between two versions of the page.
 const PAGE_INTERVAL: Duration = Duration::from_secs(3);
 /// The page and the weights each take at most about 5% of one thread's time.

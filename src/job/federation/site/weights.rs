@@ -20,11 +20,11 @@ use neuroshard_train::train::StopSignal;
 use neuroshard_train::train::provenance::ChainSummary;
 
 use super::content::{PAGE_FILE, weights_page};
-use super::directory::{make_public, retain};
 use crate::job::Error;
 use crate::job::federation::agreed::{
     ModelWork, StreamedModel, last_clean_snapshot, newest_mixture,
 };
+use crate::job::federation::publishing::{make_public, retain};
 
 /// A version of the weights that is on the site.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -25,6 +25,7 @@ use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::Ballot;
 use crate::job::federation::member::{needs_trainer, open_spool, sleep};
 use crate::job::federation::node::{Dashboard, Node, NodeConfig, NodeNetwork};
+use crate::job::federation::site::NODE_VIEWS;
 use crate::job::federation::trainer::{FederatedTrainer, IdleLimit, TrainerConfig};
 use crate::job::{Error, JobOptions};
 
@@ -71,7 +72,7 @@ impl Volunteer<'_> {
         let config = self.config;
         let node_config = NodeConfig { network, ..NodeConfig::new(config.dir.node()) };
         // The node outlasts a stop request, to send the request to leave.
-        let node = Node::start(&node_config, &StopSignal::new(), |_| ())?;
+        let node = Node::start(&node_config, NODE_VIEWS, &StopSignal::new(), |_| ())?;
         let worked = node.supervise(
             |stop| keep_training(config, run, stop),
             |is_running| self.watch(run, is_running),

@@ -40,7 +40,7 @@ use neuroshard_protocol::replica::Pace;
 use serde::{Deserialize, Serialize};
 
 use super::store::Store;
-use super::{Error, NetworkOptions, PageServer, Report, StartCommands};
+use super::{Error, NetworkOptions, Report, StartCommands, StatusServer};
 use crate::p2p;
 
 /// The inputs of [`run`].
@@ -59,7 +59,7 @@ pub struct NodeSetup {
     /// Timing parameters.
     pub pace: Pace,
     /// The dashboard, if enabled.
-    pub page: Option<PageServer>,
+    pub page: Option<Box<dyn StatusServer>>,
     /// The display name. Founding members use the one in the genesis file.
     pub name: Option<String>,
     /// Whether to keep all blocks, rounds, updates and snapshots.

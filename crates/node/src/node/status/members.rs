@@ -8,6 +8,8 @@ use neuroshard_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::NodeStatus;
+
 /// A member, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MemberStatus {
@@ -109,6 +111,14 @@ pub struct MarginStatus {
     pub byzantine: usize,
     /// The members whose absence alone stops it.
     pub essential: Vec<PeerId>,
+}
+
+impl NodeStatus {
+    /// The standing of the member on a seat. The ledger deletes a removed member after a while.
+    pub(super) fn standing(&self, seat: Seat) -> Standing {
+        let member = self.members.iter().find(|member| member.seat == seat);
+        member.map_or(Standing::Removed, |member| member.standing)
+    }
 }
 
 impl MemberStatus {

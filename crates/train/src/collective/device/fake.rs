@@ -1,5 +1,5 @@
 //! Fake devices in host memory. Their two streams run work as late as possible, so a missing wait
-//! changes the result.
+//! changes the result. They serve the tests of this crate and of the trainer.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,7 +19,7 @@ use crate::collective::{Communicator, Error, new_group, thread_links};
 
 /// A rank with a device.
 #[derive(Debug)]
-pub(crate) struct FakeRank {
+pub struct FakeRank {
     pub comm: Arc<dyn Communicator>,
     pub kernels: Arc<dyn Kernels>,
     pub devices: Arc<dyn DeviceCommunicator>,
@@ -27,7 +27,7 @@ pub(crate) struct FakeRank {
 }
 
 /// Runs `body` on `ranks` ranks, each with its own device. Their numbers in errors start at 10.
-pub(crate) fn on_devices(ranks: usize, body: impl Fn(FakeRank) + Sync) {
+pub fn on_devices(ranks: usize, body: impl Fn(FakeRank) + Sync) {
     on_hosts(&vec![0; ranks], body);
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn on_hosts(hosts: &[u64], body: impl Fn(FakeRank) + Sync) {
 
 /// A link between devices that uses its own group.
 #[derive(Debug)]
-pub(crate) struct FakeLink {
+pub struct FakeLink {
     comm: Arc<dyn Communicator>,
     /// Whether the link loses exchanges from now on.
     pub loses: AtomicBool,

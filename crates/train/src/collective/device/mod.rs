@@ -12,7 +12,6 @@
 //! as late as possible, so a missing wait changes the result.
 
 mod choose;
-#[cfg(test)]
 pub(crate) mod fake;
 mod group;
 mod schedule;

@@ -28,7 +28,7 @@ use super::storage::Storage;
 use super::tasks::{Done, Tasks};
 use crate::node::request::{NodeRequest, encode};
 use crate::node::status::reporter::{NodeView, Reporter};
-use crate::node::{Error, PageServer, Payee};
+use crate::node::{Error, Payee, StatusServer};
 use crate::p2p::{IncomingRequest, IncomingWatch, Network};
 
 pub(super) struct Node {
@@ -56,7 +56,7 @@ impl Node {
     /// Works until `stop` returns true or the node ends by itself, and then shuts down.
     pub async fn run(
         mut self,
-        page: Option<PageServer>,
+        page: Option<Box<dyn StatusServer>>,
         stop: impl Fn() -> bool,
     ) -> Result<(), Error> {
         if let Some(page) = page {

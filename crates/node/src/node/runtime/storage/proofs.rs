@@ -23,8 +23,7 @@ use super::StorageDone;
 use super::downloads::{Download, MAX_SNAPSHOT_PAUSE, MAX_UPDATE_PAUSE, fetch};
 use crate::node::runtime::tasks::{Done, Tasks};
 use crate::node::runtime::{NodeSetup, Report};
-use crate::node::status::page::PROOFS;
-use crate::node::{Error, KeptProof, LocalEvent};
+use crate::node::{Error, KeptProof, LocalEvent, PROOFS};
 use crate::p2p::{BlobStore, Network};
 
 pub(crate) struct Proofs {

@@ -9,10 +9,7 @@ use neuroshard_page::{FraudBanner, PageLink};
 
 use super::FederationRecord;
 use crate::node::status::events::describe_narrowing;
-use crate::node::{ConvictionStatus, Standing};
-
-/// The directory with the proofs of all convictions: in a node's directory, and beside its page.
-pub(crate) const PROOFS: &str = "proofs";
+use crate::node::{ConvictionStatus, PROOFS, Standing};
 
 /// The fraud proof of a conviction, which this node has on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,12 +9,12 @@ use neuroshard_page::{Page, PageLink, Refresh};
 use tokio::sync::watch;
 
 use super::{FederationRecord, ProofFile, VolunteerView};
-use crate::node::{Fact, NodeStatus, StartCommands, unix_time};
+use crate::node::{Fact, LatestStatus, NodeStatus, StartCommands, unix_time};
 
 /// Who keeps a page up to date.
 pub(super) enum PageSource {
     /// A member's node, with its latest status.
-    Member(watch::Receiver<Option<Arc<NodeStatus>>>, Box<StartCommands>),
+    Member(LatestStatus, Box<StartCommands>),
     /// A volunteer, whose nodes come and go.
     Volunteer(watch::Receiver<VolunteerView>),
 }

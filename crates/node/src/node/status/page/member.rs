@@ -4,6 +4,7 @@ use neuroshard_base::units::format_duration;
 use neuroshard_page::{Page, PageBlock, PageProgress, PageSection, Table, count};
 
 use super::FederationRecord;
+use super::duties::{duties, duty, has_demo_ended};
 use super::volunteer::VolunteerView;
 use crate::node::status::overview::EVENTS;
 use crate::node::status::work::RowOwner;
@@ -27,7 +28,7 @@ impl FederationRecord {
         let status = &self.status;
         let size = status.model.split(',').next().unwrap_or_default();
         let model = format!("a language model with {size}");
-        if status.wait == RoundWait::Nothing || status.has_demo_ended() {
+        if status.wait == RoundWait::Nothing || has_demo_ended(status) {
             return format!(
                 "The members have trained {model}, in {}.",
                 count(status.round, "round")
@@ -51,7 +52,7 @@ impl FederationRecord {
     /// The page of an invited member, with links to the proofs.
     pub(super) fn operator_page(&self, commands: &StartCommands, now: u64) -> Page {
         let status = &self.status;
-        let duties = status.duties(commands, now);
+        let duties = duties(status, commands, now);
         let notices = duties.iter().filter(|_| duties.len() > 1).map(|duty| Fact {
             severity: duty.severity,
             command: duty.command.clone(),
@@ -61,7 +62,7 @@ impl FederationRecord {
         Page {
             summary: self.summary(now),
             reader: format!("You are {}.", self.own_name()),
-            answers: vec![self.learning(), self.trust(), status.duty(commands, now)],
+            answers: vec![self.learning(), self.trust(), duty(status, commands, now)],
             picture: Some(self.picture_for(Some(RowOwner::Member(status.seat)), now)),
             sections: vec![
                 fact_section("In dispute", disputed.map(|it| status.open_audit(it)).collect()),
@@ -80,7 +81,7 @@ impl FederationRecord {
             title: status.federation_name.clone(),
             time: status.time,
             frauds: self.frauds(),
-            progress: Some(progress(status, now)).filter(|_| !status.has_demo_ended()),
+            progress: Some(progress(status, now)).filter(|_| !has_demo_ended(status)),
             loss: self.loss_chart(),
             samples: self.samples(),
             ..Page::default()

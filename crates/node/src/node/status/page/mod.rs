@@ -19,7 +19,6 @@ mod routes;
 mod tests;
 mod trust;
 mod volunteer;
-mod words;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -27,7 +26,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use frauds::PROOFS;
 pub use frauds::ProofFile;
 use live::PageSource;
 use neuroshard_serve::http;
@@ -38,7 +36,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 pub use volunteer::VolunteerView;
 
-use crate::node::{NodeStatus, StartCommands};
+use crate::node::{LatestStatus, StartCommands, StatusServer};
 
 /// A node's dashboard server.
 pub struct PageServer {
@@ -53,19 +51,16 @@ impl PageServer {
         let (listener, address) = http::listen(address)?;
         Ok(Self { listener, address, commands })
     }
+}
 
-    pub fn address(&self) -> SocketAddr {
+impl StatusServer for PageServer {
+    fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Serves the page of the node in `dir` until the runtime ends.
-    pub(crate) async fn serve(
-        self,
-        dir: PathBuf,
-        status: watch::Receiver<Option<Arc<NodeStatus>>>,
-    ) {
+    fn spawn(self: Box<Self>, dir: PathBuf, status: LatestStatus) {
         let source = PageSource::Member(status, Box::new(self.commands));
-        serve(self.listener, Site::new(dir, source)).await;
+        tokio::spawn(serve(self.listener, Site::new(dir, source)));
     }
 }
 

@@ -1,11 +1,10 @@
 //! The picture of members by rounds.
 
 use neuroshard_page::{Picture, PictureRow, RoundCell, count};
-use neuroshard_protocol::Seat;
 
 use super::FederationRecord;
 use crate::node::status::work::{RowOwner, WorkRow};
-use crate::node::{MemberStatus, NodeStatus, Severity, Standing};
+use crate::node::{MemberStatus, Severity, Standing};
 
 impl FederationRecord {
     /// What became of every member's work in every round. No row is marked as the reader's own.
@@ -95,13 +94,5 @@ impl FederationRecord {
                 (count(seated.count() as u64, "volunteer"), Severity::Good)
             }
         }
-    }
-}
-
-impl NodeStatus {
-    /// The standing of the member on a seat. The ledger deletes a removed member after a while.
-    pub(in crate::node::status) fn standing(&self, seat: Seat) -> Standing {
-        let member = self.members.iter().find(|member| member.seat == seat);
-        member.map_or(Standing::Removed, |member| member.standing)
     }
 }

@@ -118,7 +118,7 @@ impl FederationRecord {
         let Some(divergence) = &self.status.losses.divergence else { return answer };
         Answer {
             verdict: "No: it has diverged".into(),
-            detail: super::words::sentence(&divergence.evidence),
+            detail: super::duties::sentence(&divergence.evidence),
             severity: Severity::Critical,
             ..answer
         }

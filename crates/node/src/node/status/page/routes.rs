@@ -10,18 +10,17 @@ use hyper::{Method, Request, Response, StatusCode};
 use neuroshard_base::files;
 use neuroshard_page::content_security_policy;
 use neuroshard_serve::http::is_address;
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 
-use super::frauds::PROOFS;
 use super::live::{LivePage, PageSource, Rendered};
 use super::{ProofFile, metrics};
-use crate::node::{NodeStatus, unix_time};
+use crate::node::{LatestStatus, NodeStatus, PROOFS, unix_time};
 
 pub(super) struct Site {
     page: Arc<Mutex<LivePage>>,
     /// A member's latest status, which monitoring gets without waiting for the page or the disk.
-    status: Option<watch::Receiver<Option<Arc<NodeStatus>>>>,
+    status: Option<LatestStatus>,
     /// A proof can be large, so only a few are in memory at a time.
     downloads: Arc<Semaphore>,
 }

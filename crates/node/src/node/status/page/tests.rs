@@ -16,8 +16,8 @@ use super::*;
 use crate::node::status::example;
 use crate::node::status::losses::RestorePointStatus;
 use crate::node::{
-    ConvictionStatus, KeptProof, MemberStatus, NodePhase, ProposalStatus, RoundWait, Severity,
-    Standing, WORK_FILE, WorkTotals,
+    ConvictionStatus, KeptProof, MemberStatus, NodePhase, NodeStatus, PROOFS, ProposalStatus,
+    RoundWait, Severity, Standing, WORK_FILE, WorkTotals,
 };
 
 const NOW: u64 = 1_000_004;
@@ -173,7 +173,7 @@ fn only_a_fraud_proof_is_called_cheating() {
 #[test]
 fn the_most_severe_duty_is_shown_with_its_command() {
     let duty = |status: &NodeStatus| {
-        let answer = status.duty(&commands(), NOW);
+        let answer = duties::duty(status, &commands(), NOW);
         (answer.verdict, answer.command.unwrap_or_default())
     };
     let expect = |verdict: &str, command: &str| (verdict.to_owned(), command.to_owned());
@@ -191,7 +191,7 @@ fn the_most_severe_duty_is_shown_with_its_command() {
     assert_eq!(duty(&status), expect("Yes: trainer needed for a dispute", "start trainer"));
     status.phase = NodePhase::Stopped;
     assert_eq!(duty(&status), expect("Yes: stopped", "start node"));
-    assert_eq!(status.duty(&commands(), NOW).severity, Severity::Critical);
+    assert_eq!(duties::duty(&status, &commands(), NOW).severity, Severity::Critical);
     let finished = NodeStatus { phase: NodePhase::Stopped, wait: RoundWait::Nothing, ..example() };
     assert_eq!(duty(&finished), expect("No", "chat now"));
     status.stops_at = Some(NOW);
@@ -214,7 +214,7 @@ fn a_rollback_is_offered_while_the_weights_have_work_that_is_in_doubt() {
         status.convictions[0].offence = offence;
         status.convictions[0].round = 14;
         status.members[3].standing = standing;
-        status.duty(&commands(), NOW).command.unwrap_or_default()
+        duties::duty(&status, &commands(), NOW).command.unwrap_or_default()
     };
     let rollback = "propose --rollback 6";
     assert_eq!(offer(Offence::FalseTraining, Standing::Removed, [7..8, 10..15]), rollback);
@@ -261,7 +261,7 @@ fn hostile_requests_are_rejected_and_the_server_survives() {
     let (tell, status) = watch::channel(None);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let dir = directory();
-    runtime.spawn(page.serve(dir.path().to_owned(), status));
+    runtime.block_on(async { Box::new(page).spawn(dir.path().to_owned(), status) });
     let request = |line: &str, head: &str, body: &str| {
         format!("{line} HTTP/1.1\r\nHost: {address}\r\n{head}\r\n{body}")
     };

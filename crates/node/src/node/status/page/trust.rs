@@ -3,25 +3,9 @@
 use neuroshard_page::{Answer, count};
 
 use super::FederationRecord;
-use super::words::percent;
 use crate::node::status::overview::list;
-use crate::node::{NodeStatus, Severity, Standing, WorkTotals};
-
-impl NodeStatus {
-    /// How much of the counted work is known to have been replayed, as a phrase.
-    pub fn replayed_text(&self) -> String {
-        let share = self.replayed_share().filter(|share| *share > 0.0).map(percent);
-        let has_seen_all = self.work.missed_rounds == 0 && !self.is_volunteer();
-        let mut text = match share {
-            Some(share) => format!("{share} of the work was replayed, with identical results"),
-            None => "none of the work was confirmed by a replay".to_owned(),
-        };
-        if !has_seen_all {
-            text += ", as far as this node has seen";
-        }
-        text
-    }
-}
+use crate::node::status::replayed::percent;
+use crate::node::{Severity, Standing, WorkTotals};
 
 impl FederationRecord {
     /// Answers "Can I trust it?" with the share of the work that has been replayed, and with what
@@ -151,27 +135,5 @@ impl FederationRecord {
 
     fn share_of(&self, tokens: u64) -> f64 {
         (tokens as f64 / self.status.work.tokens.max(1) as f64).min(1.0)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::node::status::example::example;
-    use crate::node::{NodePhase, StartCommands};
-
-    #[test]
-    fn the_end_of_a_run_says_how_much_was_replayed() {
-        for (replayed_tokens, missed_rounds, words) in [
-            (0, 0, "none of the work was confirmed by a replay;"),
-            (259, 0, "25% of the work was replayed, with identical results;"),
-            (0, 1, "none of the work was confirmed by a replay, as far as this node has seen;"),
-        ] {
-            let work =
-                WorkTotals { tokens: 1000, replayed_tokens, missed_rounds, ..example().work };
-            let status = NodeStatus { phase: NodePhase::Finished, work, ..example() };
-            let detail = status.state(&StartCommands::default(), status.time).detail;
-            assert!(detail.starts_with(words), "{detail}");
-        }
     }
 }

@@ -38,8 +38,8 @@ use super::{short_id, stop_time, unix_time};
 use crate::node::address_book::{name_with_key, volunteer_name};
 use crate::node::{
     ArchiveStatus, AuditsStatus, ChecksStatus, Error, FundsStatus, HostStatus, KeptProof,
-    LocalEvent, LostFile, MemberStatus, NodePhase, NodeSetup, NodeStatus, PageServer,
-    ProposalStatus, RoundWait, StartCommands, ToleranceStatus,
+    LocalEvent, LostFile, MemberStatus, NodePhase, NodeSetup, NodeStatus, ProposalStatus,
+    RoundWait, StartCommands, StatusServer, ToleranceStatus,
 };
 use crate::p2p::{Network, RELEASE};
 
@@ -182,9 +182,9 @@ impl Reporter {
     }
 
     /// Serves the page and the latest status. A dashboard failure does not stop the node.
-    pub fn serve(&mut self, page: PageServer) {
+    pub fn serve(&mut self, page: Box<dyn StatusServer>) {
         self.page = Some(page.address());
-        tokio::spawn(page.serve(self.dir.clone(), self.latest.subscribe()));
+        page.spawn(self.dir.clone(), self.latest.subscribe());
     }
 
     /// Logs the records of the trainer's last evaluation, unless they are logged already.

@@ -21,7 +21,6 @@ use neuroshard_protocol::{PlaceId, Seat};
 use neuroshard_train::train::provenance::ConvictedWork;
 use serde::{Deserialize, Serialize};
 
-use super::NodeStatus;
 use super::audits::ConvictionStatus;
 
 /// The name of the log in a node's directory.
@@ -47,16 +46,6 @@ pub struct WorkTotals {
     pub down_weighted_updates: u64,
     /// The closed rounds that this node has not seen.
     pub missed_rounds: u64,
-}
-
-impl NodeStatus {
-    /// The share of all counted tokens that anybody is known to have replayed with identical
-    /// results, from 0 to 1. `None` before the first update has counted.
-    pub fn replayed_share(&self) -> Option<f64> {
-        let WorkTotals { tokens, replayed_tokens, checked_tokens, .. } = self.work;
-        let replayed = replayed_tokens.saturating_add(checked_tokens).min(tokens);
-        (tokens > 0).then(|| replayed as f64 / tokens as f64)
-    }
 }
 
 /// Whose work a row shows. Volunteers come and go by the thousand, so they share rows.

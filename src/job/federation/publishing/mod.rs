@@ -1,14 +1,17 @@
 //! The file in which a member's directory remembers where it publishes, and what the page says.
+//! `directory` writes the files of a site safely.
+
+mod directory;
 
 use std::path::{Path, PathBuf};
 
+pub(crate) use directory::{SiteDir, make_public, replace_public, retain};
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
 use neuroshard_base::format::Format;
 use neuroshard_node::node;
 use serde::Deserialize;
 
-use super::directory::SiteDir;
 use crate::job::Error;
 use crate::job::federation::node_dir::NodeDir;
 
@@ -22,10 +25,10 @@ pub enum Publishing {
     Off,
 }
 
-/// The contents of [`SETTINGS_FILE`]. An empty text means that the host has not stated it.
+/// The contents of [`SITE_SETTINGS_FILE`]. An empty text means that the host has not stated it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct SiteSettings {
+pub(crate) struct SiteSettings {
     /// The absolute path of the site. Empty if the node does not publish.
     pub dir: String,
     pub purpose: String,
@@ -46,7 +49,7 @@ impl NodeDir {
             Publishing::Off => String::new(),
             Publishing::To(path) => self.prepare_site(path)?,
         };
-        Ok(files::replace(&self.path().join(SETTINGS_FILE), settings.to_toml().as_bytes())?)
+        Ok(files::replace(&self.path().join(SITE_SETTINGS_FILE), settings.to_toml().as_bytes())?)
     }
 
     /// Fails if the settings are from another release. A running node waits for other repairs.
@@ -77,7 +80,7 @@ impl NodeDir {
 impl SiteSettings {
     /// Reads the settings of the member in `dir`. Without a file, it does not publish.
     pub fn read(dir: &Path) -> Result<Self, Error> {
-        let path = dir.join(SETTINGS_FILE);
+        let path = dir.join(SITE_SETTINGS_FILE);
         let bytes = files::read_start(&path, MAX_BYTES)?.unwrap_or_default();
         let settings = FORMAT.parse(&bytes);
         Ok(settings
@@ -104,7 +107,7 @@ impl SiteSettings {
 }
 
 /// The name of the file in a member's directory.
-pub(crate) const SETTINGS_FILE: &str = "publish.toml";
+pub(crate) const SITE_SETTINGS_FILE: &str = "publish.toml";
 const FORMAT: Format = Format::toml(1, &[]);
 const MAX_BYTES: u64 = 1 << 16;
 
@@ -120,7 +123,7 @@ mod tests {
         let root = temp.path().canonicalize().unwrap();
         let dir = NodeDir::new(root.join("member"));
         dir.set_publishing(&Publishing::To(root.join("first"))).unwrap();
-        let file = dir.path().join(SETTINGS_FILE);
+        let file = dir.path().join(SITE_SETTINGS_FILE);
         let text = fs::read_to_string(&file).unwrap();
         fs::write(&file, text.replace("purpose = \"\"", "purpose = '''a \"b\"\nc'''")).unwrap();
         dir.set_publishing(&Publishing::Off).unwrap();

@@ -1,5 +1,5 @@
 //! The features of OpenAI, vLLM, llama.cpp and transformers that would change a completion, and
-//! that this server lacks. Many clients send them in every request, switched off.
+//! that NeuroShard lacks. Many clients send them in every request, switched off.
 
 use serde_json::Value;
 

@@ -6,7 +6,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
 
-use crate::invitation::{InvitationError, InvitationKind};
+use super::{InvitationError, InvitationKind};
 use crate::p2p::PeerAddress;
 
 /// The leader's key and addresses, and the secret that admits a machine. It is valid for any number
@@ -14,7 +14,7 @@ use crate::p2p::PeerAddress;
 #[derive(Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct PoolInvitation {
     pub leader: PeerAddress,
-    pub(super) token: Hash,
+    pub(crate) token: Hash,
 }
 
 impl PoolInvitation {

@@ -4,13 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use neuroshard_train::model::{Sampling, TokenRules};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::ApiError;
-use super::fields::Fields;
+use super::fields::{FieldError, JsonFields};
 use super::unsupported::is_unsupported;
+use crate::model::{Sampling, TokenRules};
 
 /// The generation settings of a model. The default is that of a model without any.
 #[derive(Clone, Debug, Default)]
@@ -36,11 +35,11 @@ impl GenerationConfig {
     ///
     /// # Errors
     /// If it is not a JSON object, or a sampling setting is out of range.
-    pub fn parse(json: &[u8]) -> Result<Self, ApiError> {
-        let mut fields = Fields::parse(json)?;
-        let count = fields.unread().len();
+    pub fn parse(json: &[u8]) -> Result<Self, FieldError> {
+        let mut fields = JsonFields::parse(json)?;
+        let count = fields.unread.len();
         let sampling = fields.sampling(Sampling::default())?;
-        let keys = fields.unread().clone();
+        let keys = fields.unread;
         let sampling = (keys.len() < count).then_some(sampling);
         let mut unsupported = Vec::from_iter(MISSING.split(' ').chain(WHEN_SAMPLING.split(' ')));
         unsupported.push(CONTRASTIVE_SEARCH);

@@ -10,15 +10,32 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_base::format::Format;
-use neuroshard_protocol::Seat;
+use neuroshard_protocol::{Ledger, Seat};
 use serde::{Deserialize, Serialize};
 
-use super::SellerAccount;
+/// What the ledger says about a seller.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SellerAccount {
+    pub seat: Seat,
+    /// What each key has paid to that seat so far, in atoms.
+    pub payments: BTreeMap<PeerId, u64>,
+    /// Whether the member was removed, so that the ledger refuses further payments.
+    pub is_removed: bool,
+}
+
+impl SellerAccount {
+    /// The account of the member with this key. `None` if the key has no seat.
+    pub fn find(ledger: &Ledger, key: &PeerId) -> Option<Self> {
+        let member = ledger.members().by_key(key)?;
+        let payments = ledger.accounts().payments_to(member.seat);
+        Some(Self { seat: member.seat, payments, is_removed: member.is_removed() })
+    }
+}
 
 /// The accounts of all customers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Book {
+pub(crate) struct Book {
     /// The seat that the customers have paid.
     pub seat: Seat,
     pub customers: BTreeMap<String, Customer>,
@@ -33,7 +50,7 @@ pub(super) struct Book {
 /// In atoms. Reservations for running completions count as used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Customer {
+pub(crate) struct Customer {
     /// The total in the ledger.
     paid: u64,
     pub used: u64,
@@ -73,7 +90,7 @@ pub fn inherit_credit(
 }
 
 /// Fails if a directory in which a server has sold has lost its accounts.
-pub(super) fn check_not_lost(
+pub(crate) fn check_not_lost(
     dir: &Path,
     payments: &BTreeMap<PeerId, u64>,
 ) -> Result<(), Diagnostic> {
@@ -196,7 +213,7 @@ impl Customer {
 }
 
 /// With two servers, a balance could be spent twice.
-pub(super) fn lock(dir: &Path) -> Result<DirLock, Diagnostic> {
+pub(crate) fn lock(dir: &Path) -> Result<DirLock, Diagnostic> {
     DirLock::take(dir)?.map_err(|_| {
         Diagnostic::new(format!("{} is in use: another server sells for this node", dir.display()))
             .with_remedy("stop that first")
@@ -207,7 +224,7 @@ fn canonical(dir: &Path) -> Result<PathBuf, files::Error> {
     dir.canonicalize().map_err(files::Error::new("read", dir))
 }
 
-pub(super) const FILE: &str = "customers.json";
+pub(crate) const FILE: &str = "customers.json";
 /// Version 3 only adds fields.
 const FORMAT: Format = Format::json(2, &[Ok]);
 const LOSS_REMEDY: &str = "restore it from a backup. Without one, move its folder elsewhere; the \

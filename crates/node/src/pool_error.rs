@@ -1,4 +1,4 @@
-//! The errors of a pool's network.
+//! The errors of a pool's network. They are here so that the error of a job can hold one.
 
 use std::io;
 
@@ -11,7 +11,7 @@ use crate::p2p;
 
 /// Why a machine cannot lead or join a pool.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum PoolError {
     /// A machine has never reached the leader at these addresses, for this reason.
     #[error(
         "the pool's leader does not respond at {0}. Check that it is running and that its port is \
@@ -56,7 +56,7 @@ pub enum Error {
     System(#[source] io::Error),
 }
 
-impl Diagnose for Error {
+impl Diagnose for PoolError {
     fn diagnose(&self) -> Diagnostic {
         match self {
             Self::Collective(error) => error.diagnose(),

@@ -14,7 +14,7 @@ use crate::job::Error;
 
 /// A site's directory, locked for this node.
 #[derive(Debug)]
-pub(super) struct SiteDir {
+pub(crate) struct SiteDir {
     path: PathBuf,
     /// The directory itself. A lock file would publish the name of its owner's machine.
     lock: File,
@@ -93,7 +93,7 @@ impl SiteDir {
 }
 
 /// Atomically creates or replaces a file that everybody can read.
-pub(super) fn replace_public(path: &Path, mut contents: impl Read) -> Result<(), files::Error> {
+pub(crate) fn replace_public(path: &Path, mut contents: impl Read) -> Result<(), files::Error> {
     let draft = path.with_file_name(DRAFT);
     files::remove_file(&draft)?;
     let mut file = File::create_new(&draft).map_err(files::Error::new("create", &draft))?;
@@ -106,7 +106,7 @@ pub(super) fn replace_public(path: &Path, mut contents: impl Read) -> Result<(),
 }
 
 /// Lets everybody read a directory that this process has just written, and the files in it.
-pub(super) fn make_public(dir: &Path) -> Result<(), files::Error> {
+pub(crate) fn make_public(dir: &Path) -> Result<(), files::Error> {
     for name in files::list_names(dir)? {
         set_mode(&dir.join(name), PUBLIC_FILE)?;
     }
@@ -114,7 +114,7 @@ pub(super) fn make_public(dir: &Path) -> Result<(), files::Error> {
 }
 
 /// Removes the entries of `dir` for whose names `is_kept` is false. It does not follow links.
-pub(super) fn retain(dir: &Path, is_kept: impl Fn(&str) -> bool) -> Result<(), files::Error> {
+pub(crate) fn retain(dir: &Path, is_kept: impl Fn(&str) -> bool) -> Result<(), files::Error> {
     for name in files::list_names(dir)?.iter().filter(|name| !is_kept(name)) {
         let path = dir.join(name);
         if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
