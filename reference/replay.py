@@ -724,8 +724,13 @@ SETTINGS = """
     optim.clip  optim.embedding_lr_factor  optim.embedding_scale
     optim.muon_momentum  optim.query_key_lr_factor
 """.split()
-# These matter only to features that the next table rules out:
-WITHOUT_EFFECT = ["train.guard_after", "train.micro_batch_sequences", "optim.decay_steps"]
+# These matter only to features that the next table rules out, or name sizes that are spelled out:
+WITHOUT_EFFECT = [
+    "train.guard_after",
+    "train.micro_batch_sequences",
+    "optim.decay_steps",
+    "model.preset",
+]
 # These must have one of the given values. Any other setting is refused.
 CHOICES = {
     "numerics.profile": ["grid"],

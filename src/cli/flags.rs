@@ -7,6 +7,7 @@ const FLAGS: &[(&str, &str)] = &[
     ("model.lora_rank", "--lora"),
     ("optim.lr", "--lr"),
     ("overrides", "--set"),
+    ("predecessor", "--continue"),
     ("train.batch_sequences", "--batch"),
     ("train.seq_len", "--seq-len"),
 ];

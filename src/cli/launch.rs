@@ -8,13 +8,14 @@ use neuroshard_kernels::backend::DeviceKind;
 use neuroshard_kernels::backend::cuda::embedded;
 use neuroshard_train::parallel;
 
+use super::job_args::{decided_keys, request};
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::run_args::RunArgs;
 use super::settings::key_of;
 use super::{Cli, CommandStatus, Failure, dataset_report, guesses, settings};
 use crate::config::{Devices, Hardware, RunConfig};
-use crate::job::{JobConfig, PreparationLevel, ResolvedJob, ResumeMode};
+use crate::job::{JobConfig, PreparationLevel, Request, ResolvedJob, ResumeMode};
 use crate::launch::{SbatchOption, SlurmJob, SlurmJobArray};
 use crate::{hub, job, launch};
 
@@ -60,7 +61,7 @@ pub struct Args {
     #[arg(long = "module", value_name = "MODULE", help_heading = "Advanced")]
     modules: Vec<String>,
     /// Submit a job array with one run per line of this file. Each line has space-separated
-    /// settings, such as optim.lr=1e-3 run.seed=2.
+    /// settings, such as model.size=30m optim.lr=1e-3.
     #[arg(long, value_name = "FILE", help_heading = "Advanced")]
     array: Option<PathBuf>,
 }
@@ -176,14 +177,14 @@ fn training(args: &Args, run: &RunArgs) -> Result<Workload, Failure> {
     let dir = job.run_dir()?;
     let (resolved, job_array) = match &args.array {
         Some(file) => job_array(args, &job, file).map(|(first, array)| (first, Some(array)))?,
-        None => (resolve(args, &job)?, None),
+        None => (resolve(args, &request(&job)?)?, None),
     };
     dataset_report::print_warnings(resolved.dataset_reports())?;
     Ok(Workload {
         name: job_name(&dir),
         dir,
         is_member: false,
-        command: with_pinned_names(&args.command, &job, resolved.pinned_arguments()),
+        command: with_pinned_names(&args.command, &job, resolved.pinned_request()),
         config: resolved.config,
         job_array,
     })
@@ -191,7 +192,7 @@ fn training(args: &Args, run: &RunArgs) -> Result<Workload, Failure> {
 
 /// Refuses what the job would, before it waits in a queue, and downloads what it needs, because
 /// compute nodes often have no internet access.
-fn resolve(args: &Args, job: &JobConfig) -> Result<ResolvedJob, job::Error> {
+fn resolve(args: &Args, job: &Request) -> Result<ResolvedJob, job::Error> {
     let ranks = args.nodes * args.tasks_per_node;
     let devices = if args.gpus_per_node > 0 { Devices::GpusOfOneKind } else { Devices::Cpus };
     let preparation =
@@ -201,7 +202,7 @@ fn resolve(args: &Args, job: &JobConfig) -> Result<ResolvedJob, job::Error> {
 }
 
 /// The words of a `train` command, with the model and the data of `pinned` for those of `given`.
-fn with_pinned_names(command: &[String], given: &JobConfig, pinned: &JobConfig) -> Vec<String> {
+fn with_pinned_names(command: &[String], given: &JobConfig, pinned: &Request) -> Vec<String> {
     let cli = Cli::command();
     let options = cli.find_subcommand("train").into_iter().flat_map(|it| it.get_arguments());
     let with_values = options.filter(|option| option.get_action().takes_values());
@@ -316,18 +317,24 @@ fn job_array(
         if line.trim().is_empty() {
             return Err(format!("{place}has no settings; each line must be one run").into());
         }
-        let is_fixed = |key: &&str| job.overrides.iter().any(|set| key_of(set) == *key);
+        let is_fixed = |key: &&str| {
+            job.overrides.iter().any(|set| key_of(set) == *key)
+                || decided_keys(job).iter().any(|(_, decided)| decided == key)
+        };
         if let Some(key) = line.split_whitespace().map(key_of).find(is_fixed) {
             return Err(format!("{place}the command sets {key} too; remove one").into());
         }
         let words = line.split_whitespace().map(str::to_owned);
         let overrides = words.chain(job.overrides.iter().cloned());
         let overrides = overrides.filter(|set| key_of(set) != "run.dir").collect();
+        let mut task =
+            JobConfig { overrides, ..job.clone() }.out(job.run_dir()?.join(lines.to_string()));
         // All runs get the same commits.
-        let names = first.as_ref().map_or(job, ResolvedJob::pinned_arguments);
-        let task =
-            JobConfig { overrides, ..names.clone() }.out(job.run_dir()?.join(lines.to_string()));
-        first.get_or_insert(resolve(args, &task).map_err(|error| format!("{place}{error}"))?);
+        if let Some(Request { data, from, .. }) = first.as_ref().map(ResolvedJob::pinned_request) {
+            task = JobConfig { data: data.clone(), from: from.clone(), ..task };
+        }
+        let resolved = request(&task).and_then(|task| resolve(args, &task));
+        first.get_or_insert(resolved.map_err(|error| format!("{place}{error}"))?);
     }
     let Some(first) = first else {
         return Err(format!("--array: {} is empty; each line is one run", file.display()).into());

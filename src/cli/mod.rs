@@ -24,6 +24,7 @@ mod guesses;
 mod help;
 mod hub_args;
 mod interrupt;
+mod job_args;
 mod key;
 mod launch;
 mod limits;

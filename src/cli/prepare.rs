@@ -33,7 +33,7 @@ pub struct Args {
     #[command(flatten)]
     hub: HubArgs,
     /// Take only the start of a dataset on the Hub: enough for this many tokens, such as 100M.
-    #[arg(long, value_name = "N", value_parser = super::run_args::count)]
+    #[arg(long, value_name = "N", value_parser = super::job_args::count)]
     tokens: Option<u64>,
     /// The dataset's directory, which must be empty or not exist.
     #[arg(long, value_name = "DIR")]

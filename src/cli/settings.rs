@@ -1,6 +1,6 @@
 //! Rejects a `--set` that would have no effect: the command does not read that setting, or one of
 //! its flags decides the same thing. Config files are exempt, because commands share them.
-//! `RunArgs` checks its own flags, because some of them stand for several settings.
+//! `JobArgs` checks its own flags, because some of them stand for several settings.
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
@@ -8,6 +8,8 @@ use clap::{ArgMatches, CommandFactory};
 use neuroshard_base::shell::quote;
 
 use super::Cli;
+pub(super) use crate::config::key_of;
+use crate::config::keys;
 
 /// Commands (empty: all), a flag with or without a value (empty: always), and the keys that then
 /// have no effect. A final `.` or `_` makes a key a prefix, and a leading `!` exempts a key.
@@ -20,9 +22,6 @@ const INEFFECTIVE: &[(&[&str], &str, &str)] = &[
     (&["plan"], "mbit", "train.stop_after aggregate."),
     (&["federation create", "federation start", "join", "demo", "simulate"], "", SINGLE_RUN),
     (&["federation create", "federation start", "join", "demo"], "", "train.stop_after"),
-    (&["federation create"], "size", "model.preset"),
-    (&["federation create"], "tokens", "train.steps train.tokens"),
-    (&["federation create"], "lora", "model.lora_rank"),
     (&["federation start", "join"], "", "train.eval_sequences train.checkpoint_every metrics."),
     (&["federation start"], "only auditor", "numerics."),
     (&["join"], "threads", "device.threads"),
@@ -39,8 +38,8 @@ const INEFFECTIVE: &[(&[&str], &str, &str)] = &[
     (&["simulate"], "seeds", "federation.seed"),
 ];
 
-/// Settings that only the training loop of a single cluster reads.
-const SINGLE_RUN: &str = "train.eval_every train.sample_every train.keep_ train.export_every";
+/// Stands for the settings whose fields say that only a plain run reads them.
+const SINGLE_RUN: &str = "plain_runs_only";
 
 /// Checks every `--set` of a parsed command line, and that no setting lacks its flag.
 pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -109,14 +108,12 @@ fn check_no_setting_is_a_path(
 
 /// Whether `keys`, an entry of [`INEFFECTIVE`], includes `key`.
 fn is_among(key: &str, keys: &str) -> bool {
+    if keys == SINGLE_RUN {
+        return keys::is_for_plain_runs(key);
+    }
     let is_exempt = keys.split(' ').any(|it| it.strip_prefix('!') == Some(key));
     let covers = |it: &str| key == it || it.ends_with(['.', '_']) && key.starts_with(it);
     !is_exempt && keys.split(' ').any(covers)
-}
-
-/// The key of `section.key=value`.
-pub fn key_of(set: &str) -> &str {
-    set.split_once('=').map_or(set, |(key, _)| key).trim()
 }
 
 /// The device that `overrides` choose, and the other overrides. A genesis file has no `[device]`.

@@ -24,6 +24,18 @@ impl TextArgs {
     }
 }
 
+/// The flags that stand for these options, for a suggested command.
+pub fn text_flags(TextOptions { columns, keep_duplicates }: &TextOptions) -> Vec<String> {
+    let columns = columns.as_ref().map(|columns| match columns {
+        Columns::Text(field) => format!("--field={field}"),
+        Columns::Chats => "--field=messages".to_owned(),
+        Columns::QuestionAndAnswer(question, answer) => {
+            format!("--chat-columns={question},{answer}")
+        }
+    });
+    columns.into_iter().chain(keep_duplicates.then(|| "--keep-duplicates".to_owned())).collect()
+}
+
 fn pair(text: &str) -> Result<Columns, &'static str> {
     match Vec::from_iter(text.split(',').map(str::trim))[..] {
         [question, answer] if question != answer && !question.is_empty() && !answer.is_empty() => {

@@ -8,6 +8,7 @@ use neuroshard_train::collective;
 use neuroshard_train::train::TrainEvent;
 
 use super::interrupt::ExitOnSignal;
+use super::job_args::request;
 use super::output::Stdout;
 use super::progress::{JobProgress, SlowNotice};
 use super::run_args::RunArgs;
@@ -54,7 +55,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let opening = (rank.is_rank_zero() && is_silent).then(|| SlowNotice::new(OPENING));
         let is_first_thread = args.run.ranks.is_none() || rank.is_rank_zero();
         let interruptible = is_first_thread.then(|| ExitOnSignal::new(&stop));
-        let job = Job::open(&config, options)?;
+        let job = Job::open_with(&config, request, options)?;
         drop((opening, interruptible));
         if rank.is_rank_zero() {
             print_opening(&job, out)?;
@@ -92,7 +93,7 @@ pub fn lead_pool(
     let stop = &StopSignal::with_signal_handlers()?;
     let begun = Instant::now();
     let interruptible = ExitOnSignal::new(stop);
-    let job = crate::job::federation::PoolLeader::resolve(config)?;
+    let job = crate::job::federation::PoolLeader::resolve(&request(config)?)?;
     drop(interruptible);
     let dir = job.config.run.dir.clone();
     // Its machines have left, so a leader would wait for them forever.

@@ -4,19 +4,20 @@ use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_data as data;
-use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::genesis::{Encoding, Genesis};
 use neuroshard_diloco::{aggregate, codec, diloco, genesis};
 use neuroshard_protocol::{Amount, Economy};
-use neuroshard_train::{model, optim, parallel, train};
+use neuroshard_train::{optim, parallel, train};
+use toml::Table;
 
-use super::Error;
-use super::genesis_file::GenesisFile;
-use super::sections::{Section, list_section, map_section, section};
+use super::genesis_file::{GenesisFile, encoding_of};
+use super::sections::{MODEL, Section, list_section, map_section, section, validate};
+use super::{Error, Layer, size};
 
 /// The tables of a genesis file.
 pub(super) const GENESIS_SECTIONS: &[Section] = &[
     section::<genesis::FederationConfig>("federation"),
-    section::<model::Config>("model"),
+    MODEL,
     section::<data::Config>("data"),
     section::<train::Numerics>("numerics"),
     section::<parallel::Config>("parallel"),
@@ -33,9 +34,33 @@ pub(super) const GENESIS_SECTIONS: &[Section] = &[
 
 /// Loads and validates a genesis file with `overrides` (`section.key=value`).
 pub fn load_genesis(file: &GenesisFile, overrides: &[String]) -> Result<Genesis, Error> {
-    file.load(overrides, |table, encoding, _| {
-        Ok(Genesis { encoding, ..Genesis::from_table(table)? })
-    })
+    let settings = file.settings(overrides)?;
+    let (encoding, damage) = encoding_of(&settings)?;
+    // Its identity is its text, which must not depend on what a size stands for.
+    if settings.file.has("version") && settings.file.has(size::KEY) {
+        let why = "is only for a new federation; a genesis file has the sizes that it stands for";
+        return Err(Error::Invalid(vec![settings.file.locate(size::KEY, why.into())]));
+    }
+    let read = |table| Ok(Genesis { encoding, ..Genesis::from_table(table)? });
+    // A mistake names its line, and may well be the cause of the damage.
+    let genesis = validated(&settings.merged().with_size_expanded(), read)?;
+    damage.map_or(Ok(genesis), Err)
+}
+
+/// The settings in `layer`, or all mistakes at once. `read` gets the tables of the keys that are
+/// set, and decides the others.
+pub(super) fn validated(
+    layer: &Layer,
+    read: impl FnOnce(Table) -> Result<Genesis, toml::de::Error>,
+) -> Result<Genesis, Error> {
+    let mut mistakes = Vec::new();
+    let table = validate(layer, GENESIS_SECTIONS, &mut mistakes);
+    mistakes.retain(|it| it.line.is_none() || !Encoding::KEYS.contains(&it.key.as_str()));
+    let genesis =
+        read(table).map_err(|e| Error::invalid_file(layer.place(), e.message().into()))?;
+    let errors = genesis.validate().err().unwrap_or_default();
+    mistakes.extend(errors.iter().map(|e| layer.locate(&e.key, e.reason.clone())));
+    if mistakes.is_empty() { Ok(genesis) } else { Err(Error::Invalid(mistakes)) }
 }
 
 #[cfg(test)]
@@ -82,7 +107,7 @@ mod tests {
             "g.toml:6: flavour.x: unknown section",
             "model.0.layers: this section is a single table; write [model]",
             "members.4: there are only 1",
-            "--set: federation.span_steps",
+            "overrides: federation.span_steps",
         ] {
             assert!(error.contains(words), "no `{words}` in\n{error}");
         }

@@ -1,14 +1,14 @@
-//! [`GivenSettings`]: what a config file and `--set` say, before anything is derived from it.
+//! [`GivenSettings`]: the settings of a run, before anything is derived from them.
 
 use std::path::Path;
 
+use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::Dataset;
 use serde::Deserialize;
 
 use super::defaults::{Context, Derived, Hardware, derive, steps_for_tokens, token_budget};
-use super::document::Document;
-use super::{Error, RunConfig, SettingError, load_document, sections};
+use super::{Error, Layer, RunConfig, SettingError, Settings, VERSION, sections};
 
 /// The settings of a config file and its overrides, possibly over those of another run. They
 /// remember where each value was set, for error messages.
@@ -16,7 +16,7 @@ use super::{Error, RunConfig, SettingError, load_document, sections};
 pub(crate) struct GivenSettings {
     /// Keys that were neither given nor inherited have the constant default of their type.
     pub config: RunConfig,
-    document: Document,
+    layer: Layer,
     /// The values that were invalid on their own, and are left out of `config`.
     mistakes: Vec<SettingError>,
 }
@@ -24,20 +24,36 @@ pub(crate) struct GivenSettings {
 impl GivenSettings {
     /// The settings in the config file at `path`, if there is one, and in `overrides`.
     pub fn load(path: Option<&Path>, overrides: &[String]) -> Result<Self, Error> {
-        let mut given = Self::from_document(load_document(path, overrides)?)?;
+        Self::new(&Settings::read(path, overrides)?)
+    }
+
+    /// The `settings` of a request.
+    pub fn new(settings: &Settings) -> Result<Self, Error> {
+        let mut given = Self::from_settings(settings)?;
         // The file may be another run's, whose parent is not this one's.
         given.config.run.parent = None;
         Ok(given)
     }
 
-    pub(super) fn from_document(document: Document) -> Result<Self, Error> {
+    /// A config file need not state its version.
+    pub(super) fn from_settings(settings: &Settings) -> Result<Self, Error> {
+        let mut layer = settings.merged();
+        OtherVersion::check(layer.take_version().unwrap_or(1), VERSION)
+            .map_err(|versions| Error::OtherVersion { place: layer.place().into(), versions })?;
+        Self::from_layer(layer)
+    }
+
+    /// The settings in `layer`.
+    pub fn from_layer(layer: Layer) -> Result<Self, Error> {
+        // A size stays in the layer, because it replaces those of a parent.
+        let expanded = layer.clone().with_size_expanded();
         let mut mistakes = Vec::new();
-        let table = sections::validate(&document, sections::RUN_SECTIONS, &mut mistakes);
+        let table = sections::validate(&expanded, sections::RUN_SECTIONS, &mut mistakes);
         // Every entry was checked alone, so any remaining error concerns their combination.
         let mut config = RunConfig::deserialize(toml::Value::Table(table))
-            .map_err(|e| Error::invalid_file(document.place(), e.message().to_owned()))?;
-        config.given = document.keys();
-        Ok(Self { config, document, mistakes })
+            .map_err(|e| Error::invalid_file(layer.place(), e.message().to_owned()))?;
+        config.given = expanded.keys();
+        Ok(Self { config, layer, mistakes })
     }
 
     /// These settings over those of `other`, which messages call `name`. Of its keys, only those
@@ -48,8 +64,8 @@ impl GivenSettings {
         other: &RunConfig,
         takes: impl Fn(&str) -> bool,
     ) -> Result<Self, Error> {
-        self.document.fill_from(Document::parse(name, &other.tables()?)?, takes);
-        let mut layered = Self::from_document(self.document)?;
+        self.layer.fill_from(Layer::from_value(name, other)?, takes);
+        let mut layered = Self::from_layer(self.layer)?;
         layered.config.given = self.config.given;
         Ok(layered)
     }
@@ -92,7 +108,8 @@ impl GivenSettings {
     /// Validates `config`, and reports all errors at once, together with `errors`.
     fn check(&self, config: &RunConfig, mut errors: ValidationErrors) -> Result<(), Error> {
         errors.merge(config.parts().validate());
-        let located = errors.iter().map(|e| self.document.locate(&e.key, e.reason.clone()));
+        let layer = self.layer.clone().with_size_expanded();
+        let located = errors.iter().map(|e| layer.locate(&e.key, e.reason.clone()));
         let mistakes: Vec<_> = self.mistakes.iter().cloned().chain(located).collect();
         if mistakes.is_empty() { Ok(()) } else { Err(Error::Invalid(mistakes)) }
     }

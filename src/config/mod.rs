@@ -1,11 +1,10 @@
 //! The config file of a run: one table per module, each owned by that module.
 //!
-//! `--set section.key=value` overrides the file, and `defaults/` derives whatever neither sets. All
-//! validation errors are reported at once, each with its file, line and key. Lower modules see only
-//! their own table.
+//! Settings come in layers: a command's arguments, over the file, over another run. `defaults/`
+//! derives whatever none of them sets. All validation errors are reported at once, each with its
+//! file, line and key. Lower modules see only their own table.
 
 mod defaults;
-mod document;
 mod error;
 mod fields;
 #[cfg(feature = "federation")]
@@ -13,11 +12,14 @@ mod genesis;
 #[cfg(feature = "federation")]
 mod genesis_file;
 mod given;
+pub(crate) mod keys;
+mod layer;
 #[cfg(feature = "federation")]
 mod new_genesis;
 mod paths;
 mod reference;
 mod sections;
+mod settings;
 mod size;
 
 use std::collections::BTreeSet;
@@ -25,28 +27,28 @@ use std::io;
 use std::path::Path;
 
 pub(crate) use defaults::{Context, Devices, Fit, Hardware, Origin, ParentRun, least_tokens};
-#[cfg(feature = "federation")]
-pub(crate) use defaults::{MAX_EPOCHS, SIZE_KEYS};
-use document::Document;
-pub use document::changes;
 pub use error::{Error, SettingError};
 #[cfg(feature = "federation")]
 pub use genesis::load_genesis;
 #[cfg(feature = "federation")]
 pub use genesis_file::GenesisFile;
 pub(crate) use given::GivenSettings;
-use neuroshard_base::diagnostic::OtherVersion;
+pub use layer::changes;
+pub(crate) use layer::{Layer, key_of};
 use neuroshard_base::files;
 use neuroshard_base::metrics;
 use neuroshard_data as data;
 use neuroshard_kernels::backend;
 use neuroshard_train::{model, optim, parallel, train};
 #[cfg(feature = "federation")]
-pub use new_genesis::{Founding, load_new_genesis, load_new_genesis_for};
+pub use new_genesis::load_new_genesis;
+#[cfg(feature = "federation")]
+pub(crate) use new_genesis::{Founding, GenesisText, NewGenesis, TrainedModel};
 pub use reference::reference;
 pub use sections::settings_named;
 use serde::{Deserialize, Serialize};
-pub(crate) use size::{parse_count, parse_size, preset_name, shape_settings};
+pub(crate) use settings::Settings;
+pub(crate) use size::{parse_count, preset_name, shape_of, size_settings};
 
 /// The settings of a run: `[run] [model] [data] [numerics] [device] [parallel] [train] [optim]
 /// [privacy] [metrics]`.
@@ -92,8 +94,7 @@ impl RunConfig {
     /// Parses `text`, the stored config called `name`, and applies `overrides`. Nothing is derived:
     /// a key that is missing has the constant default of its type, which never changes.
     pub fn from_text(name: &str, text: &str, overrides: &[String]) -> Result<Self, Error> {
-        let document = parse_document(name, text, overrides)?;
-        GivenSettings::from_document(document)?.into_existing()
+        GivenSettings::from_settings(&Settings::from_text(name, text, overrides)?)?.into_existing()
     }
 
     /// The settings of the existing run `other`, called `name`, as far as `takes` accepts their
@@ -108,16 +109,6 @@ impl RunConfig {
         GivenSettings::load(path, overrides)?.over(name, other, takes)?.into_existing()
     }
 
-    /// Returns the value of `section.key` in the config file at `path` or in `overrides`, as text.
-    pub fn given_text(
-        path: Option<&Path>,
-        overrides: &[String],
-        section: &str,
-        key: &str,
-    ) -> Result<Option<String>, Error> {
-        Ok(load_document(path, overrides)?.text(section, key))
-    }
-
     /// These settings with the default micro-batch of GPUs, if the profile is `grid`. It does not
     /// affect results there, so it follows the device, and is not saved.
     pub fn with_gpu_micro_batch(&self) -> Self {
@@ -130,18 +121,13 @@ impl RunConfig {
 
     /// Serializes all settings as a config file.
     pub fn to_toml(&self) -> Result<String, Error> {
-        Ok(format!("version = {VERSION}\n\n{}", self.tables()?))
-    }
-
-    /// The text of a config file without its version.
-    fn tables(&self) -> Result<String, Error> {
-        let text = toml::to_string(self);
-        text.map_err(|e| Error::invalid_file("the configuration", e.to_string()))
+        let invalid = |e: toml::ser::Error| Error::invalid_file("the configuration", e.to_string());
+        Ok(format!("version = {VERSION}\n\n{}", toml::to_string(self).map_err(invalid)?))
     }
 
     /// The tables that determine the training plan.
     pub fn parts(&self) -> train::PlanSections<'_> {
-        // A table may be omitted if all its keys are in `train::NOT_PART_OF_THE_JOB`.
+        // A table may be omitted if `train::is_part_of_job` knows that it never affects results.
         let Self {
             run,
             model,
@@ -158,22 +144,6 @@ impl RunConfig {
         } = self;
         train::PlanSections { run, model, data, numerics, parallel, train, optim, privacy }
     }
-}
-
-/// Parses the config file at `path`, if any, and applies `overrides`.
-fn load_document(path: Option<&Path>, overrides: &[String]) -> Result<Document, Error> {
-    match path {
-        Some(path) => parse_document(&path.display().to_string(), &read(path)?, overrides),
-        None => parse_document("the defaults", "", overrides),
-    }
-}
-
-/// Parses the text of the config file `name`, which need not state its version.
-fn parse_document(name: &str, text: &str, overrides: &[String]) -> Result<Document, Error> {
-    let mut document = Document::with_overrides(name, text, overrides)?;
-    OtherVersion::check(document.take_version().unwrap_or(1), VERSION)
-        .map_err(|versions| Error::OtherVersion { place: name.to_owned(), versions })?;
-    Ok(document)
 }
 
 /// Reads a config file.

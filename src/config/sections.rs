@@ -1,4 +1,4 @@
-//! Validates each value of a document against the schema of its section.
+//! Validates each value of a layer against the schema of its section.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,9 @@ use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
 use super::SettingError;
-use super::document::{Document, Entry, ValueOrigin, first_line};
 use super::fields::field_names;
+use super::layer::{Entry, Layer, first_line};
+use super::size::Size;
 
 pub struct Section {
     name: &'static str,
@@ -27,12 +28,18 @@ pub struct Section {
     probe: fn(&str, &Value) -> Result<(), toml::de::Error>,
     /// Documentation, type and default of every key.
     schema: fn() -> Schema,
+    /// Further keys, which stand for some of its own and are never stored.
+    shorthands: Option<&'static Section>,
 }
+
+/// `[model]`, as a user may write it.
+pub const MODEL: Section = Section { shorthands: Some(&SIZE), ..section::<model::Config>("model") };
+const SIZE: Section = section::<Size>("model");
 
 /// The tables of a config file.
 pub const RUN_SECTIONS: &[Section] = &[
     section::<train::Run>("run"),
-    section::<model::Config>("model"),
+    MODEL,
     section::<data::Config>("data"),
     section::<train::Numerics>("numerics"),
     section::<backend::Config>("device"),
@@ -52,6 +59,7 @@ pub const fn section<T: DeserializeOwned + JsonSchema>(name: &'static str) -> Se
         fields: field_names::<T>,
         probe: probe::<T>,
         schema: schema_of::<T>,
+        shorthands: None,
     }
 }
 
@@ -69,19 +77,16 @@ pub const fn map_section<T: DeserializeOwned>(name: &'static str) -> Section {
         fields: field_names::<T>,
         probe: probe::<T>,
         schema: Schema::default,
+        shorthands: None,
     }
 }
 
-/// Returns the valid values of `document`, and adds an error for each invalid one.
-pub fn validate(
-    document: &Document,
-    sections: &[Section],
-    mistakes: &mut Vec<SettingError>,
-) -> Table {
-    mistakes.extend_from_slice(document.malformed());
+/// Returns the valid values of `layer`, and adds an error for each invalid one.
+pub fn validate(layer: &Layer, sections: &[Section], mistakes: &mut Vec<SettingError>) -> Table {
+    mistakes.extend_from_slice(layer.mistakes());
     let mut table = Table::new();
     let mut lists = BTreeMap::new();
-    for (name, key, entry) in document.entries() {
+    for (name, key, entry) in layer.entries() {
         let (plain, place) = match name.split_once('.') {
             Some((plain, index)) => (plain, index.parse::<usize>().ok()),
             None => (name, None),
@@ -107,7 +112,7 @@ pub fn validate(
         };
         let path = if key.is_empty() { name.to_owned() } else { format!("{name}.{key}") };
         match (outcome, keys) {
-            (Err(why), _) => mistakes.push(document.locate(&path, why)),
+            (Err(why), _) => mistakes.push(layer.locate(&path, why)),
             (Ok(value), Value::Table(keys)) => {
                 keys.insert(key.to_owned(), value);
             }
@@ -121,7 +126,7 @@ pub fn validate(
         }
         if let Some((gap, (place, _))) = list.iter().enumerate().find(|(i, (at, _))| i != *at) {
             let why = format!("there are only {gap}: the next is {name}.{gap}");
-            mistakes.push(document.locate(&format!("{name}.{place}"), why));
+            mistakes.push(layer.locate(&format!("{name}.{place}"), why));
         }
         table.insert(name.to_owned(), Value::Array(list.into_values().collect()));
     }
@@ -131,8 +136,8 @@ pub fn validate(
 /// Checks a value against the section's type.
 fn accept(section: &Section, key: &str, entry: &Entry) -> Result<Value, toml::de::Error> {
     let Err(error) = (section.probe)(key, &entry.value) else { return Ok(entry.value.clone()) };
-    // A value that parses as another TOML type may be meant as a string: `--set run.dir=2026`.
-    if let ValueOrigin::Set(text) = &entry.origin {
+    // A value that parses as another TOML type may be meant as a string: `run.dir=2026`.
+    if let Some(text) = &entry.spelling {
         let text = Value::String(text.clone());
         if (section.probe)(key, &text).is_ok() {
             return Ok(text);
@@ -186,7 +191,7 @@ fn unknown_section(sections: &[Section], name: &str, key: &str) -> String {
 }
 
 fn unknown_key(sections: &[Section], section: &Section, key: &str) -> String {
-    let fields = (section.fields)();
+    let fields = section.keys();
     if let Some(near) = nearest(key, fields.iter().copied()) {
         return format!("unknown key; did you mean {}.{near}?", section.name);
     }
@@ -204,7 +209,7 @@ pub fn settings_named(key: &str) -> Vec<String> {
 
 /// The sections that have a key of this name.
 fn sections_with_key(sections: &[Section], key: &str) -> Vec<&'static str> {
-    sections.iter().filter(|s| (s.fields)().contains(&key)).map(|s| s.name).collect()
+    sections.iter().filter(|s| s.keys().contains(&key)).map(|s| s.name).collect()
 }
 
 impl Section {
@@ -214,13 +219,20 @@ impl Section {
     }
 
     /// Its keys, in declaration order.
-    pub fn keys(&self) -> &'static [&'static str] {
-        (self.fields)()
+    pub fn keys(&self) -> Vec<&'static str> {
+        [self.shorthands.map_or(&[][..], |it| (it.fields)()), (self.fields)()].concat()
     }
 
     /// Documentation, type and default of every key.
     pub fn schema(&self) -> Schema {
-        (self.schema)()
+        let mut schema = (self.schema)();
+        if let Some(mut more) = self.shorthands.map(Section::schema)
+            && let Some(serde_json::Value::Object(more)) = more.remove("properties")
+            && let Some(serde_json::Value::Object(keys)) = schema.get_mut("properties")
+        {
+            keys.extend(more);
+        }
+        schema
     }
 
     pub fn heading(&self) -> String {

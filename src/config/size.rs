@@ -1,7 +1,29 @@
-//! Turns a model size such as `tiny` or `30m` into settings.
+//! `model.size`: a size such as `tiny` or `30m`, and the settings that it stands for.
 
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_train::model::{self, Dims, PRESETS};
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::Layer;
+
+pub(super) const KEY: &str = "model.size";
+pub(super) const PRESET: &str = "model.preset";
+
+/// The key of `[model]` that only a request has, so that no stored model depends on this file.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[allow(dead_code, reason = "a layer replaces it before it is read")]
+pub(super) struct Size {
+    /// A number of parameters, such as `"30m"`, or a preset. It stands for `preset` and those of
+    /// the next six keys that are not set beside it. Default: one that suits the text and the
+    /// machine.
+    #[schemars(extend("replaces" = [
+        "model.preset", "model.width", "model.layers", "model.heads", "model.kv_heads",
+        "model.head_dim", "model.ffn"
+    ]))]
+    size: Option<String>,
+}
 
 /// A size that is neither a preset nor a usable number of parameters.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -13,13 +35,15 @@ pub(crate) struct InvalidSize;
 
 impl Diagnose for InvalidSize {}
 
-/// The overrides (`model.key=value`) for a preset, or for a number of parameters such as `30m`.
+/// The settings for a preset, or for a number of parameters such as `30m`.
 ///
 /// A number selects a preset that is within 10% of it, and otherwise a shape with the proportions
 /// of the nearest preset. It assumes that preset's vocabulary, which a dataset may change.
-pub(crate) fn parse_size(text: &str) -> Result<Vec<String>, InvalidSize> {
+pub(crate) fn size_settings(text: &str) -> Result<Layer, InvalidSize> {
+    let mut settings = Layer::default();
     if let Some(preset) = PRESETS.iter().find(|preset| preset.name.eq_ignore_ascii_case(text)) {
-        return Ok(vec![format!("model.preset={}", preset.name)]);
+        settings.insert(PRESET, preset.name);
+        return Ok(settings);
     }
     let count = parse_count(text).filter(|count| PARAMETERS.contains(count)).ok_or(InvalidSize)?;
     let distance = |dims: &Dims| log_distance(dims.parameters() as f64, count as f64);
@@ -28,24 +52,24 @@ pub(crate) fn parse_size(text: &str) -> Result<Vec<String>, InvalidSize> {
         .filter_map(|preset| Some((preset.name, preset_dims(preset.name)?)))
         .min_by(|(_, a), (_, b)| distance(a).total_cmp(&distance(b)))
         .ok_or(InvalidSize)?;
-    let mut overrides = vec![format!("model.preset={name}")];
+    settings.insert(PRESET, name);
     if distance(&preset) > PRESET_TOLERANCE {
-        overrides.extend(shape_settings(&shape_near(count, &preset)));
+        let shape = shape_of(&shape_near(count, &preset));
+        settings.insert_table("model", &shape).map_err(|_| InvalidSize)?;
     }
-    Ok(overrides)
+    Ok(settings)
 }
 
-/// The overrides that give a model the shape of `dims`.
-pub(crate) fn shape_settings(dims: &Dims) -> Vec<String> {
-    let sizes = [
-        ("width", dims.width),
-        ("layers", dims.layers),
-        ("heads", dims.heads),
-        ("kv_heads", dims.kv_heads),
-        ("head_dim", dims.head_dim),
-        ("ffn", dims.ffn),
-    ];
-    sizes.map(|(key, value)| format!("model.{key}={value}")).into()
+/// The keys that give a model the shape of `dims`.
+pub(crate) fn shape_of(dims: &Dims) -> model::Config {
+    let model::Config { width, layers, heads, kv_heads, head_dim, ffn, .. } =
+        model::Config::of_dims(dims);
+    model::Config { width, layers, heads, kv_heads, head_dim, ffn, ..model::Config::default() }
+}
+
+/// The value that `key` has in a `layer` that leaves it out, if repeating that changes nothing.
+pub(super) fn implied_text(key: &str, layer: &Layer) -> Option<String> {
+    (key == PRESET && !layer.has(KEY)).then(|| PRESETS[0].name.to_owned())
 }
 
 /// A count of 1 or more, such as `300`, `20k`, `125M`, `1.5B`, `2T` or `1e9`.
@@ -119,10 +143,35 @@ mod tests {
     #[test]
     fn a_count_near_a_preset_selects_it() {
         for (text, name) in [("tiny", "tiny"), ("125M", "125m"), ("4m", "nano"), ("7e9", "7b")] {
-            assert_eq!(parse_size(text).unwrap(), [format!("model.preset={name}")]);
+            let settings = size_settings(text).unwrap();
+            assert_eq!((settings.text(PRESET).unwrap(), settings.keys().len()), (name.into(), 1));
         }
         for text in ["huge", "30", "900k", "1t"] {
-            assert_eq!(parse_size(text), Err(InvalidSize), "{text}");
+            assert_eq!(size_settings(text).err(), Some(InvalidSize), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_size_replaces_the_shape_below_it_and_yields_to_keys_beside_or_above_it() {
+        let dims = |file: &str, sets: &[&str]| {
+            let sets = Vec::from_iter(sets.iter().map(ToString::to_string));
+            RunConfig::from_text("run.toml", file, &sets).map(|it| it.model.dims().unwrap())
+        };
+        let small = dims("model.size = '1m'", &[]).unwrap();
+        assert_eq!(dims("model.layers = 40", &["model.size=1e6"]).unwrap(), small);
+        for set in ["model.size=nano", "model.size=4m", "model.preset=nano"] {
+            assert_eq!(dims("model.size = '1m'", &[set]).ok(), preset_dims("nano"), "{set}");
+        }
+        let deep = Dims { layers: 9, ..small };
+        assert_eq!(dims("model.size = '1m'", &["model.layers=9"]).unwrap(), deep);
+        assert_eq!(dims("", &["model.layers=9", "model.size=1m"]).unwrap(), deep);
+        for (file, words) in [
+            ("\nmodel.size = 'huge'", "run.toml:2: model.size: use a number of parameters"),
+            ("model = { size = '1m', preset = 'tiny' }", "decides the same thing"),
+            ("model.sise = '1m'", "did you mean model.size?"),
+        ] {
+            let error = dims(file, &[]).unwrap_err().to_string();
+            assert!(error.contains(words), "{error}");
         }
     }
 
@@ -130,12 +179,13 @@ mod tests {
     fn other_counts_get_a_valid_shape_nearby() {
         let mut count = 1e6;
         while count < 500e9 {
-            let overrides = parse_size(&format!("{count}")).unwrap();
+            let keys = size_settings(&count.to_string()).unwrap().keys();
+            let overrides = [format!("model.size={count}")];
             let dims = RunConfig::load(None, &overrides).unwrap().model.dims().unwrap();
             let ratio = dims.parameters() as f64 / count;
             assert!((0.89..1.11).contains(&ratio), "{count}: {dims:?}");
             assert!(dims.layers >= 2 && dims.width >= 8 * dims.layers, "{count}: {dims:?}");
-            assert_eq!(preset_name(&dims).is_some(), overrides.len() == 1, "{count}: {dims:?}");
+            assert_eq!(preset_name(&dims).is_some(), keys.len() == 1, "{count}: {dims:?}");
             count *= 1.3;
         }
     }

@@ -1,14 +1,123 @@
-//! The builder methods of [`JobConfig`], and what its arguments mean for the settings.
+//! [`JobConfig`]: the public builder of a request for a run.
 
-use std::path::{Path, PathBuf};
+use std::fmt::Display;
+use std::path::PathBuf;
 
-use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::metrics::RunDir;
-use neuroshard_base::shell::quote;
-use neuroshard_train::train::MAX_STEPS;
+use super::{Error, Request};
+use crate::config::{Layer, key_of, size_settings};
 
-use super::{Error, JobConfig, ResumeMode};
-use crate::config::{RunConfig, parse_size};
+/// Which run a [`Job`](super::Job) trains, and with which settings: the arguments of
+/// `neuroshard train`. docs/reference/configuration.md lists all settings.
+///
+/// A setting comes from `overrides`, else from its own field, else from `file`, else from the run
+/// that is resumed or started from, else from its default.
+#[derive(Clone, Debug, Default)]
+pub struct JobConfig {
+    /// The run directory, in place of the setting `run.dir`. Without either, it is `runs/NAME`,
+    /// after the first path of `data`.
+    pub dir: Option<PathBuf>,
+    /// The text to train on, in place of the setting `data.dir`: one prepared dataset, or files and
+    /// directories, which are prepared on first use and kept in `.datasets` beside the run. The
+    /// size of the model and the length of the run are then fitted to it, unless they are given.
+    /// In place of paths, it may be one `OWNER/DATASET[@REVISION]` on the Hugging Face Hub.
+    pub data: Vec<PathBuf>,
+    /// The subset and the split, if `data` is a dataset on the Hub.
+    pub hub: super::HubSelection,
+    /// A config file (TOML). The defaults train a small model on the built-in stories.
+    pub file: Option<PathBuf>,
+    /// Settings as `section.key=value`.
+    pub overrides: Vec<String>,
+    /// The setting `model.size`: a number of parameters such as `30m`, or a preset such as `tiny`.
+    pub size: Option<String>,
+    /// The setting `optim.lr`.
+    pub lr: Option<f64>,
+    /// The setting `train.batch_sequences`.
+    pub batch: Option<usize>,
+    /// The setting `train.seq_len`.
+    pub seq_len: Option<usize>,
+    /// The setting `model.lora_rank`.
+    pub lora: Option<usize>,
+    /// Flags with the keys of the settings that they give, such as `--lr` with `optim.lr`. An error
+    /// about such a setting names its flag.
+    pub flags: Vec<(&'static str, String)>,
+    /// How many steps the run takes. Unlike the setting `train.steps`, it does not count those of
+    /// the run that this one starts from.
+    pub steps: Option<u64>,
+    /// How many tokens the run trains on, instead of `steps`, and counted in the same way.
+    pub tokens: Option<u64>,
+    /// How often the run reads its dataset, instead of `steps` or `tokens`. It may be a fraction.
+    pub epochs: Option<f64>,
+    /// How the raw files in `data` are read.
+    pub text: super::TextOptions,
+    /// Whether to resume the run in the directory.
+    pub resume: ResumeMode,
+    /// The model that a new run starts from: anything that [`Model::open`](super::Model::open)
+    /// takes. A run also passes on its optimizer state, its step and its position in the data. If
+    /// the new model is larger, it is grown.
+    pub from: Option<PathBuf>,
+    /// Which weights it takes if that is a federation's member.
+    pub member_weights: super::MemberWeights,
+    /// Whether the run is that of `pool start --grow`. Its size and learning rate then only say
+    /// where it begins, and it resumes with those that it has reached.
+    pub grow: bool,
+}
+
+/// Whether a job resumes the run in its directory. Resuming is bitwise exact.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ResumeMode {
+    /// Starts a new run. The directory must be empty or not exist.
+    #[default]
+    Never,
+    /// Resumes from the latest checkpoint. The directory must hold a run that has one.
+    Always,
+    /// Resumes if the directory holds a run, and starts one otherwise.
+    IfPresent,
+}
+
+impl JobConfig {
+    /// A new run in `dir`, with default settings.
+    pub fn new(dir: impl Into<PathBuf>) -> Self {
+        Self { dir: Some(dir.into()), ..Self::default() }
+    }
+
+    /// Overrides the setting `key`, such as `train.steps`. [`Job::open`](super::Job::open)
+    /// validates it.
+    #[must_use]
+    pub fn set(mut self, key: &str, value: impl Display) -> Self {
+        self.overrides.push(format!("{key}={value}"));
+        self
+    }
+
+    /// The run directory, regardless of its contents.
+    ///
+    /// # Errors
+    /// If the settings cannot be read, name two directories, or name none although `from` is set.
+    pub fn run_dir(&self) -> Result<PathBuf, Error> {
+        // Not every rank sees the config file.
+        let is_named =
+            self.dir.is_some() || self.overrides.iter().any(|it| key_of(it) == "run.dir");
+        let file = self.file.clone().filter(|_| !is_named);
+        Request::new(&Self { file, ..self.clone() })?.run_dir()
+    }
+
+    /// The settings that have fields of their own.
+    pub(crate) fn field_settings(&self, place: &str) -> Layer {
+        let mut settings = Layer::new(place);
+        let sizes = [(BATCH, self.batch), (SEQ_LEN, self.seq_len), (LORA, self.lora)];
+        for (key, value) in sizes {
+            value.inspect(|value| settings.insert(key, value));
+        }
+        self.size.as_ref().inspect(|size| settings.insert(SIZE, size));
+        self.lr.inspect(|lr| settings.insert(LR, lr));
+        settings
+    }
+
+    /// Drops the earlier overrides of `key`, because the last word counts.
+    fn without(mut self, key: &str) -> Self {
+        self.overrides.retain(|set| key_of(set) != key);
+        self
+    }
+}
 
 /// Each method has the name and the meaning of a flag of `neuroshard train`.
 impl JobConfig {
@@ -43,10 +152,10 @@ impl JobConfig {
     ///
     /// # Errors
     /// If `size` is neither.
-    pub fn size(mut self, size: &str) -> Result<Self, Error> {
+    pub fn size(self, size: &str) -> Result<Self, Error> {
         let invalid = |why| Error::invalid("size", format!("{size}: {why}"));
-        self.overrides.extend(parse_size(size).map_err(invalid)?);
-        Ok(self)
+        size_settings(size).map_err(invalid)?;
+        Ok(Self { size: Some(size.to_owned()), ..self.without(SIZE).without("model.preset") })
     }
 
     /// How many steps the run takes, not counting those of the model that it starts from.
@@ -70,19 +179,19 @@ impl JobConfig {
     /// The peak learning rate.
     #[must_use]
     pub fn lr(self, rate: f64) -> Self {
-        self.set("optim.lr", format_args!("{rate:?}"))
+        Self { lr: Some(rate), ..self.without(LR) }
     }
 
     /// The sequences in a step, over all ranks.
     #[must_use]
     pub fn batch(self, sequences: usize) -> Self {
-        self.set("train.batch_sequences", sequences)
+        Self { batch: Some(sequences), ..self.without(BATCH) }
     }
 
     /// The tokens in a sequence.
     #[must_use]
     pub fn seq_len(self, tokens: usize) -> Self {
-        self.set("train.seq_len", tokens)
+        Self { seq_len: Some(tokens), ..self.without(SEQ_LEN) }
     }
 
     /// The model that the run starts from.
@@ -94,7 +203,7 @@ impl JobConfig {
     /// Freezes the model that the run starts from, and trains a LoRA adapter of this rank.
     #[must_use]
     pub fn lora(self, rank: usize) -> Self {
-        self.set("model.lora_rank", rank)
+        Self { lora: Some(rank), ..self.without(LORA) }
     }
 
     /// Continues the run in `dir` from its latest checkpoint.
@@ -110,164 +219,16 @@ impl JobConfig {
     }
 }
 
-impl JobConfig {
-    /// `runs/NAME`, after the first path of `data`, without its extensions.
-    pub(super) fn dir_named_after_data(&self) -> Option<PathBuf> {
-        let first = self.data.first()?;
-        if let Some(name) = super::hub_dataset(first) {
-            return Some(Path::new("runs").join(Path::new(name.repository()).file_name()?));
-        }
-        // `.` and `..` have no name of their own.
-        let path = if first.file_name().is_some() { first } else { &first.canonicalize().ok()? };
-        let name = path.file_name()?.to_string_lossy();
-        let stem = if path.is_dir() { &name } else { without_extensions(&name) };
-        Some(Path::new("runs").join(stem))
-    }
-
-    /// The same job, for a caller that may start it more than once.
-    pub(crate) fn restartable(&self) -> Self {
-        match self.resume {
-            ResumeMode::Never => self.clone().resume_or_start(),
-            ResumeMode::Always | ResumeMode::IfPresent => self.clone(),
-        }
-    }
-
-    /// Checks that every path in `data` can be text.
-    pub(crate) fn check_data_paths(&self) -> Result<(), Error> {
-        self.data.iter().try_for_each(|path| check_data(path))
-    }
-
-    /// Whether `data` has to be tokenized.
-    pub(super) fn has_raw_text(&self) -> bool {
-        !self.data.iter().all(|path| neuroshard_data::is_prepared(path))
-    }
-
-    /// Whether an argument says how long the run is.
-    pub(super) fn has_length(&self) -> bool {
-        self.steps.or(self.tokens).is_some() || self.epochs.is_some()
-    }
-
-    /// Writes `steps`, `tokens` or `epochs` into the settings of a new run, whose parent has done
-    /// `first` steps. They replace the length that a config file or the parent has.
-    pub(super) fn set_length(&self, config: &mut RunConfig, first: u64) -> Result<(), Error> {
-        self.check_length(config)?;
-        if let Some(steps) = self.steps {
-            config.train.steps = last_step("--steps", first, steps)?;
-            config.train.tokens = None;
-            config.given.insert("train.steps".into());
-            config.given.remove("train.tokens");
-        } else if let Some(tokens) = self.tokens {
-            config.train.tokens = Some(tokens as f64);
-            config.given.insert("train.tokens".into());
-            config.given.remove("train.steps");
-        } else if self.epochs.is_some() {
-            if self.data.is_empty() && config.data.first_dir().is_none() {
-                return Err(Error::invalid("--epochs", "name the text that it counts, as DATA"));
-            }
-            config.epochs = self.epochs;
-            config.given.remove("train.steps");
-        }
-        Ok(())
-    }
-
-    /// As [`Self::set_length`], for a run that exists, so that its batch and its dataset are
-    /// known.
-    pub(super) fn repeat_length(&self, config: &mut RunConfig, first: u64) -> Result<(), Error> {
-        self.check_length(config)?;
-        if let Some(steps) = self.steps {
-            config.train.steps = last_step("--steps", first, steps)?;
-        } else if let Some(tokens) = self.tokens {
-            let steps = (tokens as f64 / config.step_tokens()).ceil() as u64;
-            config.train.steps = last_step("--tokens", first, steps)?;
-        } else if let Some(epochs) = self.epochs
-            && let Some(tokens) = config.tokens_for_epochs(epochs)
-        {
-            let steps = (tokens as f64 / config.step_tokens()).ceil() as u64;
-            config.train.steps = last_step("--epochs", first, steps)?;
-        }
-        Ok(())
-    }
-
-    fn check_length(&self, config: &RunConfig) -> Result<(), Error> {
-        let flag = match (self.steps, self.tokens, self.epochs) {
-            (None, None, None) => return Ok(()),
-            (Some(_), None, None) => "--steps",
-            (None, Some(_), None) => "--tokens",
-            (None, None, Some(epochs)) if epochs > 0.0 => "--epochs",
-            (None, None, Some(_)) => return Err(Error::invalid("--epochs", "must be above 0")),
-            (Some(_), Some(_), _) => return Err(Error::invalid("--steps", "not with --tokens")),
-            _ => return Err(Error::invalid("--epochs", "not with --steps or --tokens")),
-        };
-        if self.epochs.is_some() && config.data.dirs().count() > 1 {
-            let reason = "each dataset of a mixture has its own epochs; use --tokens or --steps";
-            return Err(Error::invalid(flag, reason));
-        }
-        for key in ["steps", "tokens"] {
-            if RunConfig::given_text(None, &self.overrides, "train", key)?.is_some() {
-                let reason = format!("train.{key} decides the same thing; remove one");
-                return Err(Error::invalid(flag, reason));
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Explains a DATA argument that was probably meant as something else.
-fn check_data(path: &Path) -> Result<(), Error> {
-    if super::hub_dataset(path).is_some() {
-        return Ok(());
-    }
-    let run = RunDir::new(path);
-    let text = path.to_string_lossy();
-    let key = text.split_once('=').map(|(key, _)| key);
-    let is_missing = path.try_exists().is_ok_and(|exists| !exists);
-    let problem = if is_missing && text.contains("://") {
-        "is a URL: download it, or name a dataset on the Hub as OWNER/DATASET".to_owned()
-    } else if is_missing && key.is_some_and(|it| it.contains('.') && !it.contains('/')) {
-        format!("looks like a setting: write --set {}", quote(path))
-    } else if is_missing && path.extension().is_some() {
-        "does not exist".to_owned()
-    } else if is_missing {
-        format!(
-            "does not exist, and should be the text to train on. To name a new run, write --out \
-             {}; to continue a run, use --resume RUN",
-            quote(path)
-        )
-    } else if run.config().is_file() && (run.metrics().is_file() || run.checkpoints().is_dir()) {
-        format!(
-            "is a run, not text to train on. To continue it, write --resume {0}; to start from \
-             its model, write --from {0} --out NEW",
-            quote(path)
-        )
-    } else if path.is_file() && path.extension().is_some_and(|it| it == "toml") {
-        format!("looks like a config file: write --config {}", quote(path))
-    } else {
-        return Ok(());
-    };
-    Err(Diagnostic::new(format!("{} {problem}", quote(path))).into())
-}
-
-fn last_step(flag: &str, first: u64, steps: u64) -> Result<u64, Error> {
-    let most = MAX_STEPS.saturating_sub(first + 1);
-    if !(1..=most).contains(&steps) {
-        return Err(Error::invalid(flag, format!("{steps} steps, but a run takes 1 to {most}")));
-    }
-    Ok(first + steps)
-}
-
-/// `chats` for `chats.jsonl.gz`. A dot before a digit, as in `news-v1.5.txt`, is part of the name.
-fn without_extensions(mut name: &str) -> &str {
-    while let Some((stem, extension)) = name.rsplit_once('.')
-        && !stem.trim_matches('.').is_empty()
-        && !extension.starts_with(|c: char| c.is_ascii_digit())
-    {
-        name = stem;
-    }
-    name
-}
+const SIZE: &str = "model.size";
+const LR: &str = "optim.lr";
+const BATCH: &str = "train.batch_sequences";
+const SEQ_LEN: &str = "train.seq_len";
+const LORA: &str = "model.lora_rank";
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     #[test]
@@ -285,5 +246,12 @@ mod tests {
             assert_eq!(config.run_dir().unwrap(), Path::new(run));
             assert_eq!(config.out("mine").run_dir().unwrap(), Path::new("mine"));
         }
+    }
+
+    #[test]
+    fn the_last_word_on_a_setting_counts() {
+        let lr = |config| Request::new(&config).unwrap().settings.merged().get::<f64>(LR);
+        assert_eq!(lr(JobConfig::default().lr(0.1).set(LR, 0.2)), Some(0.2));
+        assert_eq!(lr(JobConfig::default().set(LR, 0.2).lr(0.1)), Some(0.1));
     }
 }

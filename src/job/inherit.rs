@@ -12,8 +12,9 @@ use neuroshard_train::train::{Parent, PrivacyStatement};
 use super::conversion::ParentModel;
 use super::inputs::{FirstState, JobInputs, NewRun};
 use super::model::run_of;
+use super::request::Length;
 use super::{Error, lora};
-use crate::config::{GivenSettings, ParentRun, RunConfig};
+use crate::config::{GivenSettings, ParentRun, RunConfig, keys};
 
 impl JobInputs {
     /// Makes `model` the first state, and layers `given` over its settings.
@@ -24,7 +25,7 @@ impl JobInputs {
     ) -> Result<NewRun, Error> {
         let ParentModel { path, manifest, context, origin, pretrained, conversion } = model;
         let (mut given, mut parent) = inherit(given, &path, &manifest, context)?;
-        parent.precedes_tokens = self.request.tokens.is_some();
+        parent.precedes_tokens = matches!(self.request.length, Some(Length::Tokens(_)));
         given.config.run.parent = Some(origin);
         // An invalid model is reported later, together with all other errors.
         if let Ok(now) = given.config.model.dims() {
@@ -63,21 +64,11 @@ fn inherit(
     manifest: &Manifest,
     context: usize,
 ) -> Result<(GivenSettings, ParentRun), Error> {
-    let name = format!("{} (its run config)", path.display());
-    let mut config = RunConfig::from_text(&name, &manifest.config, &[])?;
-    if let Some(run) = run_of(path) {
-        config.find_inputs(run);
-    }
-    if config.privacy.is_on() || PrivacyStatement::is_in(manifest) {
-        return Err(Error::private_parent(path));
-    }
-    let dims: Dims = serde_json::from_value(manifest.model.clone())
-        .map_err(|error| Error::invalid("model", format!("in {}: {error}", path.display())))?;
+    let (mut config, dims) = parent_settings(path, manifest)?;
     // Every size is inherited, so that a model keeps its head size when it grows wider.
     let model::Config { preset, recompute, .. } = config.model;
     config.model = model::Config { preset, recompute, ..model::Config::of_dims(&dims) };
-    let inherits = |key: &str| !NOT_FROM_PARENT.contains(&key) && !OF_MACHINE.contains(&key);
-    let given = given.over(&name, &config, inherits)?;
+    let given = given.over(&config_name(path), &config, keys::is_inherited)?;
     let data = &given.config.data;
     // The job reports a dataset that cannot be opened.
     let has_other_data = *data != config.data
@@ -89,6 +80,28 @@ fn inherit(
         given,
         ParentRun { config, dims, context, step, is_grown, has_other_data, precedes_tokens: false },
     ))
+}
+
+/// The settings and the sizes of the checkpoint in `path`, if anything may start from it.
+pub(super) fn parent_settings(
+    path: &Path,
+    manifest: &Manifest,
+) -> Result<(RunConfig, Dims), Error> {
+    let mut config = RunConfig::from_text(&config_name(path), &manifest.config, &[])?;
+    if let Some(run) = run_of(path) {
+        config.find_inputs(run);
+    }
+    if config.privacy.is_on() || PrivacyStatement::is_in(manifest) {
+        return Err(Error::private_parent(path));
+    }
+    let dims: Dims = serde_json::from_value(manifest.model.clone())
+        .map_err(|error| Error::invalid("model", format!("in {}: {error}", path.display())))?;
+    Ok((config, dims))
+}
+
+/// What messages call the settings of the checkpoint in `path`.
+pub(super) fn config_name(path: &Path) -> String {
+    format!("{} (its run config)", path.display())
 }
 
 /// Checks that the learning rate is not yet decaying for a model that grows after `done` steps.
@@ -118,9 +131,3 @@ pub(super) fn warn_of_short_context(context: usize, seq_len: usize) {
         );
     }
 }
-
-/// Settings that a new run does not inherit from its parent.
-pub(super) const NOT_FROM_PARENT: [&str; 3] = ["run.dir", "run.parent", "train.stop_after"];
-/// Settings for the parent's GPUs, or their absence. The new run may be on another machine.
-const OF_MACHINE: [&str; 4] =
-    ["device.kind", "device.index", "device.self_test", "parallel.stages"];

@@ -1,35 +1,30 @@
-//! [`JobInputs`]: what the names in a command line stand for, and how the settings follow from that
+//! [`JobInputs`]: what the names in a request stand for, and how the settings follow from that
 //! and from the hardware.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion, Section};
-use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Dataset;
 use neuroshard_kernels::ops::Precision;
+use neuroshard_train::checkpoint;
 use neuroshard_train::checkpoint::Manifest;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{MeshError, data_parallel_size};
 use neuroshard_train::train::{Parent, Plan, PrivacyStatement};
-use neuroshard_train::{checkpoint, train};
 
 use super::conversion::Conversion;
-use super::data::{
-    dataset_reports, prepare_stories, prepare_stories_for_model, restore_stories, text_flags,
-};
-use super::inherit::NOT_FROM_PARENT;
+use super::data::{dataset_reports, prepare_stories, prepare_stories_for_model, restore_stories};
 use super::model::{ConvertedRun, Pretrained, checkpoints_of, explain, run_of};
-use super::request::RequestRecord;
+use super::request_record::RequestRecord;
 use super::resolved::{JobStart, LocalParts};
 use super::setup::{for_pool, plan_on};
 use super::{
-    Error, JobConfig, PreparationLevel, ResolvedJob, SET_GRID, TOKENIZER_FILE, check_plan,
+    Error, PreparationLevel, Request, ResolvedJob, SET_GRID, TOKENIZER_FILE, check_plan,
     command_line, tokenizer_file,
 };
-use crate::config::{self, Context, Fit, GivenSettings, Hardware, Origin, ParentRun, RunConfig};
+use crate::config::{Context, Fit, GivenSettings, Hardware, Origin, ParentRun, RunConfig};
 
 /// The first half of a [`ResolvedJob`], which does not depend on the hardware.
 #[derive(Debug)]
@@ -45,9 +40,9 @@ pub struct JobInputs {
     pub(super) pretrained: Option<Box<Pretrained>>,
     pub(super) conversion: Conversion,
     /// What this was resolved from.
-    pub(super) request: JobConfig,
+    pub(super) request: Request,
     /// The same, with every name on the Hub pinned to its commit.
-    pub(super) pinned: JobConfig,
+    pub(super) pinned: Request,
     pub(super) preparation: PreparationLevel,
 }
 
@@ -99,7 +94,7 @@ impl JobInputs {
     pub(super) fn new(
         config: RunConfig,
         state: FirstState,
-        request: &JobConfig,
+        request: &Request,
         preparation: PreparationLevel,
     ) -> Self {
         Self {
@@ -115,14 +110,13 @@ impl JobInputs {
         }
     }
 
-    /// The second half of [`JobConfig::resolve`]. Whatever can be checked without the weights is
+    /// The second half of [`Request::resolve`]. Whatever can be checked without the weights is
     /// checked before they are downloaded.
     pub fn resolve(mut self, hardware: Hardware) -> Result<ResolvedJob, Error> {
         self.note_seen_text()?;
         let dataset = self.open_dataset()?.map(Arc::new);
         let dataset_hash = dataset.as_ref().map(|dataset| dataset.hash());
-        let derived = self.derive(hardware, dataset.as_deref());
-        derived.map_err(|error| self.request.name_flags(error))?;
+        self.derive(hardware, dataset.as_deref())?;
         self.check_hardware(hardware, dataset.as_deref())?;
         if let Some(dataset) = &dataset {
             self.check_sequences(&self.plan(hardware, Some(dataset))?, dataset)?;
@@ -152,6 +146,7 @@ impl JobInputs {
             FirstState::Resumed(it) => JobStart::Resume { step: it.map(|it| it.progress.step) },
         };
         let record = record.transpose()?;
+        let pinned = Some(pinned);
         let local =
             LocalParts { pinned, record, explanations, dataset, reports, conversion, readers };
         Ok(ResolvedJob { config, hardware, start, parent, dataset_hash, local })
@@ -174,8 +169,7 @@ impl JobInputs {
         let Some(run) = &self.new_run else { return Ok(()) };
         let origin = run.parent.as_ref().map_or(Origin::Random, Origin::Parent);
         // The size and the length of the run are fitted to a text that the command names.
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let fit = (!self.request.data.is_empty()).then_some(Fit { cores });
+        let fit = (!self.request.data.is_empty()).then(Fit::here);
         let may_grow = self.request.grow;
         let context = Context { origin, hardware, dataset, federation: None, fit, may_grow };
         let derived = run.given.derive(&context)?;
@@ -260,7 +254,7 @@ impl JobInputs {
         } else if then.is_ok_and(|then| {
             then.has_shape_of(&plan.dims) && then.lora.is_none_or(|it| Some(it) == plan.dims.lora)
         }) {
-            format!(", or continue as a new run:\n  {}", self.command_to_branch(manifest))
+            format!(", or continue as a new run:\n  {}", self.how_to_branch(manifest, false))
         } else {
             ", or start a new run in another directory".to_owned()
         };
@@ -289,7 +283,7 @@ impl JobInputs {
             reason += &format!(
                 ". Or start this command on the {ranks} ranks, for a new run that continues with \
                  the same weights, optimizer state, schedule and data:\n  {}",
-                self.command_to_branch(manifest)
+                self.how_to_branch(manifest, false)
             );
         }
         Err(Error::invalid("parallel.shards", reason))
@@ -303,43 +297,10 @@ impl JobInputs {
                 "start again in grid, because a private run cannot change its profile".to_owned()
             }
             FirstState::Resumed(Some(manifest)) => {
-                let mut command = self.command_to_branch(manifest);
-                if command.contains("numerics.profile") || self.request.file.is_some() {
-                    command += " --set numerics.profile=grid";
-                }
-                format!("continue in grid as a new run:\n  {command}")
+                format!("continue in grid as a new run:\n  {}", self.how_to_branch(manifest, true))
             }
             _ => SET_GRID.to_owned(),
         }
-    }
-
-    /// The command that starts a new run from this one, with the requested settings.
-    fn command_to_branch(&self, manifest: &Manifest) -> String {
-        let run = &self.config.run.dir;
-        let name = run.display().to_string();
-        let mut words = vec!["train".to_owned()];
-        // The new run inherits the dataset. A name on the Hub would choose its sample again.
-        if !self.request.data.iter().any(|path| super::hub_dataset(path).is_some()) {
-            words.extend(self.request.data.iter().map(|path| path.display().to_string()));
-            words.extend(text_flags(&self.request.text));
-        }
-        words.extend(["--out".into(), free_name(run), "--from".into(), name]);
-        if self.request.has_length() {
-            let left = self.config.train.steps.saturating_sub(manifest.progress.step);
-            words.extend(["--steps".into(), left.max(1).to_string()]);
-        }
-        if let Some(file) = &self.request.file {
-            words.extend(["--config".into(), file.display().to_string()]);
-        }
-        let edited = fs::read_to_string(RunDir::new(run).config()).unwrap_or_default();
-        let edits = config::changes(&manifest.config, &edited, train::is_part_of_job);
-        for set in edits.iter().chain(&self.request.overrides) {
-            let key = set.split('=').next().unwrap_or_default().trim();
-            if !NOT_FROM_PARENT.contains(&key) {
-                words.extend(["--set".into(), set.clone()]);
-            }
-        }
-        command_line(words)
     }
 
     /// Gives a new run without data the built-in stories, if they suit its model. That keeps its

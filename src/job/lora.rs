@@ -7,8 +7,8 @@ use neuroshard_train::checkpoint::{Manifest, SavedCheckpoint, TensorGroup};
 use neuroshard_train::export::ExportDtype;
 use neuroshard_train::model::{Dims, MergeLoss};
 
-use super::{Error, JobConfig};
-use crate::config::RunConfig;
+use super::Error;
+use crate::config::Settings;
 
 /// `model.lora_base` of a run with the model `now`, which starts from the checkpoint in `parent`
 /// with `manifest` and the model `then`.
@@ -42,11 +42,12 @@ pub(super) fn base_hash(
 }
 
 /// Checks that a run with random weights has no adapter.
-pub(super) fn check_from_scratch(config: &RunConfig, request: &JobConfig) -> Result<(), Error> {
-    if config.model.lora_rank.unwrap_or(0) == 0 {
+pub(super) fn check_from_scratch(settings: &Settings) -> Result<(), Error> {
+    let (settings, key) = (settings.merged(), "model.lora_rank");
+    if settings.get::<usize>(key).unwrap_or(0) == 0 {
         return Ok(());
     }
-    let place = request.flag_of("model.lora_rank").unwrap_or("model.lora_rank");
+    let place = settings.argument_of(key).unwrap_or(key);
     Err(Error::invalid(place, "LoRA adapts a trained model; name it with --from MODEL"))
 }
 

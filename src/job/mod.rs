@@ -11,12 +11,14 @@
 //! * The module `federation` founds a federation, and runs and steers its members.
 //! * [`run_worker`] belongs first in `main`. It lets GPU tests and parsers run in child processes.
 //!
-//! To follow how a run starts, read `resolve.rs` (what its names mean), `inputs.rs` (its settings
-//! on its hardware, and their checks), then `open.rs` (device, dataset, placement).
+//! To follow how a run starts, read `request.rs`, `resolve.rs` and `run_target.rs` (what its names
+//! mean), `inputs.rs` (its settings on its hardware, and their checks), then `open.rs` (device,
+//! dataset, placement).
 
 mod arguments;
 mod arithmetic;
 mod audit;
+mod branch;
 mod claimed_job;
 mod conversion;
 mod data;
@@ -45,9 +47,11 @@ mod private_text;
 mod ranks;
 mod readers;
 mod request;
+mod request_record;
 mod resolve;
 mod resolved;
 mod run_audit;
+mod run_target;
 mod sample;
 mod seen_text;
 mod self_test;
@@ -57,11 +61,13 @@ mod stored_config;
 mod train;
 mod weights_view;
 
+pub use arguments::{JobConfig, ResumeMode};
 pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};
 pub use audit::{
     AuditClaim, AuditFact, AuditInput, AuditReport, AuditSubject, AuditVerdict, ClaimResult,
     InputBasis, NamedInputs,
 };
+pub(crate) use branch::{Branch, BranchCommand};
 pub use data::{HubSelection, NamedReport, prepare, prepare_stories};
 pub(crate) use data::{LocatedText, hub_dataset, is_stories};
 pub(crate) use device::{open_device, select_device, verify_device};
@@ -109,8 +115,8 @@ pub use neuroshard_train::train::{
 pub(crate) use preview::{DataUse, PrivacyBudget, RunPreview};
 pub(crate) use ranks::PeakMemory;
 pub use ranks::{Rank, RankMesh};
+pub(crate) use request::{Request, check_data};
 pub(crate) use resolve::PreparationLevel;
-pub use resolve::{JobConfig, ResumeMode};
 pub use resolved::ResolvedJob;
 pub use run_audit::{RunAudit, RunAuditOptions};
 pub use self_test::run_worker;
@@ -127,12 +133,11 @@ pub use weights_view::WeightsView;
 
 pub use crate::config::{Error as ConfigError, RunConfig};
 
-/// A command of this program, as the user invoked it, with every word quoted for the shell.
+/// A command of the `neuroshard` program, with every word quoted for the shell.
 pub(crate) fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) -> String {
-    // The program may not be in PATH, but the name that started it works.
-    let program = std::env::args().next().unwrap_or_else(|| "neuroshard".to_owned());
+    let program = neuroshard_base::naming::program().unwrap_or("neuroshard");
     let words = words.into_iter().map(|word| neuroshard_base::shell::quote(word.as_ref()));
-    std::iter::once(neuroshard_base::shell::quote(&program))
+    std::iter::once(neuroshard_base::shell::quote(program))
         .chain(words)
         .collect::<Vec<_>>()
         .join(" ")

@@ -10,8 +10,12 @@ use neuroshard_train::parallel::memory_of_ranks;
 use neuroshard_train::train::{self, FaultPolicy};
 
 use super::ranks::RankDevice;
-use super::{Error, Job, JobConfig, JobOptions, PreparationLevel, Rank, ResolvedJob, deadline};
+use super::{
+    Error, Job, JobConfig, JobOptions, PreparationLevel, Rank, Request, ResolvedJob, deadline,
+};
 use crate::config::{Devices, Hardware, RunConfig};
+
+type ReadRequest = fn(&JobConfig) -> Result<Request, Error>;
 
 impl Job {
     /// Resolves the job, opens the device and the dataset, and places the model on the ranks.
@@ -25,9 +29,18 @@ impl Job {
     /// [`Error::Config`] or [`Error::InvalidSettings`] for invalid settings; others if the run
     /// directory is not as [`JobConfig::resume`] expects, the device or the dataset is unavailable,
     /// or the model does not fit in memory.
-    pub fn open(config: &JobConfig, mut options: JobOptions) -> Result<Self, Error> {
+    pub fn open(config: &JobConfig, options: JobOptions) -> Result<Self, Error> {
+        Self::open_with(config, Request::new, options)
+    }
+
+    /// Like [`Self::open`], where rank 0 makes its request with `read`.
+    pub(crate) fn open_with(
+        config: &JobConfig,
+        read: ReadRequest,
+        mut options: JobOptions,
+    ) -> Result<Self, Error> {
         options.started.get_or_insert_with(Instant::now);
-        let (job, device) = resolve_on_rank_zero(config, &options.rank)?;
+        let (job, device) = resolve_on_rank_zero(config, read, &options.rank)?;
         let can_replace_machines = options.rank.can_be_replaced();
         let policy = FaultPolicy { can_replace_machines, saves_twice: false };
         Self::from_resolved(job, device, policy, options)
@@ -75,6 +88,7 @@ impl Job {
 /// depend on those devices, so rank 0 resolves in two steps. Collective.
 fn resolve_on_rank_zero(
     config: &JobConfig,
+    read: ReadRequest,
     rank: &Rank,
 ) -> Result<(ResolvedJob, RankDevice), Error> {
     let (own_device, common): (Vec<_>, _) =
@@ -83,7 +97,7 @@ fn resolve_on_rank_zero(
 
     let mut inputs = None;
     let mut settings = rank.on_rank_zero(|| {
-        Ok(inputs.insert(config.find_inputs(PreparationLevel::Everything)?).config.clone())
+        Ok(inputs.insert(read(config)?.find_inputs(PreparationLevel::Everything)?).config.clone())
     })?;
     let own = || RunConfig::load_over("rank 0", &settings, |_| true, None, &own_device);
     let has_own_device = !rank.is_rank_zero() && !own_device.is_empty();

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::inputs::{FirstState, JobInputs};
 use super::resolved::JobStart;
-use super::{Error, JobConfig, PreparationLevel, ResolvedJob};
+use super::{Error, PreparationLevel, Request, ResolvedJob};
 use crate::config::{Hardware, RunConfig};
 
 /// The settings and the plan that [`Job::open`](super::Job::open) would arrive at.
@@ -87,7 +87,7 @@ impl RunPreview {
     /// As [`Self::new`], for a run from random weights whose settings follow from `request` and
     /// are complete.
     pub fn from_settings(
-        request: &JobConfig,
+        request: &Request,
         config: RunConfig,
         hardware: Hardware,
         sequences: Option<u64>,
@@ -144,7 +144,7 @@ fn data_uses(job: &ResolvedJob, plan: &Plan, units: Option<u64>) -> Result<Vec<D
     };
     let Some(dataset) = dataset else { return Ok(vec![data_use(ASSUMED.into(), units, 1.0)]) };
     if dataset.sources().is_empty() {
-        let name = match &job.local.pinned.data[..] {
+        let name = match &job.pinned_request().data[..] {
             [] => dataset.corpus().dir().display().to_string(),
             paths => super::data::names(paths),
         };

@@ -1,204 +1,269 @@
-//! What a run was asked to be, so that a later command resumes only the same job.
-//!
-//! The hash of a checkpoint's plan covers the data and the value of every setting. It cannot tell
-//! whether `--from` still names the same model, or whether a command now leaves a setting out.
+//! [`Request`]: what a user asks to train, with all its text parsed.
 
-use std::collections::BTreeSet;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::files;
-use neuroshard_base::format::{self, Format};
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
-use neuroshard_train::train::{self, Parent};
-use serde::{Deserialize, Serialize};
+use neuroshard_train::train::{self, MAX_STEPS};
 
-use super::inputs::newest_checkpoint;
-use super::model::{HfFiles, HfLocation, MemberModel, ModelSource};
-use super::{Error, JobConfig, ResumeMode, free_name};
-use crate::config::GivenSettings;
+use super::branch::BranchCommand;
+use super::{Error, HubSelection, JobConfig, MemberWeights, ResumeMode, TextOptions};
+use crate::config::{RunConfig, Settings};
+use crate::hub::HubName;
 
-/// The contents of `request.json` in a run's directory.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RequestRecord {
-    /// What the command chose that affects results: the keys of settings, and some flags.
-    chosen: BTreeSet<String>,
-    /// The model as the command named it.
-    from: Option<String>,
-    /// Its [`fingerprint`], if it is a Hugging Face model.
-    fingerprint: Option<Hash>,
+/// The text, the model and the settings of a run or a federation. No name has been looked up yet.
+/// [`JobConfig`] describes the fields that it shares.
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    pub dir: Option<PathBuf>,
+    pub data: Vec<PathBuf>,
+    pub hub: HubSelection,
+    pub text: TextOptions,
+    pub from: Option<PathBuf>,
+    pub member_weights: MemberWeights,
+    /// It replaces the length that a config file or the parent has.
+    pub length: Option<Length>,
+    pub settings: Settings,
+    pub resume: ResumeMode,
+    pub grow: bool,
+    /// How a command line asks for the same as a new run. Only its program knows that.
+    pub branch_command: Option<BranchCommand>,
 }
 
-impl RequestRecord {
-    /// The record of a new run. `pretrained` are the files of its model.
-    pub fn new(request: &JobConfig, pretrained: Option<&HfFiles>) -> Result<Self, Error> {
-        Ok(Self {
-            chosen: request.choices()?,
-            from: request.from.as_ref().map(|from| from.display().to_string()),
-            fingerprint: pretrained.map(fingerprint).transpose()?,
-        })
-    }
+/// How long a run trains, not counting what the model that it starts from has done.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Length {
+    Steps(u64),
+    Tokens(u64),
+    Epochs(f64),
+}
 
-    /// The run does not depend on its record, so a failure is only a warning.
-    pub fn write(&self, run: &Path) {
-        let path = run.join(FILE);
-        let text = FORMAT.to_text(self).unwrap_or_default();
-        files::optional(&path, || files::replace(&path, text.as_bytes()));
-        files::keep(&path);
-    }
-
-    /// The record of a run. It is empty if the run has lost it, or was killed before it had one.
-    fn read(run: &RunDir) -> Result<Self, Diagnostic> {
-        let path = run.path().join(FILE);
-        let Ok(bytes) = files::read_regular(&path, MAX_BYTES) else { return Ok(Self::default()) };
-        FORMAT.parse(&bytes).or_else(|error| match error {
-            format::Error::Version(_) => Err(error.in_file(&path)),
-            format::Error::Damaged(_) => {
-                let problem = error.in_file(&path);
-                tracing::warn!("{problem}; this command is compared only with the run's settings");
-                Ok(Self::default())
+impl Length {
+    fn of(config: &JobConfig) -> Result<Option<Self>, Error> {
+        Ok(Some(match (config.steps, config.tokens, config.epochs) {
+            (None, None, None) => return Ok(None),
+            (Some(steps), None, None) => Self::Steps(steps),
+            (None, Some(tokens), None) => Self::Tokens(tokens),
+            (None, None, Some(epochs)) if epochs > 0.0 => Self::Epochs(epochs),
+            (None, None, Some(_)) => {
+                return Err(Error::invalid(&named("epochs"), "must be above 0"));
             }
-        })
+            (Some(_), Some(_), _) => {
+                let reason = format!("not with {}", named("tokens"));
+                return Err(Error::invalid(&named("steps"), reason));
+            }
+            _ => {
+                let reason = format!("not with {} or {}", named("steps"), named("tokens"));
+                return Err(Error::invalid(&named("epochs"), reason));
+            }
+        }))
     }
-}
 
-impl JobConfig {
-    /// Checks that this command asks for the job in `run`, whose first weights came from `origin`
-    /// and `parent`. That model need not exist any more, nor the Hub be within reach.
-    pub(super) fn check_same_request(
-        &self,
-        run: &RunDir,
-        origin: Option<&str>,
-        parent: Option<Parent>,
-    ) -> Result<(), Error> {
-        let record = RequestRecord::read(run)?;
-        let dir = run.path().display();
-        let refuse = |problem: String| {
-            let remedy = format!(
-                "for a new run, use --out {}; to continue this one, use --resume {}",
-                quote(free_name(run.path())),
-                quote(run.path())
-            );
-            Err(Diagnostic::new(problem).with_remedy(remedy).into())
+    /// An error about the argument that gave it.
+    pub fn invalid(self, reason: impl std::fmt::Display) -> Error {
+        let name = match self {
+            Self::Steps(_) => named("steps"),
+            Self::Tokens(_) => named("tokens"),
+            Self::Epochs(_) => named("epochs"),
         };
-        if let Some(from) = &self.from {
-            let from_name = from.display();
-            let Some((origin, parent)) = origin.zip(parent) else {
-                return refuse(format!("{dir} began with random weights, not with {from_name}"));
-            };
-            if !is_same_model(from, origin, parent, &record)? {
-                return refuse(format!(
-                    "{from_name}: not the model that {dir} began with ({origin}); it has changed, \
-                     or it is another one"
-                ));
-            }
+        Error::invalid(&name, reason)
+    }
+
+    /// The last of so many `steps` after the `first`.
+    pub fn last_step(self, first: u64, steps: u64) -> Result<u64, Error> {
+        let most = MAX_STEPS.saturating_sub(first + 1);
+        if !(1..=most).contains(&steps) {
+            return Err(self.invalid(format!("{steps} steps, but a run takes 1 to {most}")));
         }
-        // Without the run, such a command would start one, and both must give the same result.
-        let describes_job = self.resume == ResumeMode::IfPresent
-            && (self.from.is_some() || self.file.is_some() || !self.data.is_empty());
-        let left_out = Vec::from_iter(record.chosen.difference(&self.choices()?).cloned());
-        if describes_job && !left_out.is_empty() {
-            let left_out = left_out.join(", ");
-            return refuse(format!("{dir} began with {left_out}, which this command leaves out"));
+        Ok(first + steps)
+    }
+
+    /// Checks that epochs have one dataset to count, if there are so many `datasets`.
+    pub fn check_datasets(self, datasets: usize) -> Result<(), Error> {
+        match (self, datasets) {
+            (Self::Epochs(_), 0) => Err(self.invalid("name the text that it counts, as DATA")),
+            (Self::Epochs(_), 2..) => Err(self.invalid(format!(
+                "each dataset of a mixture has its own epochs; use {} or {}",
+                named("tokens"),
+                named("steps")
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Request {
+    /// Reads the config file of `config`, and parses it and the overrides.
+    pub fn new(config: &JobConfig) -> Result<Self, Error> {
+        let mut settings = Settings::read(config.file.as_deref(), &config.overrides)?;
+        settings.command = config.field_settings(settings.command.place()).under(&settings.command);
+        for (flag, key) in &config.flags {
+            settings.command.attribute(key, flag);
+        }
+        let length = Length::of(config)?;
+        let rival = ["train.steps", "train.tokens"].into_iter().find(|it| settings.command.has(it));
+        if let Some((length, key)) = length.zip(rival) {
+            return Err(length.invalid(format!("{key} decides the same thing; remove one")));
+        }
+        let JobConfig { dir, data, hub, text, from, member_weights, resume, grow, .. } =
+            config.clone();
+        Ok(Self {
+            dir,
+            data,
+            hub,
+            text,
+            from,
+            member_weights,
+            length,
+            settings,
+            resume,
+            grow,
+            branch_command: None,
+        })
+    }
+
+    /// The run directory, regardless of its contents.
+    pub fn run_dir(&self) -> Result<PathBuf, Error> {
+        let Settings { file, command, .. } = &self.settings;
+        let set = command.text("run.dir").map(PathBuf::from);
+        if let Some((dir, set)) = self.dir.as_ref().zip(set.as_ref()).filter(|(a, b)| a != b) {
+            let (dir, set) = (dir.display(), set.display());
+            let reason = format!("the run has two directories, {dir} and {set}; give one");
+            return Err(Error::invalid("run.dir", reason));
+        }
+        let given = self.dir.clone().or(set).or_else(|| file.text("run.dir").map(PathBuf::from));
+        match given.or_else(|| self.dir_named_after_data()) {
+            Some(dir) => Ok(dir),
+            None if self.from.is_some() => {
+                let reason = format!("name the new run too, with {}", named("out").with("RUN"));
+                Err(Error::invalid(&named("from"), reason))
+            }
+            None => Ok(train::Run::default().dir),
+        }
+    }
+
+    /// `runs/NAME`, after the first path of `data`, without its extensions.
+    fn dir_named_after_data(&self) -> Option<PathBuf> {
+        let first = self.data.first()?;
+        if let Some(name) = super::hub_dataset(first) {
+            return Some(Path::new("runs").join(Path::new(name.repository()).file_name()?));
+        }
+        // `.` and `..` have no name of their own.
+        let path = if first.file_name().is_some() { first } else { &first.canonicalize().ok()? };
+        let name = path.file_name()?.to_string_lossy();
+        let stem = if path.is_dir() { &name } else { without_extensions(&name) };
+        Some(Path::new("runs").join(stem))
+    }
+
+    /// The same job, for a caller that may start it more than once.
+    pub fn restartable(&self) -> Self {
+        match self.resume {
+            ResumeMode::Never => Self { resume: ResumeMode::IfPresent, ..self.clone() },
+            ResumeMode::Always | ResumeMode::IfPresent => self.clone(),
+        }
+    }
+
+    /// This request, with the model pinned if its `origin` is on the Hub.
+    pub(super) fn with_model_of(&self, origin: Option<&str>) -> Self {
+        let is_commit = |name: &str| name.contains('@') && HubName::parse(name).is_some();
+        match origin.filter(|origin| self.from.is_some() && origin.split('+').any(is_commit)) {
+            Some(origin) => Self { from: Some(origin.into()), ..self.clone() },
+            None => self.clone(),
+        }
+    }
+
+    /// Whether `data` has to be tokenized.
+    pub(super) fn has_raw_text(&self) -> bool {
+        !self.data.iter().all(|path| neuroshard_data::is_prepared(path))
+    }
+
+    /// Writes the length into the settings of a new run, whose parent has done `first` steps.
+    pub(super) fn set_length(&self, config: &mut RunConfig, first: u64) -> Result<(), Error> {
+        let Some(length) = self.length else { return Ok(()) };
+        // Text that is not tokenized yet has no dataset.
+        length.check_datasets(config.data.dirs().count().max(self.data.len().min(1)))?;
+        match length {
+            Length::Steps(steps) => {
+                config.train.steps = length.last_step(first, steps)?;
+                config.train.tokens = None;
+                config.given.insert("train.steps".into());
+                config.given.remove("train.tokens");
+            }
+            Length::Tokens(tokens) => {
+                config.train.tokens = Some(tokens as f64);
+                config.given.insert("train.tokens".into());
+                config.given.remove("train.steps");
+            }
+            Length::Epochs(epochs) => {
+                config.epochs = Some(epochs);
+                config.given.remove("train.steps");
+            }
         }
         Ok(())
     }
 
-    /// See [`RequestRecord::chosen`]. The data and the length have checks of their own, so it does
-    /// not matter in which way they are given.
-    fn choices(&self) -> Result<BTreeSet<String>, Error> {
-        let mut keys = GivenSettings::load(self.file.as_deref(), &self.overrides)?.config.given;
-        keys.retain(|key| train::is_part_of_job(key) && !key.starts_with("data."));
-        if keys.remove("train.tokens") | keys.remove("train.steps") | self.has_length() {
-            keys.insert("a length".into());
-        }
-        let flags = [
-            ("--from", self.from.is_some()),
-            ("--subset", self.hub.subset.is_some()),
-            ("--split", self.hub.split.is_some()),
-            ("named columns", self.text.columns.is_some()),
-            ("--keep-duplicates", self.text.keep_duplicates),
-        ];
-        keys.extend(flags.into_iter().filter(|(_, is_given)| *is_given).map(|it| it.0.to_owned()));
-        Ok(keys)
-    }
-}
-
-/// Whether `from` names the model that a run with this `origin`, `parent` and `record` began with.
-fn is_same_model(
-    from: &Path,
-    origin: &str,
-    parent: Parent,
-    record: &RequestRecord,
-) -> Result<bool, Error> {
-    let known_names = [Some(origin), record.from.as_deref()].into_iter().flatten();
-    let has_same_name = known_names.map(PathBuf::from).any(|name| name == from);
-    // `launch` has pinned the name that its user repeats, and the branch may have moved since then.
-    let repositories = origin.split('+').map(|name| name.split('@').next().unwrap_or(name));
-    let is_unpinned = from.to_string_lossy().split('+').eq(repositories);
-    if (has_same_name || is_unpinned) && !from.exists() {
-        return Ok(true);
-    }
-    let compare = || -> Result<bool, Error> {
-        Ok(match ModelSource::resolve(from)? {
-            // Its model changes with every round.
-            ModelSource::Member => MemberModel::is_origin(origin, from),
-            ModelSource::HuggingFace(files) if record.fingerprint.is_none() => {
-                files.origin() == origin
-            }
-            ModelSource::HuggingFace(files) => record.fingerprint == Some(fingerprint(&files)?),
-            ModelSource::Run => match newest_checkpoint(from)? {
-                None => has_same_name,
-                Some((path, newest)) => {
-                    // The parent's run may have gone on since then.
-                    let has_advanced = path != from && newest.progress.step > parent.step;
-                    newest.plan_hash == parent.plan
-                        && (has_advanced || newest.state_hash == parent.state)
-                }
-            },
-        })
-    };
-    // What is left of the model may be unreadable.
-    compare().or_else(|error| if has_same_name { Ok(true) } else { Err(error) })
-}
-
-/// Tells Hugging Face models apart, wherever they are stored. It reads only samples of the weights,
-/// because it guards against mistakes, and every start of a job pays for it.
-fn fingerprint(model: &HfFiles) -> Result<Hash, Error> {
-    let mut hasher = Hasher::new(Domain::CheckpointData);
-    for (location, part) in model.parts() {
-        let HfLocation::Local(dir) = location else {
-            hasher.update(location.name_as_base().revision.unwrap_or_default().as_bytes());
-            continue;
+    /// As [`Self::set_length`], for a run that exists, so that its batch and its dataset are
+    /// known.
+    pub(super) fn repeat_length(&self, config: &mut RunConfig, first: u64) -> Result<(), Error> {
+        let Some(length) = self.length else { return Ok(()) };
+        length.check_datasets(config.data.dirs().count().max(1))?;
+        let steps_for = |tokens: u64| (tokens as f64 / config.step_tokens()).ceil() as u64;
+        let steps = match length {
+            Length::Steps(steps) => Some(steps),
+            Length::Tokens(tokens) => Some(steps_for(tokens)),
+            Length::Epochs(epochs) => config.tokens_for_epochs(epochs).map(steps_for),
         };
-        for path in location.weight_files(part)?.into_iter().map(|name| dir.join(name)) {
-            let samples = files::retry(&path, || read_samples(&path));
-            hasher.update(&samples.map_err(files::Error::new("read", &path))?);
+        if let Some(steps) = steps {
+            config.train.steps = length.last_step(first, steps)?;
         }
+        Ok(())
     }
-    Ok(hasher.finish())
 }
 
-/// Evenly spaced parts of a file.
-fn read_samples(path: &Path) -> std::io::Result<Vec<u8>> {
-    let file = files::open_regular(path)?;
-    let spacing = file.metadata()?.len() / SAMPLES;
-    let mut sample = vec![0; spacing.min(SAMPLE_BYTES) as usize];
-    let mut all = Vec::new();
-    for index in 0..SAMPLES {
-        file.read_exact_at(&mut sample, index * spacing)?;
-        all.extend_from_slice(&sample);
+/// Explains a DATA argument that was probably meant as something else.
+pub(crate) fn check_data(path: &Path) -> Result<(), Error> {
+    if super::hub_dataset(path).is_some() {
+        return Ok(());
     }
-    Ok(all)
+    let run = RunDir::new(path);
+    let text = path.to_string_lossy();
+    let key = text.split_once('=').map(|(key, _)| key);
+    let is_missing = path.try_exists().is_ok_and(|exists| !exists);
+    let problem = if is_missing && text.contains("://") {
+        "is a URL: download it, or name a dataset on the Hub as OWNER/DATASET".to_owned()
+    } else if is_missing && key.is_some_and(|it| it.contains('.') && !it.contains('/')) {
+        format!("looks like a setting: write --set {}", quote(path))
+    } else if is_missing && path.extension().is_some() {
+        "does not exist".to_owned()
+    } else if is_missing {
+        format!(
+            "does not exist, and should be the text to train on. To name a new run, write --out \
+             {}; to continue a run, use --resume RUN",
+            quote(path)
+        )
+    } else if run.config().is_file() && (run.metrics().is_file() || run.checkpoints().is_dir()) {
+        format!(
+            "is a run, not text to train on. To continue it, write --resume {0}; to start from \
+             its model, write --from {0} --out NEW",
+            quote(path)
+        )
+    } else if path.is_file() && path.extension().is_some_and(|it| it == "toml") {
+        format!("looks like a config file: write --config {}", quote(path))
+    } else {
+        return Ok(());
+    };
+    Err(Diagnostic::new(format!("{} {problem}", quote(path))).into())
 }
 
-const FILE: &str = "request.json";
-const FORMAT: Format = Format::json(1, &[]);
-const MAX_BYTES: u64 = 1 << 20;
-/// So many that some are in the attention weights, which may be all that a merged adapter changes.
-const SAMPLES: u64 = 256;
-const SAMPLE_BYTES: u64 = 1024;
+/// `chats` for `chats.jsonl.gz`. A dot before a digit, as in `news-v1.5.txt`, is part of the name.
+fn without_extensions(mut name: &str) -> &str {
+    while let Some((stem, extension)) = name.rsplit_once('.')
+        && !stem.trim_matches('.').is_empty()
+        && !extension.starts_with(|c: char| c.is_ascii_digit())
+    {
+        name = stem;
+    }
+    name
+}

@@ -14,15 +14,15 @@ use neuroshard_train::train::{Parent, Plan, StartMode};
 use serde::{Deserialize, Serialize};
 
 use super::conversion::Conversion;
-use super::request::RequestRecord;
+use super::request_record::RequestRecord;
 use super::setup::plan_on;
-use super::{Error, JobConfig, NamedReport};
+use super::{Error, NamedReport, Request};
 use crate::config::{Hardware, RunConfig};
 
 /// A job in which no name is left to look up, and no setting to derive.
 ///
-/// One process makes it from a [`JobConfig`], and sends it to the other ranks. They need only the
-/// run's directory, the prepared datasets and the first checkpoint.
+/// One process makes it from a [`JobConfig`](super::JobConfig), and sends it to the other ranks.
+/// They need only the run's directory, the prepared datasets and the first checkpoint.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ResolvedJob {
     /// The complete settings. They have the run's directory, the prepared datasets, and in
@@ -53,9 +53,9 @@ pub(super) enum JobStart {
 /// What only the process that has resolved a job needs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LocalParts {
-    /// The arguments, with every name on the Hub pinned to its commit.
-    pub pinned: JobConfig,
-    /// What a new run keeps of them.
+    /// The request, with every name on the Hub pinned to its commit.
+    pub pinned: Option<Request>,
+    /// What a new run keeps of it.
     pub record: Option<RequestRecord>,
     pub explanations: Vec<Explanation>,
     pub dataset: Option<Arc<Dataset>>,
@@ -75,9 +75,11 @@ impl ResolvedJob {
         })
     }
 
-    /// The arguments that give this same job later, and on a host without internet access.
-    pub(crate) fn pinned_arguments(&self) -> &JobConfig {
-        &self.local.pinned
+    /// The request that gives this same job later, and on a host without internet access. Only the
+    /// process that has resolved it may ask.
+    pub(crate) fn pinned_request(&self) -> &Request {
+        let Some(request) = &self.local.pinned else { unreachable!("it was resolved here") };
+        request
     }
 
     /// What was done to the text of each dataset, if the run is new.

@@ -203,7 +203,8 @@ const TUNED: [(&str, &str); 6] = [
 
 /// Other ways to give the sizes, the length and the datasets; the hash of the parent; and what
 /// affects results only on GPUs.
-const NO_CHOICES: [&str; 6] = [
+const NO_CHOICES: [&str; 7] = [
+    "model.size",
     "model.preset",
     "train.tokens",
     "data.dir",

@@ -1,13 +1,16 @@
 //! A job is resolved once: all commands agree on it, only rank 0 needs its inputs, and only the
 //! same job resumes a run.
 
+use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 use std::thread;
 
+use crate::fine_tuning::pretrained;
 use crate::hub::FakeHub;
+use crate::plan::planned_config;
 use crate::process::{PROGRAM, Ran, state_hash};
 use crate::stand_in_hub::COMMIT;
 use crate::starts::{prepare, run_in, train_args};
@@ -63,13 +66,17 @@ fn all_commands_refuse_a_job_in_the_same_words() {
         "text.txt data",
         "text.txt --from data",
         "text.txt --subset en",
+        "data --set data.dir=other",
+        "data --lr 0.1 --set optim.lr=0.2",
+        "data --steps 4 --set train.tokens=100",
+        "data --set model.size=huge",
+        "--epochs 2",
     ];
     let of_runs = [
         "data --from model --lora 4 --set model.width=48",
         "data --out other",
         "data --resume nowhere",
         "data --set train.stepz=1",
-        "data --set data.dir=other",
         "data --set data.validation=['other']",
         "data --set model.vocab=260",
         "data --seq-len 100000",
@@ -96,6 +103,90 @@ fn all_commands_refuse_a_job_in_the_same_words() {
     };
     let found = ["plan", "launch --dry-run train", "train"].map(warnings);
     assert!(found.iter().all(|warning| *warning == found[0]), "{found:#?}");
+}
+
+/// The settings in the text of a config or genesis file, by `section.key`.
+fn settings_in(text: &str) -> BTreeMap<String, toml::Value> {
+    let mut all = BTreeMap::new();
+    for (section, table) in text.parse::<toml::Table>().unwrap() {
+        for (key, value) in table.as_table().into_iter().flatten() {
+            all.insert(format!("{section}.{key}"), value.clone());
+        }
+    }
+    all
+}
+
+/// Requests with every kind of text, model and length.
+const REQUESTS: [&str; 8] = [
+    "--size 1m --steps 20 --seq-len 16 --set model.vocab=300",
+    "text.txt --config small.toml --epochs 1.5",
+    "data --lr 0.02 --batch 2",
+    "data --from base",
+    "text.txt --from model --lora 2",
+    "text.txt --from model --tokens 5k",
+    "chats/chats.jsonl --from chats/r",
+    "chats/chats --from chats/r --lora 2 --steps 10",
+];
+
+#[test]
+fn plan_and_the_real_command_resolve_every_request_alike() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    make_inputs(dir);
+    let chats = pretrained(&[]);
+    std::os::unix::fs::symlink(chats.path(), dir.join("chats")).unwrap();
+    fs::write(dir.join("small.toml"), "[model]\nsize = '1m'\nlayers = 1\n").unwrap();
+    let read = |path: String| settings_in(&fs::read_to_string(dir.join(path)).unwrap());
+    let plan = |line: &str| settings_in(&planned_config(dir, &Vec::from_iter(line.split(' '))));
+    for (index, request) in REQUESTS.iter().enumerate() {
+        let stop = if request.contains("--from base") { 7 } else { 1 };
+        let stop = if request.contains("chats/r") { 3 } else { stop };
+        let short = format!("--set train.stop_after={stop} --set train.eval_sequences=0");
+        let of_run = format!("{request} --out run-{index} {short}");
+        let mut pairs = vec![(plan(&of_run), format!("run-{index}/config.toml"))];
+        run(dir, &format!("train {of_run}")).ok();
+        if cfg!(feature = "federation") {
+            let planned = plan(&format!("{request} --members 1"));
+            pairs.push((planned, format!("member-{index}/genesis.toml")));
+            run(dir, &format!("federation create {request} --no-start --dir member-{index}")).ok();
+        }
+        for (planned, file) in pairs {
+            let mut real = read(file.clone());
+            // A forecast reads no weights, and keeps no dataset.
+            real.retain(|key, _| !["model.lora_base", "model.lora_tokens"].contains(&key.as_str()));
+            let tables = ["model.", "numerics.", "parallel.", "train.", "optim."];
+            real.retain(|key, _| tables.iter().any(|table| key.starts_with(table)));
+            for (key, value) in real.iter().filter(|(key, _)| planned.contains_key(*key)) {
+                assert_eq!(planned[key], *value, "{request}: {key} in {file}");
+            }
+            for key in ["model.width", "model.vocab", "train.steps", "train.seq_len", "optim.lr"] {
+                assert!(planned.contains_key(key) && real.contains_key(key), "{request}: {key}");
+            }
+        }
+    }
+}
+
+#[cfg(feature = "federation")]
+#[test]
+fn a_federation_fine_tunes_for_two_epochs_and_names_no_path_of_its_founder() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    make_inputs(dir);
+    run(dir, "federation create data --from model --no-start").ok();
+    let genesis = settings_in(&fs::read_to_string(dir.join("member/genesis.toml")).unwrap());
+    let factors = ["train.steps", "train.batch_sequences", "train.seq_len"];
+    let tokens: i64 = factors.iter().map(|key| genesis[*key].as_integer().unwrap()).product();
+    let text = neuroshard::job::DatasetManifest::load(&dir.join("data")).unwrap();
+    let epochs = tokens as f64 / text.training_tokens() as f64;
+    assert!((2.0..2.5).contains(&epochs), "{epochs}");
+
+    let key = run(dir, "key bern").ok().stdout;
+    let member = format!("--member bern={}@127.0.0.1:4919", key.trim());
+    run(dir, &format!("federation create --out f.toml {member} --set model.vocab=300")).ok();
+    let file = fs::read_to_string(dir.join("f.toml")).unwrap();
+    assert!(file.contains("\ndir = \".datasets/stories-"), "{file}");
+    fs::create_dir(dir.join("elsewhere")).unwrap();
+    run(&dir.join("elsewhere"), "join ../f.toml --dir ../bern --no-start").ok();
 }
 
 #[test]

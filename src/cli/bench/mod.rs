@@ -22,8 +22,8 @@ use neuroshard_train::train::Plan;
 use serde::Serialize;
 use subject::Subject;
 
+use super::job_args::{positive_integer, size};
 use super::output::Stdout;
-use super::run_args::{positive_integer, size};
 use super::terminal::ScreenLine;
 use super::{CommandStatus, Failure};
 use crate::job::COUNTS_VARIABLE;

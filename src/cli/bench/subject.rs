@@ -11,9 +11,9 @@ use neuroshard_train::train::{Plan, PrivacyConfig};
 
 use super::Args;
 use crate::cli::Failure;
-use crate::cli::run_args::RunArgs;
+use crate::cli::job_args::JobArgs;
 use crate::config::{Devices, Hardware, RunConfig};
-use crate::job::{PreparationLevel, RunPreview, place_layers, plan_without_data};
+use crate::job::{PreparationLevel, Request, RunPreview, place_layers, plan_without_data};
 
 /// One rank of the run that `train` would start with the same arguments.
 pub struct Subject {
@@ -32,7 +32,7 @@ pub struct Subject {
 
 impl Subject {
     pub fn open(args: &Args) -> Result<Self, Failure> {
-        let run = RunArgs {
+        let job = JobArgs {
             size: args.size.clone(),
             batch: args.batch.filter(|_| !args.decode),
             seq_len: args.seq_len,
@@ -40,9 +40,9 @@ impl Subject {
             lora: args.lora,
             config: args.config.clone(),
             overrides: args.overrides.clone(),
-            ..RunArgs::default()
+            ..JobArgs::default()
         };
-        let job = run.job_config()?;
+        let job = Request::new(&job.job_config()?)?;
         let inputs = job.find_inputs(PreparationLevel::Forecast { sequences: None })?;
         let has_profile = inputs.config.given.contains("numerics.profile");
         let (kernels_with, launches) = backend::open_tunable(&inputs.config.device)?;

@@ -15,19 +15,16 @@ use super::start::{publishing, refuse_launcher};
 use super::tolerance::change_lines;
 use super::train::TrainerLaunch;
 use super::{MEMBER_DIR, genesis, node_report, speedup, succession};
-use crate::cli::hub_args::HubArgs;
+use crate::cli::job_args::JobArgs;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::{Stdout, print_to_stderr};
-use crate::cli::run_args::{count, size};
-use crate::cli::text_args::TextArgs;
 use crate::cli::values::positive;
 use crate::cli::{CommandStatus, Failure};
-use crate::config::parse_size;
 use crate::job::federation::{
     ArchiveSpace, Archiving, Founder, GENESIS_FILE, GenesisConfig, InvitationConfig, NodeConfig,
     NodeDir, Predecessor, Publishing, SlowestMember, TrainerConfig, read_genesis,
 };
-use crate::job::{self, StopSignal};
+use crate::job::{self, Request, StopSignal};
 
 /// Arguments of `federation create`.
 #[derive(Debug, clap::Args)]
@@ -43,35 +40,18 @@ It prepares the text, starts training, and writes invitation.txt, with which ano
 
 Every founder gets one vote and one share of the training. To change that, count the members from 0,
 yourself first unless --member lists your key: --set members.1.votes=0 --set members.1.shares=4")]
+#[command(mut_arg("size", |arg| arg.conflicts_with_all(["from", "predecessor"])))]
+#[command(mut_arg("steps", |arg| arg.help("Inner steps of each founder, in whole rounds")))]
+#[command(mut_arg("tokens", |arg| arg.help(TOKENS_HELP)))]
+#[command(mut_arg("batch", |arg| arg.help("Sequences per inner step, for each share")))]
+#[command(mut_arg("from", |arg| arg.help(FROM_HELP)))]
+// With 0, the successor of a LoRA federation trains all weights.
+#[command(mut_arg("lora", |arg| arg.value_parser(clap::value_parser!(usize))))]
+#[command(mut_arg("config", |arg| arg.help(CONFIG_HELP)))]
+#[command(mut_arg("overrides", |arg| arg.help(SET_HELP)))]
 pub struct Args {
-    /// The text to train on: files, folders, a prepared dataset, or OWNER/DATASET[@REVISION] on
-    /// the Hub. Default: built-in stories.
-    #[arg(value_name = "DATA")]
-    data: Vec<PathBuf>,
     #[command(flatten)]
-    hub: HubArgs,
-    /// Model size: a number of parameters (4m, 125m, 7b) or a preset (nano, tiny). Default: one
-    /// that suits the text and this machine's CPU.
-    #[arg(long, value_name = "SIZE", value_parser = size)]
-    #[arg(conflicts_with_all = ["from", "predecessor"])]
-    size: Option<String>,
-    /// How many tokens all members train on together, such as 20M or 1.5B. Default: 1000 rounds;
-    /// for a new model, at most four epochs of the text.
-    #[arg(long, value_name = "N", value_parser = count)]
-    tokens: Option<u64>,
-    /// How many times all members together read the text, instead of --tokens.
-    #[arg(long, value_name = "N", value_parser = positive, conflicts_with = "tokens")]
-    epochs: Option<f64>,
-    #[command(flatten)]
-    text: TextArgs,
-    /// Continue a trained model, which determines the size and the tokenizer.
-    #[arg(long, value_name = "MODEL")]
-    from: Option<PathBuf>,
-    #[command(flatten)]
-    unchecked: crate::cli::model_args::UncheckedArg,
-    /// With --from: freeze the model, and train a LoRA adapter of this rank.
-    #[arg(long, value_name = "RANK")]
-    lora: Option<usize>,
+    job: JobArgs,
     /// Your directory, which gets your key, the genesis file, the dataset and the weights.
     /// Default: member.
     #[arg(long, value_name = "DIR")]
@@ -117,13 +97,6 @@ pub struct Args {
     /// With --continue, leave out all but the 10,000 largest balances, if there are more.
     #[arg(long, requires = "predecessor", help_heading = "Advanced")]
     drop_small_balances: bool,
-    /// A config file in the format of a genesis file, without members. It replaces the built-in
-    /// defaults.
-    #[arg(long, value_name = "FILE", help_heading = "Advanced")]
-    config: Option<PathBuf>,
-    /// Set a value for all members, such as outer.inner_steps=50. Can be repeated.
-    #[arg(long = "set", value_name = "SECTION.KEY=VALUE", help_heading = "Advanced")]
-    overrides: Vec<String>,
     /// Bandwidth of the slowest member, in Mbit/s. Rounds, spans and snapshots are fitted to it.
     /// Default: 100.
     #[arg(long, value_name = "MBIT/S", value_parser = positive, conflicts_with = "predecessor")]
@@ -135,6 +108,12 @@ pub struct Args {
     #[arg(help_heading = "Advanced")]
     tokens_per_s: Option<f64>,
 }
+
+const TOKENS_HELP: &str = "How many tokens all members train on together, such as 20M or 1.5B. \
+    Default: two epochs for a trained model; for a new one, 1000 rounds or at most four epochs";
+const FROM_HELP: &str = "Continue a trained model, which determines the size and the tokenizer";
+const CONFIG_HELP: &str = "Read settings from a file like a genesis file, without members";
+const SET_HELP: &str = "Set a value for all members, such as outer.inner_steps=50. Repeatable";
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -152,6 +131,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         refuse_launcher(&dir)?;
     }
     let config = args.config()?;
+    let request = Request::new(&args.job.job_config()?)?;
     let publishing = args.publish.as_deref().map(publishing);
     if let Some(Publishing::To(site)) = &publishing {
         // A directory that cannot be used is refused before the text is prepared.
@@ -159,13 +139,13 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         founder.dir.prepare_site(site)?;
     }
     let printer = DatasetPrinter::default();
-    config.create_or_ask(&file, &|event| printer.print(event), &ask_about_archive)?;
+    config.create_or_ask(request, &file, &|event| printer.print(event), &ask_about_archive)?;
     // After a failure, another attempt must not publish unless it is asked to.
     if let (Some(founder), Some(publishing)) = (&config.founder, &publishing) {
         founder.dir.set_publishing(publishing)?;
     }
     let genesis = read_genesis(&file)?;
-    describe(&config, &genesis, args.starts(), out)?;
+    describe(args, &config, &genesis, out)?;
     let mut next = next_steps(&config, &genesis, &file);
     if args.starts() {
         return start(&dir, next, out);
@@ -195,15 +175,15 @@ fn ask_about_archive(space: &ArchiveSpace) -> Result<Archiving, job::Error> {
     Err(space.refusal().into())
 }
 
-/// Prints what was founded. A member that `starts` prints enough of its own, so it gets the gist.
+/// Prints what was founded. A member that starts prints enough of its own, so it gets the gist.
 fn describe(
+    args: &Args,
     config: &GenesisConfig,
     genesis: &Genesis,
-    starts: bool,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
     let times = RoundTimes::new(genesis, config.slowest)?;
-    if starts && genesis.members.len() == 1 && !config.data.is_empty() {
+    if args.starts() && genesis.members.len() == 1 && !args.job.data.is_empty() {
         genesis::print_model(genesis, out)?;
         let tokens = genesis.total_batches() as f64 * genesis.tokens_per_batch() as f64;
         out.line(format_args!(
@@ -323,7 +303,7 @@ impl Args {
             if self.archiving().is_some() {
                 return Err("--archive and --no-archive need a member here; add --dir".into());
             }
-            if self.name.is_some() || !self.advertise.is_empty() || self.from.is_some() {
+            if self.name.is_some() || !self.advertise.is_empty() || self.job.from.is_some() {
                 return Err("--name, --advertise and --from need a member here; add --dir".into());
             }
             return Ok(None);
@@ -332,14 +312,15 @@ impl Args {
             dir: self.dir(),
             name: self.name.clone().or_else(|| self.dir.is_none().then(|| "founder".into())),
             addresses: self.advertise.clone(),
-            model: self.from.clone(),
+            model: self.job.from.clone(),
         }))
     }
 
+    /// Who founds the federation. What it trains is in the request.
     fn config(&self) -> Result<GenesisConfig, Failure> {
         let founder = self.founder()?;
         let old_dir = self.predecessor.as_ref().map(NodeDir::new);
-        let member_weights = self.unchecked.weights();
+        let member_weights = self.job.unchecked.weights();
         let open = |dir| Predecessor::open_with(dir, member_weights);
         let predecessor = old_dir.as_ref().map(open).transpose()?;
         let predecessor = predecessor.map(|it| it.drop_small_balances(self.drop_small_balances));
@@ -363,27 +344,11 @@ impl Args {
             members,
             founder,
             predecessor,
-            member_weights,
-            file: self.config.clone(),
-            overrides: self.settings()?,
-            data: self.data.clone(),
-            hub: self.hub.selection(),
-            text: self.text.options(),
-            epochs: self.epochs,
             speeds,
             slowest: SlowestMember { bits_per_s, tokens_per_s: self.tokens_per_s },
             archiving: self.archiving(),
+            ..GenesisConfig::default()
         })
-    }
-
-    /// The settings of `--set`, and those that have flags of their own.
-    fn settings(&self) -> Result<Vec<String>, Failure> {
-        let budget = if self.predecessor.is_some() { "federation.tokens" } else { "train.tokens" };
-        let mut settings = self.size.as_deref().map(parse_size).transpose()?.unwrap_or_default();
-        settings.extend_from_slice(&self.overrides);
-        settings.extend(self.tokens.map(|tokens| format!("{budget}={tokens}")));
-        settings.extend(self.lora.map(|rank| format!("model.lora_rank={rank}")));
-        Ok(settings)
     }
 }
 

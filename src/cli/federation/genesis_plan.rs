@@ -14,12 +14,11 @@ use serde_json::json;
 
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
-use crate::cli::settings::split_device_settings;
 use crate::cli::terminal::count;
 use crate::cli::values::positive;
 use crate::config::RunConfig;
-use crate::job::JobConfig;
 use crate::job::federation::{federation_settings, preview_genesis};
+use crate::job::{DeviceConfig, Request};
 
 /// The flags of `plan` that ask about a federation.
 #[derive(Debug, clap::Args)]
@@ -50,11 +49,14 @@ impl ForecastArgs {
         !self.members.is_empty() || !self.mbit.is_empty()
     }
 
-    /// The settings of a member's trainer in the federation that `job` describes, and the costs of
-    /// its node.
-    pub fn forecast(&self, job: &JobConfig) -> Result<(RunConfig, FederationForecast), Failure> {
-        let (device, overrides) = split_device_settings(&job.overrides)?;
-        let genesis = preview_genesis(&JobConfig { overrides, ..job.clone() })?;
+    /// The settings of a member's trainer in the federation that `request` asks for, and the costs
+    /// of its node.
+    pub fn forecast(
+        &self,
+        request: &Request,
+        device: DeviceConfig,
+    ) -> Result<(RunConfig, FederationForecast), Failure> {
+        let genesis = preview_genesis(request)?;
         let config = RunConfig {
             run: Run::default(),
             model: genesis.model.clone().with_all_keys(),

@@ -16,7 +16,7 @@ use super::{MemberCommand, start};
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{Command, CommandStatus, Failure, events, parent, parse, serve, terminal, train};
 use crate::job::federation::{LocalMachine, MachineOptions, PoolLeader};
-use crate::job::{DeviceConfig, JobConfig, StopSignal, command_line};
+use crate::job::{DeviceConfig, ResumeMode, StopSignal, command_line};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -89,8 +89,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match cli.command {
         Command::Train(command) => {
             let mut config = command.run.job_config()?;
-            if args.grow {
-                config = JobConfig { grow: true, ..config.restartable() };
+            config.grow = args.grow;
+            if args.grow && config.resume == ResumeMode::Never {
+                config = config.resume_or_start();
             }
             train::lead_pool(&command, &config, &args.leader, out)
         }

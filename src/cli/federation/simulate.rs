@@ -14,7 +14,7 @@ use crate::cli::output::Stdout;
 use crate::cli::settings::split_device_settings;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{GenesisFile, load_genesis};
-use crate::job::{open_device, prepare_stories};
+use crate::job::{is_stories, open_device, prepare_stories};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -137,10 +137,10 @@ impl Args {
         let file = GenesisFile::read(&self.file)?;
         let mut runs = Vec::new();
         for seed in each_or_default(&self.seeds) {
-            let mut overrides = overrides.to_vec();
-            overrides.extend(seed.map(|seed| format!("federation.seed={seed}")));
-            let mut genesis = load_genesis(&file, &overrides)?;
-            if genesis.data.first_dir().is_none() {
+            let mut genesis = load_genesis(&file, overrides)?;
+            genesis.federation.seed = seed.unwrap_or(genesis.federation.seed);
+            genesis.validate()?;
+            if genesis.data.first_dir().is_none_or(|dir| is_stories(dir) && !dir.exists()) {
                 let vocab = genesis.model.dims()?.vocab;
                 let seq_len = genesis.train.seq_len;
                 let stories = prepare_stories(&scratch.join("run"), vocab, seq_len)?;

@@ -13,12 +13,13 @@ use neuroshard_train::parallel::{
     DoesNotFit, Forecast, Layout, LayoutSearch, MachineSpeeds, PlacementInput, place,
 };
 
+use super::job_args::request;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::run_args::RunArgs;
 use super::settings::key_of;
 use super::{CommandStatus, Failure, dataset_report};
-use crate::config::RunConfig;
+use crate::config::{Layer, RunConfig};
 use crate::job::{JobConfig, PreparationLevel, RunPreview, check_gpu_heads};
 
 #[derive(Debug, clap::Args)]
@@ -80,7 +81,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         return run_for_federation(args, &job, &auto, out);
     }
     let preparation = PreparationLevel::Forecast { sequences: args.sequences };
-    let inputs = job.find_inputs(preparation)?;
+    let mut request = request(&job)?;
+    let inputs = request.find_inputs(preparation)?;
     let mut machine = PlannedMachine::open(&args.machine, &inputs.config.device, args.run.ranks)?;
     let resolved = inputs.resolve(machine.hardware())?;
     dataset_report::print_warnings(resolved.dataset_reports())?;
@@ -91,9 +93,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let chosen = planned.chosen.clone();
     if !chosen.is_empty() {
         // The default batch depends on the layout.
-        job.overrides.extend(chosen.iter().cloned());
+        request.settings.command = request.settings.command.under(&Layer::from_overrides(&chosen));
         let preview =
-            RunPreview::new(job.resolve(preparation, machine.hardware())?, args.sequences)?;
+            RunPreview::new(request.resolve(preparation, machine.hardware())?, args.sequences)?;
         planned = PlannedRun::new(preview, is_new, &machine, speeds, &[])?;
     }
     if args.json {
@@ -124,7 +126,9 @@ fn run_for_federation(
     auto: &[String],
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
-    let (config, forecast) = args.federation.forecast(job)?;
+    let (device, overrides) = super::settings::split_device_settings(&job.overrides)?;
+    let job = &request(&JobConfig { overrides, ..job.clone() })?;
+    let (config, forecast) = args.federation.forecast(job, device)?;
     let mut machine = PlannedMachine::open(&args.machine, &config.device, args.run.ranks)?;
     let preview = RunPreview::from_settings(job, config, machine.hardware(), args.sequences)?;
     let speeds = machine.speeds(&preview)?;

@@ -7,7 +7,7 @@ use neuroshard_train::parallel::{
 };
 use neuroshard_train::train::{self, Disclosure, MAX_STEPS, Profile};
 
-use super::{Derivation, Devices, Hardware, Origin, ParentRun, RunConfig, RunLength};
+use super::{Derivation, Devices, Hardware, Origin, ParentRun, RunConfig, RunLength, TrainedModel};
 
 impl Derivation<'_> {
     pub(super) fn derive_seq_len(&mut self) {
@@ -35,6 +35,11 @@ impl Derivation<'_> {
     fn usual_seq_len(&self) -> Option<(usize, &'static str)> {
         let usual = train::Config::default().seq_len;
         let chats = self.chats.as_ref().filter(|_| self.continued().is_none());
+        if let Some(model) = self.context.federation.and_then(|it| it.model)
+            && chats.is_none()
+        {
+            return Some(self.seq_len_within(model));
+        }
         Some(match (chats, self.context.origin) {
             (Some(chats), _) => (
                 (chats.split.block_tokens as usize).saturating_sub(1),
@@ -54,29 +59,36 @@ impl Derivation<'_> {
         })
     }
 
-    /// The length of a new model of this size, as far as the parent's context and the amount of
-    /// text allow. `None` if the run goes on as its parent did.
+    /// `None` if the run goes on as its parent did.
     fn fine_tuning_seq_len(&self, parent: &ParentRun) -> Option<(usize, &'static str)> {
         // A private run protects sequences, so their length must not depend on its text.
         if self.continued().is_some() || self.grows() || self.config.privacy.is_on() {
             return None;
         }
-        let least = parent.config.train.seq_len;
+        let (seq_len, context) = (parent.config.train.seq_len, parent.context);
+        Some(self.seq_len_within(TrainedModel { seq_len, context }))
+    }
+
+    /// The length of a new model of this size, as far as the context of the trained `model` and the
+    /// amount of text allow.
+    fn seq_len_within(&self, model: TrainedModel) -> (usize, &'static str) {
+        let least = model.seq_len;
         let usual = train::default_seq_len(&self.dims);
-        let (mut tokens, mut reason) = if parent.context < usual {
-            (parent.context & !1, "The model was trained on no longer sequences.")
+        let (mut tokens, mut reason) = if model.context < usual {
+            (model.context & !1, "The model was trained on no longer sequences.")
         } else {
             (usual, "It is the usual length for a model of this size.")
         };
         let is_scarce = |tokens: usize| {
-            let text = self.text.as_ref();
+            // A federation's private members have other texts.
+            let text = self.text.as_ref().filter(|_| !self.config.privacy.is_on());
             text.is_some_and(|text| text.training_tokens() / (tokens as u64) < MIN_SEQUENCES)
         };
         while tokens > least && is_scarce(tokens) {
             tokens = tokens.next_power_of_two() / 2;
             reason = "The text would give too few longer sequences.";
         }
-        Some(if tokens < least { (least, "It is the parent's.") } else { (tokens, reason) })
+        if tokens < least { (least, "It is the parent's.") } else { (tokens, reason) }
     }
 
     /// Whether sequences of text have more `tokens` than those in the parent's settings.

@@ -3,12 +3,15 @@
 //! They follow from the amount of text and from the nominal speed of the machine. That speed is
 //! never measured, so the same command on the same machine always gives the same run.
 
+use std::path::Path;
+
 use neuroshard_data::Manifest;
 use neuroshard_train::defaults::Choice;
 use neuroshard_train::model::{self, Dims, PRESETS};
 use neuroshard_train::train::Disclosure;
 
-use super::{Derivation, Devices};
+use super::{Context, Derivation, Devices, RunConfig};
+use crate::config::keys;
 
 /// What a run that is fitted to its text knows besides its [`Hardware`](super::Hardware).
 #[derive(Clone, Copy, Debug)]
@@ -17,11 +20,27 @@ pub(crate) struct Fit {
     pub cores: usize,
 }
 
+impl Fit {
+    /// For this machine.
+    pub fn here() -> Self {
+        Self { cores: std::thread::available_parallelism().map_or(1, usize::from) }
+    }
+}
+
+/// The size of a new model for `dataset`, on the CPU of this machine.
+pub(crate) fn size_for(dataset: &Path) -> Dims {
+    let mut config = RunConfig::default();
+    config.data.dir = Some(dataset.to_owned());
+    let context = Context { fit: Some(Fit::here()), ..Context::default() };
+    let mut run = Derivation::new(config, &context);
+    run.derive_size();
+    run.dims
+}
+
 impl Derivation<'_> {
     /// Chooses the largest model that both the text and the machine support.
     pub(super) fn derive_size(&mut self) {
-        let is_given = |key: &&str| self.config.given.contains(*key);
-        if !self.is_from_scratch() || SIZE_KEYS.iter().any(is_given) {
+        if !self.is_from_scratch() || self.config.given.iter().any(|key| keys::is_size(key)) {
             return;
         }
         if self.context.may_grow {
@@ -81,10 +100,9 @@ impl Derivation<'_> {
         let epoch = text.without_padding(text.training_tokens()).max(1);
         let in_time = self.affordable_tokens(&self.dims, &text).max(least_tokens(&self.dims));
         let (tokens, reason) = if !self.is_from_scratch() {
-            (
-                self.config.tokens_for_epochs(2.0).unwrap_or(2 * epoch),
-                "Fine-tuning reads the data twice.".to_owned(),
-            )
+            let tokens = self.config.tokens_for_epochs(FINE_TUNING_EPOCHS as f64);
+            let reason = "Fine-tuning reads the data twice.".to_owned();
+            (tokens.unwrap_or(FINE_TUNING_EPOCHS * epoch), reason)
         } else if MAX_EPOCHS * epoch <= in_time {
             (MAX_EPOCHS * epoch, format!("That is about {MAX_EPOCHS} epochs; more would overfit."))
         } else {
@@ -185,19 +203,11 @@ const FIRST_GROWING_SHAPE: [usize; 5] = [192, 2, 3, 1, 512];
 /// Width, layers, heads, key/value heads and feed-forward width.
 const SHAPES: [[usize; 5]; 4] =
     [[64, 2, 2, 1, 192], [96, 3, 3, 1, 256], [128, 4, 4, 2, 352], [576, 8, 9, 3, 1536]];
-/// Any of these settings fixes the size of the model.
-pub(crate) const SIZE_KEYS: [&str; 7] = [
-    "model.preset",
-    "model.width",
-    "model.layers",
-    "model.heads",
-    "model.kv_heads",
-    "model.head_dim",
-    "model.ffn",
-];
 
 /// Up to four epochs are nearly as good as fresh text (Muennighoff et al. 2023, arXiv:2305.16264).
 pub(crate) const MAX_EPOCHS: u64 = 4;
+/// How often a trained model reads its text.
+pub(crate) const FINE_TUNING_EPOCHS: u64 = 2;
 /// The most weights in the blocks for each token of the text.
 const WEIGHTS_PER_TOKEN: u64 = 3;
 /// The fewest training tokens for each weight in the blocks, if the text has that many.
@@ -218,9 +228,9 @@ const MIN_BATCH_SEQUENCES: usize = 2;
 mod tests {
     use neuroshard_data::{Options, prepare};
 
-    use super::super::{Context, Derived, Hardware};
+    use super::super::{Derived, Hardware};
     use super::*;
-    use crate::config::{GivenSettings, RunConfig};
+    use crate::config::GivenSettings;
 
     /// The settings for a text of `tokens`.
     fn fit(tokens: u64, cores: usize, hardware: Hardware, sets: &[&str]) -> Derived {

@@ -16,8 +16,7 @@ mod tests;
 
 pub(crate) use arithmetic::Devices;
 pub(super) use batch::{steps_for_tokens, token_budget};
-pub(crate) use fit::Fit;
-pub(crate) use fit::{MAX_EPOCHS, SIZE_KEYS, least_tokens};
+pub(crate) use fit::{FINE_TUNING_EPOCHS, Fit, MAX_EPOCHS, least_tokens, size_for};
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::{Dataset, Manifest};
 use neuroshard_train::defaults::{
@@ -92,10 +91,21 @@ pub(crate) struct Federation<'a> {
     pub derive_rounds: &'a dyn Fn(&train::Config, RunLength, &mut Choices) -> u64,
     /// Its length if nothing else sets one.
     pub rounds: u64,
+    /// The model that it starts from. Its steps count from 0 all the same.
+    pub model: Option<TrainedModel>,
     /// The model's final size, if it may grow.
     pub grows_to: Option<Dims>,
     /// The outer loop of a run with this length and batch, unless `[outer]` is invalid.
     pub outer_loop: &'a dyn Fn(&train::Config) -> Option<OuterLoop>,
+}
+
+/// The lengths of the sequences that a trained model has seen.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TrainedModel {
+    /// That of its settings.
+    pub seq_len: usize,
+    /// The longest that a fine-tuning takes unasked.
+    pub context: usize,
 }
 
 /// How long each founder of a federation trains.

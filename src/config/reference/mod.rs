@@ -66,8 +66,10 @@ fn describe(
 ) {
     let schema = section.schema().to_value();
     text.push_str(&format!("\n### `{heading}`\n\n{}\n\n", about(&described(&schema))));
-    let keys =
-        section.keys().iter().map(|&name| (name, Key::from_schema(&schema["properties"][name])));
+    let keys = section
+        .keys()
+        .into_iter()
+        .map(|name| (name, Key::from_schema(&schema["properties"][name])));
     let keys: Vec<_> = keys.collect();
     let decides_any = keys.iter().any(|(name, _)| decides(name).is_some());
     let (head, line) = if decides_any { (" affects results |", "---|") } else { ("", "") };
@@ -158,11 +160,11 @@ schedule = "wsd"
 ```
 
 The file overrides the defaults, and `--set section.key=value` overrides the file. `--set` can be
-repeated (the last one wins), and strings need no quotes there: `--set model.preset=tiny`. Unknown
+repeated (the last one wins), and strings need no quotes there: `--set model.size=30m`. Unknown
 keys and tables are errors. All errors are reported at once, each with its file, line and key.
 
-A new `model.preset` discards the sizes that it would otherwise inherit from a file, another run or
-a command's defaults; `train.steps` and `train.tokens` replace each other in the same way. A command
+A `model.size` or a new `model.preset` discards the sizes of a file, another run or a command's
+defaults; `train.steps` and `train.tokens` replace each other in the same way. A command
 rejects a `--set` that it does not use, or that one of its flags would override.
 
 `neuroshard plan --config run.toml --json` validates a config file, and prints the complete settings
@@ -179,7 +181,7 @@ They affect time, memory, paths or logging, and the result stays bitwise identic
 #[cfg(test)]
 mod tests {
     use neuroshard_base::crypto::{Domain, Hash};
-    use neuroshard_train::train::{NOT_PART_OF_THE_JOB, Plan};
+    use neuroshard_train::train::Plan;
 
     use super::*;
     use crate::config::RunConfig;
@@ -246,7 +248,6 @@ mod tests {
 
     #[test]
     fn every_key_changes_the_hash_of_the_job_or_is_listed() {
-        let mut keys = Vec::new();
         for section in RUN_SECTIONS {
             let schema = section.schema().to_value();
             for name in section.keys() {
@@ -268,13 +269,9 @@ mod tests {
                     changes,
                     is_part_of_job(&key),
                     "{key}: does it change the hash of the job? If it can change a result, it must \
-                     (train::PlanSections); if not, train::NOT_PART_OF_THE_JOB says why"
+                     (train::PlanSections); if not, its field says why it is `without_effect`"
                 );
-                keys.push(key);
             }
-        }
-        for (key, why) in NOT_PART_OF_THE_JOB {
-            assert!(keys.iter().any(|known| known == key), "{key} ({why}) is not a key");
         }
     }
 

@@ -8,9 +8,9 @@ use neuroshard_data::{self as data, Options, TextOptions};
 
 use super::check_text_options;
 use super::hub::{HubSample, HubSelection, download_sample, find_split, pinned_name};
-use crate::config::GivenSettings;
 use crate::hub::{self, HubName};
-use crate::job::{Error, JobConfig};
+use crate::job::request::Length;
+use crate::job::{Error, Request};
 
 /// Text that is on this machine.
 #[derive(Clone, Debug)]
@@ -21,7 +21,7 @@ pub(crate) struct LocatedText {
     sample: Option<HubSample>,
 }
 
-impl JobConfig {
+impl Request {
     /// Finds `data`, checks its format, and downloads what it needs from the Hub. After that,
     /// its [`LocatedText::pinned_names`] need neither a network nor write access to the cache.
     pub(crate) fn locate_text(&self) -> Result<LocatedText, Error> {
@@ -31,7 +31,7 @@ impl JobConfig {
         if self.data.is_empty() || self.prepared_dataset().is_some() {
             check_text_options(&self.text, self.prepared_dataset())?;
         }
-        let found = LocatedText::find(&self.data, &self.hub, &self.text, self.token_budget()?)?;
+        let found = LocatedText::find(&self.data, &self.hub, &self.text, self.token_budget())?;
         if found.sample.is_none() && !self.data.is_empty() && self.prepared_dataset().is_none() {
             data::check_inputs(&found.paths, &self.text)?;
         }
@@ -42,14 +42,19 @@ impl JobConfig {
     /// split, and downloads only the list of files.
     pub(crate) fn pin_hub_dataset(&self) -> Result<Option<PathBuf>, Error> {
         let Some(name) = only_hub_dataset(&self.data)? else { return Ok(None) };
-        let (dataset, _) = find_split(&name, &self.hub, self.token_budget()?)?;
+        let (dataset, _) = find_split(&name, &self.hub, self.token_budget())?;
         Ok(Some(name.at_commit(dataset.commit()).to_string().into()))
     }
 
-    fn token_budget(&self) -> Result<Option<u64>, Error> {
-        let settings = GivenSettings::load(self.file.as_deref(), &self.overrides)?.config;
-        let set = settings.train.tokens.filter(|_| self.steps.is_none());
-        Ok(self.tokens.or(set.map(|tokens| tokens as u64)))
+    /// The tokens that a run or a federation is asked to train on, if that is known.
+    fn token_budget(&self) -> Option<u64> {
+        let settings = self.settings.merged();
+        let set = settings.get::<f64>("train.tokens").or(settings.get("federation.tokens"));
+        match self.length {
+            Some(Length::Tokens(tokens)) => Some(tokens),
+            Some(Length::Steps(_)) => None,
+            Some(Length::Epochs(_)) | None => set.map(|tokens| tokens as u64),
+        }
     }
 }
 

@@ -1,5 +1,5 @@
 //! Turns the text that a user names into a dataset: explicitly with [`prepare`], or on first use
-//! for [`JobConfig::data`].
+//! for [`JobConfig::data`](super::JobConfig::data).
 
 mod cache;
 mod hub;
@@ -13,14 +13,13 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{
-    self as data, Columns, DataError, InputList, Manifest, Options, Preparation, PrepareProgress,
-    Recipe, TextOptions,
+    self as data, DataError, InputList, Manifest, Options, Preparation, PrepareProgress, Recipe,
+    TextOptions,
 };
 use neuroshard_train::checkpoint;
 use neuroshard_train::train::Disclosure;
 
-use self::cache::prepare_cached;
-pub(super) use self::cache::show_progress;
+pub(super) use self::cache::{prepare_cached, show_progress};
 pub use self::hub::HubSelection;
 use self::locate::only_hub_dataset;
 pub(crate) use self::locate::{LocatedText, hub_dataset};
@@ -31,7 +30,7 @@ pub(crate) use self::stories::{is_stories, prepare_stories_for_model, restore_st
 pub(crate) use self::unrecorded::likely_options;
 use super::inputs::newest_checkpoint;
 use super::private_text::record_tokenizer_history;
-use super::{Error, JobConfig, TOKENIZER_FILE, tokenizer_file};
+use super::{Error, Request, TOKENIZER_FILE, tokenizer_file};
 use crate::config::{GivenSettings, RunConfig};
 
 /// Tokenizes files and directories into the dataset `out`, as `neuroshard prepare` does. The
@@ -82,7 +81,7 @@ pub(crate) fn options_for_text(
     }
 }
 
-impl JobConfig {
+impl Request {
     /// The same request for a new run in `run`, with the prepared form of `data` as `data.dir`.
     pub(super) fn with_prepared_data(&self, run: &RunDir) -> Result<Self, Error> {
         let mut config = self.clone();
@@ -95,8 +94,7 @@ impl JobConfig {
             None => prepare_cached(&text.paths, &text.options(self.text_options()?), run.path())?,
         };
         config.data = text.pinned_names();
-        let dir = toml::Value::from(dir.display().to_string());
-        config.overrides.push(format!("data.dir={dir}"));
+        config.settings.command.insert("data.dir", dir);
         Ok(config)
     }
 
@@ -172,7 +170,7 @@ impl JobConfig {
     }
 
     /// The dataset, if `data` is one that is prepared already.
-    fn prepared_dataset(&self) -> Option<&Path> {
+    pub(super) fn prepared_dataset(&self) -> Option<&Path> {
         match &self.data[..] {
             [dir] if data::is_prepared(dir) => Some(dir),
             _ => None,
@@ -180,10 +178,10 @@ impl JobConfig {
     }
 
     fn check_data_is_named_once(&self) -> Result<(), Error> {
-        for key in ["dir", "mixture"] {
-            if RunConfig::given_text(None, &self.overrides, "data", key)?.is_some() {
+        for key in ["data.dir", "data.mixture"] {
+            if self.settings.command.has(key) {
                 let reason = format!("the run already trains on {}; give one", names(&self.data));
-                return Err(Error::invalid(&format!("data.{key}"), reason));
+                return Err(Error::invalid(key, reason));
             }
         }
         match self.data.iter().find(|path| data::is_prepared(path)) {
@@ -201,7 +199,7 @@ impl JobConfig {
 
     /// The options for the raw files of a new run.
     pub(super) fn text_options(&self) -> Result<Options, Error> {
-        let settings = GivenSettings::load(self.file.as_deref(), &self.overrides)?.config;
+        let settings = GivenSettings::new(&self.settings)?.config;
         let model = self.from.as_deref();
         let tokenizer = model.map(|model| tokenizer_of("--from", model)).transpose()?;
         let seq_len = settings.given.contains("train.seq_len").then_some(settings.train.seq_len);
@@ -291,20 +289,8 @@ fn check_same_text_options(
     Err(Error::invalid(TEXT_FLAGS, reason))
 }
 
-/// The flags that stand for these options, for a suggested command.
-pub(super) fn text_flags(TextOptions { columns, keep_duplicates }: &TextOptions) -> Vec<String> {
-    let columns = columns.as_ref().map(|columns| match columns {
-        Columns::Text(field) => format!("--field={field}"),
-        Columns::Chats => "--field=messages".to_owned(),
-        Columns::QuestionAndAnswer(question, answer) => {
-            format!("--chat-columns={question},{answer}")
-        }
-    });
-    columns.into_iter().chain(keep_duplicates.then(|| "--keep-duplicates".to_owned())).collect()
-}
-
 /// The `tokenizer.json` of the `model` that `flag` names.
-fn tokenizer_of(flag: &str, model: &Path) -> Result<PathBuf, Error> {
+pub(super) fn tokenizer_of(flag: &str, model: &Path) -> Result<PathBuf, Error> {
     let file = tokenizer_file(model)?;
     if files::exists(&file) {
         return Ok(file);

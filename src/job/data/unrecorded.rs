@@ -9,7 +9,7 @@ use neuroshard_data::{Options, Preparation};
 use super::{cache, options_for_text, restore, trained_on};
 use crate::config::RunConfig;
 use crate::job::inputs::newest_checkpoint;
-use crate::job::{Error, JobConfig, TOKENIZER_FILE};
+use crate::job::{Error, Request, TOKENIZER_FILE};
 
 /// The options with which `train` may have prepared the text of a run with these `settings`: with
 /// each of the `tokenizers` that exists, and then with a learned one. A run does not record whether
@@ -33,7 +33,7 @@ fn is_file(path: &Path) -> bool {
     files::metadata(path).is_ok_and(|found| found.is_file())
 }
 
-impl JobConfig {
+impl Request {
     /// Prepares the deleted dataset of the run with these `settings` again, from `data`.
     pub(super) fn restore_unrecorded(&self, settings: &RunConfig) -> Result<PathBuf, Error> {
         let run = &settings.run.dir;

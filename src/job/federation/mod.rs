@@ -47,8 +47,8 @@ pub use api::Node;
 pub use archiving::Archiving;
 pub(crate) use archiving::{ArchiveSpace, warn_of_missing_history};
 pub use error::FederationError;
+pub(crate) use founding::{FederationTarget, TextStore, preview_genesis};
 pub use founding::{Founder, GenesisConfig, Predecessor, SlowestMember};
-pub(crate) use founding::{preview_genesis, with_members};
 pub(crate) use governance::Names;
 pub use governance::{
     Agenda, Ballot, Changes, DatasetEvent, FaultTolerance, InvitationConfig, OpenProposal,

@@ -27,21 +27,25 @@ pub struct Config {
     /// which are prepared on first use.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("format" = "path"))]
+    #[schemars(extend("covered_by" = "the hash of the data", "replaces" = ["data.mixture"]))]
     pub dir: Option<PathBuf>,
     /// Several datasets with the same tokenizer, in place of `dir`: `[{ dir = "data/books", weight
     /// = 3 }, { dir = "data/code", weight = 1 }]`. A weight is a dataset's share of the training
     /// sequences, whatever its size. Default: none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("covered_by" = "the hash of the data", "replaces" = ["data.dir"]))]
     pub mixture: Vec<WeightedDir>,
     /// Prepared datasets with the same tokenizer, evaluated along with the held-out data and each
     /// reported on its own: `["data/wiki", "data/code"]`. Each contributes its first
     /// `train.eval_sequences`; of one with validation files, only those count. They do not affect
     /// training. Default: none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("without_effect" = "an evaluation changes no weight"))]
     pub validation: Vec<PathBuf>,
     /// The hashes of datasets that get no held-out loss, because an earlier run has trained on
     /// their held-out text. Default: those whose files a parent has split in another way.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    #[schemars(extend("without_effect" = "an evaluation changes no weight"))]
     pub seen: BTreeSet<String>,
     /// Where the directories are.
     #[serde(skip)]

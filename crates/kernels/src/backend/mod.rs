@@ -30,6 +30,7 @@ use crate::ops::Kernels;
 pub struct Config {
     /// Device type. `auto`: one GPU per rank, otherwise the CPU; it warns if it cannot use a
     /// GPU.
+    #[schemars(extend("scope" = "machine"))]
     pub kind: DeviceKind,
     /// Instruction set for kind `cpu`: `auto` (the fastest available), `portable`, `avx2`,
     /// `avx512`, `amx`, `neon` or `bfmmla`.
@@ -38,9 +39,11 @@ pub struct Config {
     pub threads: usize,
     /// GPU index for kind `cuda`, from 0 within CUDA_VISIBLE_DEVICES. Default: the local rank, or
     /// the rank's own GPU if each sees only one.
+    #[schemars(extend("scope" = "machine"))]
     pub index: Option<usize>,
     /// Whether to compare the kernels with the CPU's before the first use of a GPU model, as
     /// `neuroshard doctor --gpu` does. Without it, wrong results go unnoticed. Default: true.
+    #[schemars(extend("scope" = "machine"))]
     pub self_test: Option<bool>,
     /// A tuning file with launch parameters, which `neuroshard bench --sweep` writes for one model
     /// of GPU, or for a CPU's instruction set and number of threads. Default: the built-in

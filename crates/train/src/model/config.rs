@@ -14,6 +14,11 @@ use super::rope_scaling::{RopeScaling, RopeType};
 pub struct Config {
     /// Name of a preset; the list is below. Default: `"nano"`.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("covered_by" = "the model's dimensions"))]
+    #[schemars(extend("replaces" = [
+        "model.size", "model.width", "model.layers", "model.heads", "model.kv_heads",
+        "model.head_dim", "model.ffn"
+    ]))]
     pub preset: Option<String>,
     /// Model width (C). Default: the preset's.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -45,6 +50,7 @@ pub struct Config {
     /// activations. Saves memory for about a third more time; results are bitwise identical.
     /// Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("without_effect" = "recomputed activations are bitwise identical"))]
     pub recompute: Option<bool>,
     /// Added to the mean square in RMSNorm. Default: `1e-5`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -229,7 +235,10 @@ impl Config {
             let names: Vec<_> = PRESETS.iter().map(|p| p.name).collect();
             return Err(ValidationErrors::single(
                 "model.preset",
-                format!("there is no preset `{name}`; choose from {}", names.join(", ")),
+                format!(
+                    "there is no preset `{name}`; choose from {}, or set model.size",
+                    names.join(", ")
+                ),
             ));
         };
         let [width, layers, heads, kv_heads, head_dim, ffn, vocab] = preset.extents;

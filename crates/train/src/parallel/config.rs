@@ -21,24 +21,32 @@ pub struct Config {
     /// Number of pipeline stages, from 1 to the number of layers. Each is a contiguous range of
     /// layers with its own ranks. Unless they are set, a new run on GPUs chooses this, `zero` and
     /// `model.recompute` (docs/internals/cost-model.md).
+    #[schemars(extend("without_effect" = "a layer is bitwise identical on every rank"))]
+    #[schemars(extend("scope" = "machine"))]
     pub stages: usize,
     /// ZeRO stage, that is, what the data-parallel ranks partition: 0 nothing, 1 the optimizer
     /// state (with the f32 master weights), 2 also the gradients, 3 also the weights (like
     /// FSDP). Higher stages need less memory per rank. With 2 and 3, pipeline stages mostly wait
     /// for each other, so combine them only if nothing else fits.
+    #[schemars(extend("without_effect" = "a weight update is bitwise identical on every rank"))]
     pub zero: Zero,
     /// Memory per rank, in GiB: one value for all, or one per pipeline stage. Stages get as many
     /// layers as fit. For a rank with a GPU, this is the GPU's memory. Empty: the ranks on a GPU or
     /// host share its free memory.
+    #[schemars(extend("without_effect" = "decides only which rank has which layer"))]
     pub memory_gib: Vec<f64>,
     /// Steps between spot checks, which compute a step twice and compare the bits to find faulty
     /// hardware (docs/internals/self-checks.md). Each costs one step. 0: never.
+    #[schemars(extend("without_effect" = "a comparison changes no weight"))]
     pub compare_every: u64,
     /// Whether a host may run more threads than it has cores.
+    #[schemars(extend("without_effect" = "decides only the speed"))]
     pub oversubscribe: bool,
     /// Whether to pin the ranks of a host to disjoint cores.
+    #[schemars(extend("without_effect" = "decides only the speed"))]
     pub bind: bool,
     /// The transport for gradients, weights and activations between GPUs.
+    #[schemars(extend("without_effect" = "sums have the same order on every transport"))]
     pub device_link: DeviceTransport,
 }
 

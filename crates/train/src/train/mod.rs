@@ -69,9 +69,9 @@ pub use private::{
 };
 pub use run::{RunEnding, RunOutcome, run};
 pub use settings::config::{Config, Numerics, Profile, Run, default_seq_len};
+pub use settings::facts::SettingFacts;
 pub use settings::identity::{
-    ARITHMETIC_KEY, NOT_PART_OF_THE_JOB, check_arithmetic, hash_settings, is_part_of_job,
-    is_retired,
+    ARITHMETIC_KEY, check_arithmetic, hash_settings, is_part_of_job, is_retired,
 };
 pub use settings::plan::{MAX_STEPS, Plan, PlanSections, default_micro_batch, gpu_micro_batch};
 pub use settings::setup::{FaultPolicy, RunSetup, StartMode};

@@ -16,11 +16,12 @@ use neuroshard_train::parallel::{self, RankMemory, RankPosition};
 
 use crate::cli::Failure;
 use crate::cli::next::command_line;
-use crate::cli::settings::key_of;
 use crate::cli::values::positive;
-use crate::config::{Founding, GenesisFile, load_genesis, load_new_genesis, load_new_genesis_for};
-use crate::job::federation::{FederatedJob, NodeDir, read_genesis, set_dataset, with_members};
-use crate::job::prepare_stories;
+use crate::config::{Founding, Layer};
+use crate::job::federation::{
+    FederatedJob, FederationTarget, NodeDir, TextStore, read_genesis, set_dataset,
+};
+use crate::job::{JobConfig, Request, prepare_stories};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -66,7 +67,7 @@ pub struct Args {
     /// defaults.
     #[arg(long, value_name = "FILE", help_heading = "Advanced")]
     config: Option<PathBuf>,
-    /// Set a value, such as outer.inner_steps=50. Can be repeated. model.preset replaces the demo
+    /// Set a value, such as outer.inner_steps=50. Can be repeated. model.size replaces the demo
     /// model and its learning rate.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE", help_heading = "Advanced")]
     pub overrides: Vec<String>,
@@ -275,34 +276,41 @@ impl Args {
 
     /// The settings of a new federation: the user's, over the defaults that suit them.
     fn settings(&self, members: Vec<GenesisMember>) -> Result<Genesis, Failure> {
-        let is_set = |key| self.overrides.iter().any(|set| key_of(set) == key);
-        let file = match &self.config {
-            Some(path) => GenesisFile::read(path)?,
-            None => GenesisFile::from_text("the settings of demo", ""),
-        };
-        let mut file = with_members(file, members)?;
-        if self.grow {
-            file = file.with_defaults(GROWING);
-        }
-        if self.config.is_some() {
-            return Ok(load_genesis(&file, &self.overrides)?);
-        }
-        if self.overrides.iter().any(|set| asks_for_decay(set)) {
-            file = file.with_defaults("optim.schedule = 'wsd'");
-        }
+        let (file, overrides) = (self.config.clone(), self.overrides.clone());
+        let request = Request::new(&JobConfig { file, overrides, ..JobConfig::default() })?;
+        let given = &request.settings.command;
+        let has_size = given.has("model.size") || given.has("model.preset");
         let staller = Some(MemberAttack::Training(TrainingAttack::Staller));
-        if self.cheats.iter().any(|choice| choice.0 == staller) && !is_set("model.preset") {
-            file = file.with_defaults(STALLING);
-        }
-        file = file.with_defaults(SETTINGS);
-        // The demo's learning rate suits only its own model; a preset gets a fitted optimizer.
-        let mut genesis = if is_set("model.preset") {
-            load_new_genesis(&file, &self.overrides)?
-        } else {
-            let founding = Founding { rounds: DEMO_ROUNDS, ..Founding::default() };
-            load_new_genesis_for(&file.with_defaults(DEMO_MODEL), &self.overrides, founding)?
+        let stalls = self.cheats.iter().any(|choice| choice.0 == staller);
+        // These would have no effect with the constant schedule of `SETTINGS`.
+        let is_used = |key: &str| given.has(key) && given.get(key) != Some(0.0);
+        let decays = is_used("optim.decay_steps") || is_used("optim.min_lr");
+        let is_built_in = self.config.is_none();
+        let defaults = [
+            (GROWING, self.grow),
+            ("optim.schedule = 'wsd'", is_built_in && decays),
+            (STALLING, is_built_in && stalls && !has_size),
+            (SETTINGS, is_built_in),
+            // The demo's learning rate suits only its own model; another gets a fitted optimizer.
+            (DEMO_MODEL, is_built_in && !has_size),
+        ];
+        let defaults = defaults.into_iter().filter(|(_, applies)| *applies);
+        let usual = Founding::default();
+        let rounds = if has_size { usual.rounds } else { DEMO_ROUNDS };
+        let target = FederationTarget {
+            members,
+            defaults: defaults.map(|(text, _)| Layer::built_in(text)).collect::<Result<_, _>>()?,
+            founding: is_built_in.then_some(Founding { rounds, ..usual }),
+            inherited: None,
+            store: TextStore::Node(None, &|_| ()),
+            place: "the settings of demo",
         };
-        if let (Some(dir), false) = (&genesis.data.dir, is_set("model.vocab")) {
+        let mut genesis = target.resolve(&request)?.genesis;
+        // The vocabulary of the demo's model is that of the stories.
+        if let Some(dir) = &genesis.data.dir
+            && is_built_in
+            && !given.has("model.vocab")
+        {
             genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
         }
         Ok(genesis)
@@ -326,12 +334,6 @@ fn check_memory(genesis: &Genesis) -> Result<(), Failure> {
         .into()),
         _ => Ok(()),
     }
-}
-
-/// Whether an override would have no effect with the constant schedule of [`SETTINGS`].
-fn asks_for_decay(set: &str) -> bool {
-    let value = set.split_once('=').and_then(|(_, value)| value.trim().parse::<f64>().ok());
-    ["optim.decay_steps", "optim.min_lr"].contains(&key_of(set)) && value != Some(0.0)
 }
 
 fn other_files(dir: &Path) -> Failure {

@@ -86,49 +86,6 @@ impl InitialModel {
         }
     }
 
-    /// The defaults that it implies for a genesis file, as TOML. Like `train --from`, a federation
-    /// inherits a run's optimizer and learning rate, unless it is given another `optimizer` or
-    /// fine-tunes: a pretrained model, with LoRA, or on chats, which also set the sequence length.
-    pub fn defaults(&self, optimizer: Option<&str>, is_lora: bool, has_chats: bool) -> String {
-        let model = toml::to_string(&model::Config::of_dims(&self.dims)).unwrap_or_default();
-        let mut optim = "finetune_from = 0".to_owned();
-        // Other values suit only a model that has had them since its initialization.
-        let mut embedding_scale = 1.0;
-        let mut query_key = 1.0;
-        let seq_len = match &self.source {
-            // The predecessor's genesis file has all settings.
-            Source::Snapshot(..) => return String::new(),
-            Source::Model(model) if model.is_hugging_face() => {
-                let positions = model.pretrained.as_ref().map_or(0, |it| it.model.positions());
-                train::default_seq_len(&self.dims).min(positions.max(2) & !1)
-            }
-            Source::Model(model_of_run) => {
-                let config = &model_of_run.config;
-                let own = &config.optim;
-                let kind = config.optim.kind.name();
-                embedding_scale = own.embedding_scale();
-                let fine_tunes = is_lora || has_chats;
-                let continues = !fine_tunes && model_of_run.dims().lora.is_none();
-                if continues && own.finetune_from.is_none() {
-                    optim.clear();
-                }
-                if continues && optimizer.is_none_or(|given| given == kind) {
-                    query_key = own.query_key_lr_factor.unwrap_or(1.0);
-                    let lr = own.lr;
-                    let factor = own.embedding_lr_factor();
-                    optim =
-                        format!("kind = '{kind}'\nlr = {lr:?}\nembedding_lr_factor = {factor:?}");
-                }
-                config.train.seq_len
-            }
-        };
-        let seq_len = if has_chats { String::new() } else { format!("train.seq_len = {seq_len}") };
-        format!(
-            "{seq_len}\n[model]\n{model}[optim]\n\
-             embedding_scale = {embedding_scale:?}\nquery_key_lr_factor = {query_key:?}\n{optim}"
-        )
-    }
-
     /// The model, unless it is a snapshot.
     pub fn model(&self) -> Option<&Model> {
         match &self.source {
@@ -139,8 +96,12 @@ impl InitialModel {
 
     /// Whether `genesis` has its architecture.
     pub fn is_model_of(&self, genesis: &Genesis) -> Result<bool, Error> {
-        Ok(Dims { cut_every: self.dims.cut_every, lora: None, ..genesis.model.dims()? }
-            == self.dims)
+        Self::can_have(self.dims, genesis)
+    }
+
+    /// Whether the initial model of `genesis` can have `dims`.
+    pub fn can_have(dims: Dims, genesis: &Genesis) -> Result<bool, Error> {
+        Ok(Dims { cut_every: dims.cut_every, lora: None, ..genesis.model.dims()? } == dims)
     }
 
     /// Checks that the tokens of `dataset` are the model's.

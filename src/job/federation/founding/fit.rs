@@ -1,44 +1,12 @@
-//! The defaults of a federation that follow from its text.
-
-use std::path::Path;
+//! What the founder of a federation is told about its text.
 
 use neuroshard_data::Manifest;
-use neuroshard_diloco::genesis::{ENOUGH_ROUNDS, Genesis};
+use neuroshard_diloco::genesis::Genesis;
 use neuroshard_train::train::provenance::TrainingTexts;
 
-use crate::config::{MAX_EPOCHS, shape_settings};
+use crate::job::Error;
 use crate::job::federation::agreed::InitialModel;
 use crate::job::seen_text::have_read_heldout;
-use crate::job::{Error, JobConfig, PreparationLevel};
-
-/// The settings for the size that `neuroshard train` would choose for `dataset` on this machine.
-pub(super) fn size_settings(dataset: &Path) -> Result<Vec<String>, Error> {
-    // Resolving writes nothing to the run's directory.
-    let dir = Some(dataset.join("unused"));
-    let run = JobConfig { dir, data: vec![dataset.to_owned()], ..JobConfig::default() };
-    Ok(shape_settings(&run.find_inputs(PreparationLevel::Nothing)?.config.model.dims()?))
-}
-
-/// The settings that end a run after a few epochs of `text`, if the `usual` one would last longer.
-/// Its batch shrinks to leave enough rounds. Settings that the founder has given take precedence.
-pub(super) fn budget_settings(usual: &Genesis, text: &Manifest) -> Vec<String> {
-    let tokens = MAX_EPOCHS.saturating_mul(text.without_padding(text.training_tokens()));
-    if tokens >= usual.total_batches().saturating_mul(usual.tokens_per_batch()) {
-        return Vec::new();
-    }
-    let steps = ENOUGH_ROUNDS * usual.outer.inner_steps;
-    let affordable = tokens / steps / usual.total_shares().max(1) / usual.train.seq_len as u64;
-    let sequences = 1 << affordable.max(MIN_BATCH_SEQUENCES).ilog2();
-    let sequences = usual.train.batch_sequences.min(sequences);
-    vec![format!("train.tokens={tokens}"), format!("train.batch_sequences={sequences}")]
-}
-
-/// The setting with which all members together read `text` so many times.
-pub(super) fn epochs_setting(text: &Manifest, epochs: f64) -> String {
-    // The sequence length may not be settled yet, so this counts whole blocks.
-    let epoch = text.without_padding(text.epoch_tokens());
-    format!("train.tokens={:.0}", (epochs * epoch as f64).max(1.0))
-}
 
 /// A budget may ignore the size of its text, and one round may be too long for a few chats, or for
 /// the epochs that the founder has `asked` for.
@@ -75,5 +43,3 @@ pub(super) fn skip_seen_text(
     }
     Ok(())
 }
-
-const MIN_BATCH_SEQUENCES: u64 = 2;

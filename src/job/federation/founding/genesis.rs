@@ -6,25 +6,27 @@ use std::{fs, io};
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files::{self, ScratchDir};
-use neuroshard_base::validation::ValidationErrors;
-use neuroshard_data::{Manifest, Options};
+use neuroshard_base::naming::named;
+use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, SlowestMember};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_node::node::{self, SPOOL};
 use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
 
-use super::fit::{budget_settings, epochs_setting, size_settings, skip_seen_text, warn_of_epochs};
+use super::fit::{skip_seen_text, warn_of_epochs};
 use super::predecessor::Predecessor;
-use crate::config::{
-    Founding, GenesisFile, RunConfig, SIZE_KEYS, load_genesis, load_new_genesis_for,
-};
-use crate::job::data::{options_for_text, prepare_stories, prepare_stories_for_model};
+use super::target::{FederationTarget, ResolvedFederation, TextStore, check_model, epochs_of};
+use crate::config::{Founding, Layer};
+use crate::job::data::{prepare_stories, prepare_stories_for_model};
 use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
 use crate::job::federation::archiving::{ARCHIVE_MARKER, Archiving, AskArchiving};
 use crate::job::federation::error::FederationError;
-use crate::job::federation::governance::{DatasetEvent, DatasetObserver, PreparedText, check_name};
+use crate::job::federation::governance::{DatasetEvent, DatasetObserver, check_name};
 use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir};
-use crate::job::{DirectoryKind, Error, HubSelection, LocatedText, MemberWeights, TextOptions};
+use crate::job::request::Length;
+use crate::job::{
+    DirectoryKind, Error, HubSelection, JobConfig, MemberWeights, Request, TextOptions,
+};
 
 /// The members and settings of a new federation: the arguments of `neuroshard federation create`.
 /// docs/reference/configuration.md lists all settings.
@@ -118,12 +120,25 @@ impl GenesisConfig {
         path: &Path,
         observer: impl Fn(DatasetEvent<'_>) + Sync,
     ) -> Result<Hash, Error> {
-        self.create_or_ask(path, &observer, &|space| Err(space.refusal().into()))
+        let request = Request::new(&JobConfig {
+            data: self.data.clone(),
+            hub: self.hub.clone(),
+            text: self.text.clone(),
+            from: self.founder.as_ref().and_then(|founder| founder.model.clone()),
+            member_weights: self.member_weights,
+            epochs: self.epochs,
+            file: self.file.clone(),
+            overrides: self.overrides.clone(),
+            ..JobConfig::default()
+        })?;
+        self.create_or_ask(request, path, &observer, &|space| Err(space.refusal().into()))
     }
 
-    /// Like [`Self::create`], but `ask` decides if the archive cannot fit.
+    /// Like [`Self::create`], for the text, the model and the settings of `request`. `ask` decides
+    /// if the archive cannot fit.
     pub(crate) fn create_or_ask(
         &self,
+        request: Request,
         path: &Path,
         observer: DatasetObserver<'_>,
         ask: AskArchiving<'_>,
@@ -132,7 +147,7 @@ impl GenesisConfig {
             return Err(FederationError::GenesisExists(path.to_owned()).into());
         }
         let new_files = self.founder.as_ref().map(|founder| NewFiles::before(&founder.dir));
-        let written = self.write(path, observer, ask);
+        let written = self.write(request, path, observer, ask);
         if let (Err(_), Some(new_files)) = (&written, new_files) {
             new_files.remove();
         }
@@ -141,21 +156,12 @@ impl GenesisConfig {
 
     fn write(
         &self,
+        request: Request,
         path: &Path,
         observer: DatasetObserver<'_>,
         ask: AskArchiving<'_>,
     ) -> Result<Hash, Error> {
-        let mut file = match &self.file {
-            Some(path) => GenesisFile::read(path)?,
-            // Any error that no override caused depends on the members.
-            None => GenesisFile::from_text("the command line", ""),
-        };
-        let model = self.initial_model(self.resolve_inputs(path)?.as_deref())?;
-        if let Some(predecessor) = &self.predecessor {
-            file = file.with_defaults(&self.inherited_settings(predecessor)?);
-        }
-        let file = with_members(file, self.all_members()?)?;
-        let genesis = self.build(path, &file, model.as_ref(), observer)?;
+        let genesis = self.build(request, path, observer)?;
         if let Some(Founder { dir, .. }) = &self.founder {
             dir.choose_archiving(self.archiving, &genesis, ask)?;
         }
@@ -177,54 +183,6 @@ impl GenesisConfig {
             dir.vote_at_once_in_successor(predecessor.dir(), genesis.hash())?;
         }
         dir.set_genesis(genesis)
-    }
-
-    fn initial_model(&self, trained: Option<&Path>) -> Result<Option<InitialModel>, Error> {
-        let Some(predecessor) = &self.predecessor else {
-            return trained.map(|it| InitialModel::open(it, self.member_weights)).transpose();
-        };
-        if self.founder.is_none() || trained.is_some() {
-            let reason = "needs --dir with a new directory, and cannot be combined with --from";
-            return Err(Error::invalid("--continue", reason));
-        }
-        predecessor.model().map(Some)
-    }
-
-    /// The predecessor's settings as TOML, fitted to a given budget and H. If one of these is
-    /// invalid, loading the file reports it.
-    fn inherited_settings(&self, predecessor: &Predecessor) -> Result<String, Error> {
-        for key in ["steps", "tokens"] {
-            if self.given("train", key)?.is_some() {
-                let reason = "the length of a continued run is federation.tokens";
-                return Err(Error::invalid(&format!("train.{key}"), reason));
-            }
-        }
-        let tokens = self.given("federation", "tokens")?.and_then(|text| text.parse().ok());
-        let inner_steps = self.given("outer", "inner_steps")?.and_then(|text| text.parse().ok());
-        let mut settings = predecessor.settings(
-            tokens.filter(|tokens| (1.0..=1e18).contains(tokens)),
-            inner_steps.filter(|steps| (1..=MAX_ROUND_STEPS).contains(steps)),
-        )?;
-        // The old adapter's rows are now part of the model.
-        settings.model.lora_tokens = None;
-        let was_lora = settings.model.lora_rank.unwrap_or(0) > 0;
-        let is_lora = self.given("model", "lora_rank")?.map_or(was_lora, |rank| rank != "0");
-        if !is_lora {
-            settings.optim.lora_a_lr_factor = None;
-        }
-        if is_lora != was_lora && self.given("optim", "lr")?.is_none() {
-            let reason = "LoRA takes about ten times the rate of full fine-tuning; set a new one";
-            return Err(Error::invalid("optim.lr", reason));
-        }
-        let invalid = |error| Error::invalid("--continue", error);
-        let mut tables = toml::Table::try_from(settings).map_err(invalid)?;
-        tables.remove("members");
-        Ok(tables.to_string())
-    }
-
-    /// The value of a setting in the overrides or the file, as text.
-    fn given(&self, section: &str, key: &str) -> Result<Option<String>, Error> {
-        Ok(RunConfig::given_text(self.file.as_deref(), &self.overrides, section, key)?)
     }
 
     /// The members with their grants. The founder comes first, unless it is listed.
@@ -258,48 +216,45 @@ impl GenesisConfig {
     /// The genesis file with the dataset and the initial model, whose files the founder gets.
     fn build(
         &self,
+        mut request: Request,
         path: &Path,
-        file: &GenesisFile,
-        model: Option<&InitialModel>,
         observer: DatasetObserver<'_>,
     ) -> Result<Genesis, Error> {
         let node = self.founder.as_ref().map(|founder| founder.dir.path());
-        let mut genesis = self.settings(file, model, None)?;
-        if let Some(model) = model
-            && !model.is_model_of(&genesis)?
-        {
-            let flag = if self.predecessor.is_some() { "--continue" } else { "--from" };
-            let reason = format!("{flag} determines the model; leave out the keys of [model]");
-            return Err(Error::invalid("model", reason));
-        }
-        if model.is_none() && genesis.model.dims()?.lora.is_some() {
-            return Err(neuroshard_diloco::history::Error::NoBaseModel.into());
-        }
-        let tokenizer = model.and_then(|model| model.tokenizer.clone());
-        let options = options_for_text(tokenizer, genesis.model.vocab, Some(genesis.train.seq_len));
-        let options = Options { text: self.text.clone(), ..options };
-        let budget = self.given("train", "tokens")?.or(self.given("federation", "tokens")?);
-        let tokens = budget.and_then(|text| text.parse::<f64>().ok()).map(|tokens| tokens as u64);
-        let text = LocatedText::find(&self.data, &self.hub, &options.text, tokens)?;
-        let prepare = || PreparedText::new(&text.paths, node, &text.options(options), observer);
-        let prepared = (!text.paths.is_empty()).then(prepare).transpose()?;
-        let dataset = prepared.as_ref().map(|text| text.dir.clone()).or(genesis.data.dir.take());
-        if let Some(dir) = &dataset {
-            let manifest = Manifest::load(dir)?;
-            let chats = manifest.is_masked().then_some(dir.as_path());
-            let mut sized = self.clone();
-            sized.overrides.extend(self.epochs.map(|epochs| epochs_setting(&manifest, epochs)));
-            if model.is_none() && prepared.is_some() && !genesis.privacy.is_on() {
-                genesis = sized.fitted_to(dir, &manifest, file, chats)?;
-            } else if chats.is_some() || self.epochs.is_some() {
-                genesis = sized.settings(file, model, chats)?;
+        let (mut inherited, mut defaults) = (None, Vec::new());
+        if let Some(predecessor) = &self.predecessor {
+            if node.is_none() || request.from.is_some() {
+                let reason = format!(
+                    "needs {} with a new directory, and cannot be combined with {}",
+                    named("dir"),
+                    named("from")
+                );
+                return Err(Error::invalid(&named("predecessor"), reason));
             }
-            if let Some(problem) = chats.and_then(|_| manifest.cut_chats(genesis.train.seq_len)) {
-                return Err(ValidationErrors::single(dir.display(), problem).into());
-            }
-            warn_of_epochs(&genesis, manifest.tokens, self.epochs);
+            inherited = Some(predecessor.model()?);
+            defaults.push(inherited_settings(predecessor, &mut request)?);
         }
-        genesis.data.dir = dataset;
+        let founding = Founding { slowest: self.slowest, ..Founding::default() };
+        let target = FederationTarget {
+            members: self.all_members()?,
+            defaults,
+            // Like a resumed run, a successor has all its settings already.
+            founding: inherited.is_none().then_some(founding),
+            inherited: inherited.as_ref(),
+            store: TextStore::Node(node, observer),
+            place: "the command line",
+        };
+        let ResolvedFederation { mut genesis, from, text: _text } = target.resolve(&request)?;
+        if let Some(dir) = &genesis.data.dir {
+            warn_of_epochs(&genesis, Manifest::load(dir)?.tokens, epochs_of(&request));
+        }
+        let named_model = from.map(|it| InitialModel::open(&it, request.member_weights));
+        let named_model = named_model.transpose()?;
+        if let Some(model) = &named_model {
+            // Its run may have grown while the text was prepared.
+            check_model(&genesis, model.dims, &named("from"))?;
+        }
+        let model = named_model.as_ref().or(inherited.as_ref());
         // The founder's node gets a copy, so no other is kept.
         let needs_stories = genesis.data.first_dir().is_none();
         let scratch = (needs_stories && node.is_some()).then(ScratchDir::create).transpose()?;
@@ -315,62 +270,6 @@ impl GenesisConfig {
             model.add_to(&mut genesis, &node_history(node))?;
         }
         Ok(genesis)
-    }
-
-    /// Loads the settings of a new model, with a size and a budget that suit its `dataset` unless
-    /// they are given.
-    fn fitted_to(
-        &self,
-        dataset: &Path,
-        manifest: &Manifest,
-        file: &GenesisFile,
-        chats: Option<&Path>,
-    ) -> Result<Genesis, Error> {
-        let is_given = |setting: &str| {
-            let mut names = setting.split(['.', '=']);
-            let section = names.next().unwrap_or_default();
-            self.given(section, names.next().unwrap_or_default()).is_ok_and(|it| it.is_some())
-        };
-        let mut fitted = self.clone();
-        if !SIZE_KEYS.into_iter().any(is_given) {
-            fitted.overrides.extend(size_settings(dataset)?);
-        }
-        if !["train.steps", "train.tokens", "federation.tokens"].into_iter().any(is_given) {
-            let budget = budget_settings(&fitted.settings(file, None, chats)?, manifest);
-            fitted.overrides.extend(budget.into_iter().filter(|setting| !is_given(setting)));
-        }
-        fitted.settings(file, None, chats)
-    }
-
-    /// Loads the settings, with the defaults that an initial model, the directory of a dataset of
-    /// chats and the slowest member imply.
-    fn settings(
-        &self,
-        file: &GenesisFile,
-        model: Option<&InitialModel>,
-        chats: Option<&Path>,
-    ) -> Result<Genesis, Error> {
-        let mut file = file.clone();
-        let mut overrides = self.overrides.clone();
-        if let Some(dir) = chats {
-            overrides.push(format!("data.dir={}", toml::Value::from(dir.display().to_string())));
-        }
-        if let Some(model) = model {
-            let optimizer = self.given("optim", "kind")?;
-            let is_lora = self.given("model", "lora_rank")?.is_some_and(|rank| rank != "0");
-            let defaults = model.defaults(optimizer.as_deref(), is_lora, chats.is_some());
-            file = file.with_defaults(&defaults);
-        }
-        // Like a resumed run, a successor has all its settings already.
-        if self.predecessor.is_some() {
-            return Ok(load_genesis(&file, &overrides)?);
-        }
-        let mut errors = ValidationErrors::new();
-        errors.require_positive("slowest.bits_per_s", self.slowest.bits_per_s);
-        errors.require_positive("slowest.tokens_per_s", self.slowest.tokens_per_s.unwrap_or(1.0));
-        errors.into_result()?;
-        let founding = Founding { slowest: self.slowest, ..Founding::default() };
-        Ok(load_new_genesis_for(&file, &overrides, founding)?)
     }
 }
 
@@ -436,14 +335,36 @@ impl NewFiles {
     }
 }
 
-/// Adds the members to a config file, so that everything is validated together.
-pub fn with_members(file: GenesisFile, members: Vec<GenesisMember>) -> Result<GenesisFile, Error> {
-    #[derive(serde::Serialize)]
-    struct Members {
-        members: Vec<GenesisMember>,
+/// The settings of `predecessor`, fitted to the budget and the H of `request`, whose length
+/// becomes a setting. If one of these is invalid, the validation of all settings reports it.
+fn inherited_settings(predecessor: &Predecessor, request: &mut Request) -> Result<Layer, Error> {
+    let budget = "federation.tokens";
+    let other_length = format!("the length of a continued run is {budget}");
+    match request.length.take() {
+        Some(Length::Tokens(tokens)) => request.settings.command.insert(budget, tokens as f64),
+        Some(length) => return Err(length.invalid(other_length)),
+        None => {}
     }
-    let text = toml::to_string(&Members { members });
-    Ok(file.with_appended(&text.map_err(|error| Error::invalid("members", error))?))
+    let given = request.settings.merged();
+    if let Some(key) = ["train.steps", "train.tokens"].into_iter().find(|key| given.has(key)) {
+        return Err(Error::invalid(key, other_length));
+    }
+    let mut settings = predecessor.settings(
+        given.get(budget).filter(|tokens| (1.0..=1e18).contains(tokens)),
+        given.get("outer.inner_steps").filter(|steps| (1..=MAX_ROUND_STEPS).contains(steps)),
+    )?;
+    // The old adapter's rows are now part of the model.
+    settings.model.lora_tokens = None;
+    let was_lora = settings.model.lora_rank.unwrap_or(0) > 0;
+    let is_lora = given.get("model.lora_rank").map_or(was_lora, |rank: usize| rank > 0);
+    if !is_lora {
+        settings.optim.lora_a_lr_factor = None;
+    }
+    if is_lora != was_lora && !given.has("optim.lr") {
+        let reason = "LoRA takes about ten times the rate of full fine-tuning; set a new one";
+        return Err(Error::invalid("optim.lr", reason));
+    }
+    Ok(Layer::from_value("the old federation", &settings)?)
 }
 
 /// Makes the built-in stories the dataset of a federation that is given none.
@@ -462,7 +383,10 @@ fn use_stories(
     };
     let reason = "the model has its own tokenizer, and the built-in stories would destroy what it \
                   knows; name the text to train on";
-    genesis.data.dir = Some(stories.ok_or_else(|| Error::invalid("DATA", reason))?);
+    let stories = stories.ok_or_else(|| Error::invalid("DATA", reason))?;
+    // Others get the file. A node that does not find the stories there prepares them itself.
+    let here = std::env::current_dir().unwrap_or_default();
+    genesis.data.dir = Some(stories.strip_prefix(here).unwrap_or(&stories).to_owned());
     genesis.model.vocab = Some(vocab);
     crate::progress::note(
         "no text was named, so this trains on the built-in stories, for trials only",

@@ -1,18 +1,18 @@
 //! Founds a federation, either from scratch or as the successor of one that has halted.
 //!
-//! `genesis` writes the genesis file. `predecessor` reads the halted federation, and `inheritance`
-//! derives the funds and grants that carry over. `lasting_state` hands on a member's own files.
+//! `target` resolves a request into settings, and `genesis` writes the genesis file. `predecessor`
+//! reads the halted federation, and `inheritance` derives the funds and grants that carry over.
+//! `lasting_state` hands on a member's own files.
 
 mod fit;
 mod genesis;
 mod inheritance;
-mod inputs;
 mod lasting_state;
+mod model_settings;
 mod predecessor;
-mod preview;
+mod target;
 
-pub(crate) use genesis::with_members;
 pub use genesis::{Founder, GenesisConfig};
 pub use neuroshard_diloco::genesis::SlowestMember;
 pub use predecessor::Predecessor;
-pub(crate) use preview::preview_genesis;
+pub(crate) use target::{FederationTarget, TextStore, preview_genesis};

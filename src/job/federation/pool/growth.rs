@@ -19,7 +19,7 @@ use neuroshard_train::train::{Parent, Plan, grow_run};
 use super::leader::PoolLeader;
 use crate::config::{RunConfig, least_tokens};
 use crate::job::resolved::JobStart;
-use crate::job::{Error, JobConfig, ResolvedJob, attachments, plan_for};
+use crate::job::{Error, Request, ResolvedJob, attachments, plan_for};
 
 /// Whether a run grows now, or else what keeps it from its next size, which each variant has.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -95,7 +95,7 @@ impl PoolLeader {
     pub(super) fn grow_if_due(
         &self,
         mut job: ResolvedJob,
-        resumption: &JobConfig,
+        resumption: &Request,
     ) -> Result<ResolvedJob, Error> {
         let done = if let JobStart::Resume { step: Some(step) } = job.start { step } else { 0 };
         self.steps_done.store(done, Ordering::Relaxed);

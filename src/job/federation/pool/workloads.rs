@@ -26,29 +26,29 @@ use crate::job::federation::agreed::{FederatedJob, with_local_data};
 use crate::job::federation::trainer::{MemberEvent, MemberRun, leader_budget_warning};
 use crate::job::setup::{NO_PRIVACY_IN_POOL, deadline, for_pool};
 use crate::job::{
-    Error, Job, JobConfig, JobEvent, JobOptions, JobOutcome, PreparationLevel, Rank, ResolvedJob,
+    Error, Job, JobEvent, JobOptions, JobOutcome, PreparationLevel, Rank, Request, ResolvedJob,
     check_gpu_heads,
 };
 
 impl PoolLeader {
     /// Resolves a run for a pool, with a checkpoint that the leader can serve to its machines. Call
     /// this before anyone is invited.
-    pub fn resolve(config: &JobConfig) -> Result<ResolvedJob, Error> {
+    pub(crate) fn resolve(request: &Request) -> Result<ResolvedJob, Error> {
         // Any kind of device may join.
         let hardware = Hardware { is_pool: true, devices: Devices::Mixed, ..Hardware::default() };
         // An invalid directory is reported with the other settings.
-        if let Ok(dir) = config.run_dir() {
+        if let Ok(dir) = request.run_dir() {
             settle_growth(&RunDir::new(&dir))?;
         }
-        let inputs = config.find_inputs(PreparationLevel::Everything)?;
-        if config.grow {
+        let inputs = request.find_inputs(PreparationLevel::Everything)?;
+        if request.grow {
             check_can_grow(&inputs.config)?;
         }
         inputs.resolve(hardware)
     }
 
     /// Trains a run as [`Job`] does, and resumes it from its last checkpoint whenever the machines
-    /// change. With [`JobConfig::grow`], the model may grow then. `None` after a stop request that
+    /// change. With [`Request::grow`], the model may grow then. `None` after a stop request that
     /// came between two placements.
     pub fn train(
         &self,
@@ -58,7 +58,7 @@ impl PoolLeader {
     ) -> Result<Option<JobOutcome>, Error> {
         let run = RunDir::new(&first.config.run.dir);
         let retention = Cell::new(Retention::newest(0));
-        let resumption = first.pinned_arguments().restartable();
+        let resumption = first.pinned_request().restartable();
         let mut first = Some(first);
         let demand = || {
             self.discard_tainted(&run.checkpoints(), retention.get())?;
@@ -130,7 +130,7 @@ impl PoolLeader {
         Ok(Demand {
             task: Task::new(config, TaskKind::Run(Box::new(job.clone()))),
             sizes: ModelSizes(vec![plan.job_shape()]),
-            growing: job.pinned_arguments().grow.then_some(plan),
+            growing: job.pinned_request().grow.then_some(plan),
             access,
             spool: None,
             is_trainer: true,

@@ -16,6 +16,7 @@ pub struct Run {
     /// Directory for `config.toml`, `metrics.jsonl` and `checkpoints/`. An existing run is never
     /// overwritten: continue it with `--resume`, or choose another directory with `--out`.
     #[schemars(extend("format" = "path"))]
+    #[schemars(extend("without_effect" = "a path", "scope" = "run"))]
     pub dir: PathBuf,
     /// Seed of the initial weights and of the data order; below 2^63.
     pub seed: u64,
@@ -23,6 +24,8 @@ pub struct Run {
     /// the Hub, `OWNER/MODEL@COMMIT`). This is a record, and setting it has no effect. Default:
     /// none, for random weights; `train --from` writes it.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("without_effect" = "a path; the plan has the hash of the parent's state"))]
+    #[schemars(extend("scope" = "run"))]
     pub parent: Option<String>,
 }
 
@@ -83,13 +86,16 @@ impl Profile {
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Optimizer steps of the whole schedule; 1 or more.
+    #[schemars(extend("replaces" = ["train.tokens"]))]
     pub steps: u64,
     /// Total tokens of the run, instead of `steps`. If `batch_sequences` is not set, it is derived
     /// from this too. Only in config files and `federation create`, where it counts the tokens of
     /// all founding members together. Default: follows from `steps`.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("replaces" = ["train.steps"]))]
     pub tokens: Option<f64>,
     /// Stop after this many steps, without changing the schedule; 0: run all steps.
+    #[schemars(extend("without_effect" = "the schedule depends on train.steps", "scope" = "run"))]
     pub stop_after: u64,
     /// Tokens per sequence. A new run or federation whose blocks are at least as large as those of
     /// the preset `125m` takes 2048.
@@ -107,32 +113,44 @@ pub struct Config {
     /// the bf16 profile, where it is part of the job. It is rounded down to a divisor of the batch
     /// shard. 0: 2,048 tokens' worth, from 1 to 4; on GPUs, 16,384 tokens' worth, and at least 4.
     /// A new run on GPUs takes fewer if it has to.
+    #[schemars(extend("only_in_bf16" = "a weight gradient adds one sum per micro-batch"))]
     pub micro_batch_sequences: usize,
     /// Steps between evaluations on held-out data; 0: only at the end.
+    #[schemars(extend("without_effect" = "an evaluation changes no weight"))]
+    #[schemars(extend("plain_runs_only" = true))]
     pub eval_every: u64,
     /// Held-out sequences per evaluation, counted from the first; 0: no evaluation. A larger number
     /// than there are means all of them.
+    #[schemars(extend("without_effect" = "an evaluation changes no weight"))]
     pub eval_sequences: u64,
     /// Steps between text samples in the output, starting before the first step; 0: only at the
     /// end. There are none if the weights are partitioned (pipeline stages, ZeRO-3).
+    #[schemars(extend("without_effect" = "a sample changes no weight", "plain_runs_only" = true))]
     pub sample_every: u64,
     /// Steps between checkpoints; 0: only at the end.
+    #[schemars(extend("without_effect" = "a checkpoint changes no weight"))]
     pub checkpoint_every: u64,
     /// Also write a checkpoint after this many seconds without one; 0: never. Default: 1800, unless
     /// `checkpoint_every` is 0.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("without_effect" = "a checkpoint changes no weight"))]
     pub checkpoint_every_s: Option<u64>,
     /// How many of the latest checkpoints to keep. 0: all. With 2 or more, up to three older ones
     /// stay until spot checks have verified a newer one (`parallel.compare_every`). The one with
     /// the lowest held-out loss stays too, and so does each that another run began with.
+    #[schemars(extend("without_effect" = "a checkpoint changes no weight"))]
+    #[schemars(extend("plain_runs_only" = true))]
     pub keep_checkpoints: usize,
     /// Steps between Hugging Face exports to `exports/` in the run directory, each with a
     /// checkpoint; the last step is exported too. 0: no exports.
+    #[schemars(extend("without_effect" = "an export changes no weight", "plain_runs_only" = true))]
     pub export_every: u64,
     /// How many of the latest exports to keep; older ones are deleted. 0: keep all.
+    #[schemars(extend("without_effect" = "an export changes no weight", "plain_runs_only" = true))]
     pub keep_exports: usize,
     /// Time limit in seconds: the run writes a checkpoint and stops early enough to meet it. 0:
     /// only the scheduler's limit applies (`SLURM_JOB_END_TIME`).
+    #[schemars(extend("without_effect" = "a stopped run resumes bitwise exactly"))]
     pub wall_clock_s: u64,
     /// Loss-spike skipping: skip the update if the loss or gradient norm is more than this many
     /// standard deviations above its running mean; 0: never skip.

@@ -1,67 +1,46 @@
 //! The identity of a job: a hash of everything that determines its weights.
 //!
 //! The hash covers every setting with its effective value, and the version of
-//! docs/internals/arithmetic.md. Only the keys listed here are excluded, so a new key is part of
-//! the job until someone writes down why it need not be.
+//! docs/internals/arithmetic.md. Only the keys whose fields say so are excluded, so a new key is
+//! part of the job until someone writes down why it need not be.
 //!
 //! A stored job keeps its hash, because a new key enters it only with another value than the
 //! `Default` of its table. That is what a file without the key means, so it never changes. A better
 //! default is derived for a new run, and written into its config file.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::diagnostic::OtherVersion;
+use schemars::schema_for;
 use serde_json::{Value, json};
 
-use super::config::Profile;
+use super::config::{Config, Numerics, Profile, Run};
+use super::facts::SettingFacts;
 use super::plan::PlanSections;
 use crate::checkpoint::ARITHMETIC;
 use crate::model::{self, Dims};
+use crate::train::PrivacyConfig;
+use crate::{optim, parallel};
 
-/// Keys that cannot affect results, and why. They may change when a run resumes.
-pub const NOT_PART_OF_THE_JOB: &[(&str, &str)] = &[
-    ("run.dir", "a path"),
-    ("run.parent", "a path; the plan has the hash of the parent's state"),
-    ("model.recompute", "recomputed activations are bitwise identical"),
-    ("device.kind", "a profile has the same bits on CPUs and GPUs, or runs on only one"),
-    ("device.level", "results are bitwise identical on every instruction set"),
-    ("device.threads", "threads divide the outputs, never a sum"),
-    ("device.index", "GPUs of one kind compute the same bits"),
-    ("device.self_test", "a test changes no weight"),
-    ("device.tuning", "launch parameters decide only the speed"),
-    ("parallel.stages", "a layer is bitwise identical on every rank"),
-    ("parallel.zero", "a weight update is bitwise identical on every rank"),
-    ("parallel.memory_gib", "decides only which rank has which layer"),
-    ("parallel.compare_every", "a comparison changes no weight"),
-    ("parallel.oversubscribe", "decides only the speed"),
-    ("parallel.bind", "decides only the speed"),
-    ("parallel.device_link", "sums have the same order on every transport"),
-    ("train.stop_after", "the schedule depends on train.steps"),
-    ("train.eval_every", "an evaluation changes no weight"),
-    ("train.eval_sequences", "an evaluation changes no weight"),
-    ("data.validation", "an evaluation changes no weight"),
-    ("data.seen", "an evaluation changes no weight"),
-    ("train.sample_every", "a sample changes no weight"),
-    ("train.checkpoint_every", "a checkpoint changes no weight"),
-    ("train.checkpoint_every_s", "a checkpoint changes no weight"),
-    ("train.keep_checkpoints", "a checkpoint changes no weight"),
-    ("train.export_every", "an export changes no weight"),
-    ("train.keep_exports", "an export changes no weight"),
-    ("train.wall_clock_s", "a stopped run resumes bitwise exactly"),
-    ("metrics.tensorboard", "a record changes no weight"),
-];
+/// What the fields of the tables of a job say about their keys.
+static FACTS: LazyLock<SettingFacts> = LazyLock::new(|| {
+    SettingFacts::new([
+        ("run", schema_for!(Run)),
+        ("model", schema_for!(model::Config)),
+        ("data", schema_for!(neuroshard_data::Config)),
+        ("numerics", schema_for!(Numerics)),
+        ("parallel", schema_for!(parallel::Config)),
+        ("train", schema_for!(Config)),
+        ("optim", schema_for!(optim::Config)),
+        ("privacy", schema_for!(PrivacyConfig)),
+    ])
+});
 
-/// Keys that decide results only in the profile `bf16`, and why.
-const PART_ONLY_IN_BF16: &[(&str, &str)] =
-    &[("train.micro_batch_sequences", "a weight gradient adds one sum per micro-batch")];
-
-/// Keys that are names or paths, and what the hash covers instead.
-const COVERED_BY_CONTENT: &[(&str, &str)] = &[
-    ("model.preset", "the model's dimensions"),
-    ("data.dir", "the hash of the data"),
-    ("data.mixture", "the hash of the data"),
-];
+/// The tables that no plan has. A profile computes the same bits on every device that runs it, with
+/// any threads and launch parameters, and a record changes no weight.
+const OTHER_TABLES: [&str; 2] = ["device", "metrics"];
 
 /// Keys that the hash covers even with their default, as it did in the first release. This list is
 /// final.
@@ -89,7 +68,8 @@ pub fn is_retired(key: &str) -> bool {
 
 /// Whether a key of a config file decides results, at least in one profile.
 pub fn is_part_of_job(key: &str) -> bool {
-    !is_listed(NOT_PART_OF_THE_JOB, key)
+    let is_of_other_table = key.split_once('.').is_some_and(|it| OTHER_TABLES.contains(&it.0));
+    !is_of_other_table && FACTS.get(key, "without_effect").is_none()
 }
 
 /// The settings that determine a job's results, by key. All values in `sections` must be resolved.
@@ -150,8 +130,8 @@ pub const ARITHMETIC_KEY: &str = "arithmetic";
 /// Whether the hash of a job in `profile` covers `key`, which has `value`.
 fn is_covered(key: &str, value: &str, profile: Profile) -> bool {
     is_part_of_job(key)
-        && (profile == Profile::Bf16 || !is_listed(PART_ONLY_IN_BF16, key))
-        && !is_listed(COVERED_BY_CONTENT, key)
+        && (profile == Profile::Bf16 || FACTS.get(key, "only_in_bf16").is_none())
+        && FACTS.get(key, "covered_by").is_none()
         && implied_value(key) != Some(value)
 }
 
