@@ -67,8 +67,6 @@ fn all_commands_refuse_a_job_in_the_same_words() {
         "text.txt --from data",
         "text.txt --subset en",
         "data --set data.dir=other",
-        "data --lr 0.1 --set optim.lr=0.2",
-        "data --steps 4 --set train.tokens=100",
         "data --set model.size=huge",
         "--epochs 2",
     ];
@@ -164,6 +162,23 @@ fn plan_and_the_real_command_resolve_every_request_alike() {
             }
         }
     }
+}
+
+#[cfg(feature = "federation")]
+#[test]
+fn a_federation_refuses_the_flags_that_train_refuses() {
+    let temp = tempfile::tempdir().unwrap();
+    for flags in [
+        "--lr 0.1 --set optim.lr=0.2",
+        "--steps 4 --set train.tokens=100",
+        "--tokens 4k --set train.steps=100",
+        "--size 1m --set model.size=tiny",
+    ] {
+        let [train, create] = ["train", "federation create --no-start"]
+            .map(|command| run(temp.path(), &format!("{command} {flags}")).exited(2).stderr);
+        assert!(train == create && train.contains("decide the same thing"), "{train}{create}");
+    }
+    assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
 }
 
 #[cfg(feature = "federation")]

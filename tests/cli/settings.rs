@@ -63,6 +63,23 @@ fn a_line_of_a_job_array_is_not_overridden() {
 }
 
 #[test]
+fn the_size_is_a_setting_for_files_and_sweeps() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    fs::write(dir.join("run.toml"), "[model]\nsize = '2m'\n").unwrap();
+    let of_flag = planned_config(dir, &["--size=2m"]);
+    assert_eq!(planned_config(dir, &["--config=run.toml"]), of_flag);
+    assert_eq!(planned_config(dir, &["--set=model.size=2m"]), of_flag);
+    assert!(!of_flag.contains("\nsize"), "{of_flag}");
+
+    fs::write(dir.join("sweep"), "model.size=1m\nmodel.size=tiny optim.lr=1e-3\n").unwrap();
+    let launch = "launch --array sweep --dry-run train --config run.toml";
+    run(dir, launch).ok();
+    let refused = run(dir, &format!("{launch} --size 4m")).exited(1).stderr;
+    assert!(refused.contains("line 1: the command sets model.size too"), "{refused}");
+}
+
+#[test]
 fn a_preset_replaces_the_sizes_of_a_config_file() {
     let temp = tempfile::tempdir().unwrap();
     fs::write(temp.path().join("run.toml"), "[model]\nwidth = 96\nlayers = 1\n").unwrap();

@@ -32,7 +32,8 @@ SEED = int(os.environ.get("NEUROSHARD_TEST_SEED", 1))
 CONFIGURATIONS = 100 if os.environ.get("NEUROSHARD_TEST_FULL") else 20
 
 # Every sum of this run has several groups, tiles or shards, and its gradients are clipped.
-PLANTED_RUN = """model.width=136 model.layers=1 model.heads=2 model.kv_heads=1 model.head_dim=8
+PLANTED_RUN = """model.size=nano
+    model.width=136 model.layers=1 model.heads=2 model.kv_heads=1 model.head_dim=8
     model.ffn=24 train.seq_len=260 train.batch_sequences=4 train.steps=3 train.checkpoint_every=1
     optim.kind=muon optim.lr=0.01 optim.clip=0.1 optim.warmup_steps=1 optim.embedding_scale=3"""
 

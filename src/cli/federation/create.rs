@@ -130,8 +130,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if args.starts() {
         refuse_launcher(&dir)?;
     }
+    let request = match args.job.job_config() {
+        Ok(job) => Request::new(&job)?,
+        Err(error) => return crate::cli::exit_with_verdict(Err(error)),
+    };
     let config = args.config()?;
-    let request = Request::new(&args.job.job_config()?)?;
     let publishing = args.publish.as_deref().map(publishing);
     if let Some(Publishing::To(site)) = &publishing {
         // A directory that cannot be used is refused before the text is prepared.
