@@ -38,6 +38,7 @@ const CFG: &[&str] = &[
     "src/cli/train.rs",
     "src/config/mod.rs",
     "src/config/reference/mod.rs",
+    "src/job/audit/mod.rs",
     "src/job/error.rs",
     "src/job/mod.rs",
     "src/lib.rs",

@@ -3,7 +3,13 @@
 use neuroshard_base::naming;
 
 /// The names whose flag is not the name itself, with hyphens. Any other setting has `--set`.
+/// `name=value` is a flag that stands for that value.
 const FLAGS: &[(&str, &str)] = &[
+    ("archiving=Off", "--no-archive"),
+    ("archiving=On", "--archive"),
+    ("published", "--trust"),
+    ("sample=None", "--all"),
+    ("segments=All", "--all"),
     ("model.lora_rank", "--lora"),
     ("optim.lr", "--lr"),
     ("overrides", "--set"),
@@ -20,8 +26,12 @@ pub fn use_in_messages() {
 }
 
 fn spell(name: &str, value: Option<&str>) -> String {
-    let flag = match FLAGS.iter().find(|(known, _)| *known == name) {
-        Some((_, flag)) => (*flag).to_owned(),
+    let find = |name: &str| FLAGS.iter().find(|it| it.0 == name).map(|it| it.1.to_owned());
+    if let Some(switch) = value.and_then(|value| find(&format!("{name}={value}"))) {
+        return switch;
+    }
+    let flag = match find(name) {
+        Some(flag) => flag,
         None if name.contains('.') => {
             return value.map_or(name.to_owned(), |value| format!("--set {name}={value}"));
         }

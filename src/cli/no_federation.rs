@@ -18,22 +18,6 @@ pub fn load_or_create_key(dir: &Path) -> Result<PeerId, Failure> {
     Ok(key?.public_key())
 }
 
-pub mod audit {
-    use crate::cli::audit::Args;
-    use crate::cli::output::Stdout;
-    use crate::cli::{CommandStatus, Failure};
-    use crate::job::{ExportAudit, PathKind};
-
-    pub fn run(
-        args: &Args,
-        kind: PathKind,
-        _export: Option<&ExportAudit>,
-        _out: &mut Stdout,
-    ) -> Result<CommandStatus, Failure> {
-        Err(kind.needs_federation(&args.path))
-    }
-}
-
 pub mod status {
     use std::path::Path;
 

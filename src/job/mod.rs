@@ -15,18 +15,18 @@
 //! mean), `inputs.rs` (its settings on its hardware, and their checks), then `open.rs` (device,
 //! dataset, placement).
 
+mod api;
 mod arguments;
 mod arithmetic;
 mod audit;
 mod branch;
-mod claimed_job;
+mod completion_audit;
 mod conversion;
 mod data;
 mod data_checks;
 mod device;
 mod device_links;
 mod error;
-mod export_audit;
 #[cfg(feature = "federation")]
 pub mod federation;
 #[cfg(not(feature = "federation"))]
@@ -50,7 +50,6 @@ mod request;
 mod request_record;
 mod resolve;
 mod resolved;
-mod run_audit;
 mod run_target;
 mod sample;
 mod seen_text;
@@ -63,16 +62,23 @@ mod weights_view;
 
 pub use arguments::{JobConfig, ResumeMode};
 pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};
+#[cfg(feature = "federation")]
+pub(crate) use audit::InvitationSummary;
+pub(crate) use audit::{
+    ArchiveAuditOptions, AuditEvent, AuditOutcome, FoundExport, HuggingFaceSummary, audit_archive,
+    read_inclusion_proof,
+};
 pub use audit::{
-    AuditClaim, AuditFact, AuditInput, AuditReport, AuditSubject, AuditVerdict, ClaimResult,
-    InputBasis, NamedInputs,
+    AuditClaim, AuditFact, AuditInput, AuditReport, AuditSubject, AuditVerdict, Check, ClaimResult,
+    ExportAudit, ExportAuditOptions, InputBasis, NamedInputs, RunAudit, RunAuditOptions,
+    TrustAnchor, Verification, VerifyOutcome, verify,
 };
 pub(crate) use branch::{Branch, BranchCommand};
+pub(crate) use completion_audit::audit_completion;
 pub use data::{HubSelection, NamedReport, prepare, prepare_stories};
 pub(crate) use data::{LocatedText, hub_dataset, is_stories};
 pub(crate) use device::{open_device, select_device, verify_device};
 pub use error::Error;
-pub use export_audit::{ExportAudit, ExportAuditOptions};
 #[cfg(feature = "federation")]
 pub use federation::FederationError;
 pub(crate) use federation::warn_of_missing_history;
@@ -80,13 +86,8 @@ pub(crate) use federation::warn_of_missing_history;
 #[doc(hidden)]
 pub use federation::{Task as PoolTask, errors::ChainError, verify_chain};
 pub(crate) use inputs::free_name;
-pub use inspect::{
-    Check, PathKind, RunState, RunStatus, TrustAnchor, Verification, VerifyOutcome, verify,
-};
-pub(crate) use inspect::{
-    FoundExport, HuggingFaceSummary, list_directory, pool_directory, read_inclusion_proof,
-    resume_command,
-};
+pub use inspect::{PathKind, RunState, RunStatus};
+pub(crate) use inspect::{list_directory, pool_directory, resume_command};
 pub use lasting::{DirectoryKind, LastingEntry};
 pub use model::{
     AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,
@@ -118,7 +119,6 @@ pub use ranks::{Rank, RankMesh};
 pub(crate) use request::{Request, check_data};
 pub(crate) use resolve::PreparationLevel;
 pub use resolved::ResolvedJob;
-pub use run_audit::{RunAudit, RunAuditOptions};
 pub use self_test::run_worker;
 pub(crate) use self_test::{
     COUNTS_VARIABLE, EntryStatus, GpuReportEntry, describe_driver, describe_gpu, diagnose_gpu,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_train::train::provenance::{ChainSummary, FederationOrigin};
 
-use super::{Error, MemberWeights, PathKind, TrustAnchor, Verification};
+use super::{Error, MemberWeights, PathKind};
 
 /// A member's directory, which this build cannot read.
 pub struct UnsupportedMember(PathBuf);
@@ -34,14 +34,6 @@ pub fn warn_of_missing_history(_dir: &Path, _origin: &FederationOrigin) {}
 
 pub fn has_invitation(_text: &str) -> bool {
     false
-}
-
-pub fn verify_record(
-    path: &Path,
-    _trust: Option<&TrustAnchor>,
-    found: &mut Verification,
-) -> Result<(), Error> {
-    Err(found.kind.needs_federation(path).into())
 }
 
 impl PathKind {

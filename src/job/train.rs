@@ -1,6 +1,6 @@
 //! [`Job`]: trains a run. `open.rs` gets it ready.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -17,9 +17,7 @@ use neuroshard_train::train::{
 use super::ranks::{PeakMemory, RankDevice};
 use super::sample::SampleRecorder;
 use super::weights_view::WeightsView;
-use super::{
-    AuditReport, Error, Rank, RankMesh, ResolvedJob, RunAudit, RunAuditOptions, attachments,
-};
+use super::{Error, Rank, RankMesh, ResolvedJob, attachments};
 use crate::config::RunConfig;
 
 /// One rank's part of a run, ready to [`train`](Self::train).
@@ -159,18 +157,6 @@ impl Job {
         let run = train::run(self.setup()?, &mut forward)?;
         observer(JobEvent::Weights(WeightsView { trainer: &run.trainer }));
         self.finish(run, samples)
-    }
-
-    /// Audits the run in the directory `run`: [`RunAudit::open`], then [`RunAudit::replay`].
-    /// Collective.
-    ///
-    /// # Errors
-    /// Those of the two. A difference is not an error: see [`AuditReport::verdict`].
-    pub fn audit_run(
-        run: impl AsRef<Path>,
-        options: RunAuditOptions,
-    ) -> Result<AuditReport, Error> {
-        RunAudit::open(run, options)?.replay()
     }
 
     pub(super) fn setup(&self) -> Result<RunSetup<'_>, Error> {

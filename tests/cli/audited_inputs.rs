@@ -72,6 +72,36 @@ fn tokens_are_tied_to_the_auditors_text() {
 }
 
 #[test]
+fn a_copy_in_another_encoding_accuses_nobody() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    let text = fs::read_to_string(dir.join("text.txt")).unwrap();
+    let utf16 = |text: &str| {
+        Vec::from_iter(format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes))
+    };
+    fs::write(dir.join("wide.txt"), utf16(&text)).unwrap();
+    fs::write(dir.join("other.txt"), utf16(&text.replace("say h", "lie h"))).unwrap();
+    run(dir, "export r hf").ok();
+    let printed = run(dir, "audit hf --data wide.txt").exited(2).stdout;
+    assert!(
+        printed.contains("pass --data with wide.txt saved uncompressed, in UTF-8"),
+        "{printed}"
+    );
+    run(dir, "audit hf --data other.txt").exited(1);
+    run(dir, "audit hf --data wide.txt other.txt").exited(1);
+
+    // It is the author who has saved it in UTF-16.
+    run(dir, "prepare wide.txt --out wide-data --vocab-size 280").ok();
+    run_in(dir, &train_args(&["wide", "wide-data"], &[])).ok();
+    run(dir, "export wide wide-hf").ok();
+    let printed = run(dir, "audit wide-hf --data text.txt").exited(2).stdout;
+    assert!(
+        printed.contains(&format!("saved as txt of {} bytes", utf16(&text).len())),
+        "{printed}"
+    );
+}
+
+#[test]
 fn files_are_shown_under_the_auditors_names() {
     let _transcript = Transcript::start();
     let temp = pretrained(&[]);

@@ -1,7 +1,7 @@
 //! Federations in this process, through the public API alone.
 
 use std::net::UdpSocket;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -14,11 +14,14 @@ use neuroshard::job::federation::{
     NodeEvent, Predecessor, Publishing, SlowestMember, TrainerConfig, TrainingEvent, VoteOutcome,
     Withdrawal,
 };
-use neuroshard::job::{Error, Job, JobConfig, JobOptions, Model, StopReasons, StopSignal};
+use neuroshard::job::{
+    AuditVerdict, Error, ExportAudit, ExportAuditOptions, Job, JobConfig, JobOptions, Model,
+    NamedInputs, StopReasons, StopSignal, TrustAnchor,
+};
 use neuroshard_protocol::AuditFinding;
 
 use crate::demo::SMALL;
-use crate::program::{TIMEOUT, ok};
+use crate::program::TIMEOUT;
 
 /// Asserts that a result is a `FederationError` that matches a pattern.
 macro_rules! assert_refused {
@@ -471,6 +474,22 @@ fn final_weights(member: &NodeDir) -> PathBuf {
     dir
 }
 
+/// An honest export passes only with its archive, a trusted genesis file and every span.
+fn audit_export(export: &Path, inputs: NamedInputs, genesis: PathBuf) {
+    let open = || ExportAudit::open(export).unwrap();
+    assert_invalid(open().replay(&ExportAuditOptions::default(), |_| {}), "data: besides the text");
+    let options = ExportAuditOptions { inputs, ..ExportAuditOptions::default() };
+    let mut before = None;
+    let trusted = open().trust(TrustAnchor::Genesis(genesis));
+    let report = trusted.replay(&options, |report| before = Some(report.clone())).unwrap();
+    assert!(report.passed(), "{report:?}");
+    assert!(before.unwrap().claims.len() < report.claims.len());
+
+    let report = open().sample(Some(1)).replay(&options, |_| {}).unwrap();
+    assert_eq!(report.verdict(), AuditVerdict::Open);
+    assert_eq!(report.settled_by(), ["`trust=GENESIS_FILE`", "`sample=None`"]);
+}
+
 #[test]
 fn members_train_and_audit_a_lora_adapter() {
     let mut founders = Founders::new(2);
@@ -513,9 +532,9 @@ fn members_train_and_audit_a_lora_adapter() {
     let published = final_weights(second);
     drop(nodes);
     let [base, genesis] = [founders.path("base"), second.path().join("genesis.toml")];
-    let [export, archive, base, genesis] =
-        [&*published, second.path(), &base, &genesis].map(|path| path.to_str().unwrap());
-    ok(&["audit", export, "--data", archive, "--from", base, "--trust", genesis]);
+    let data = vec![second.path().to_owned()];
+    let inputs = NamedInputs { data, from: Some(base), ..NamedInputs::default() };
+    audit_export(&published, inputs, genesis);
 
     let logits = |name| Model::open(founders.path(name)).unwrap().logits(&[1, 2, 3]).unwrap();
     second.write_model(&founders.path("adapted")).unwrap();

@@ -1,5 +1,6 @@
 //! `neuroshard audit`: replays the work of an export, a run, a federation or a completion.
 
+mod archive;
 mod completion;
 mod export;
 mod report;
@@ -8,7 +9,7 @@ mod run;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-pub use self::report::ReportPrinter;
+use self::report::ReportPrinter;
 use super::output::Stdout;
 use super::settings::key_of;
 use super::verify::parse_trust;
@@ -25,7 +26,7 @@ pub struct Args {
     /// Replay the work that contains this step of a run, or this round of a federation.
     #[arg(long, value_name = "STEP|ROUND")]
     pub at: Option<u64>,
-    /// Replay everything. That is the default for an export and for a run.
+    /// Replay everything. That is the default.
     #[arg(long)]
     pub all: bool,
     /// What you got from a source that you trust: the hash of an export's manifest, a run's `chain`
@@ -53,9 +54,9 @@ pub struct Args {
     /// public key.
     #[arg(long, value_name = "MEMBER", help_heading = "For a federation")]
     pub member: Option<String>,
-    /// Replay this many random spans. A span is a few consecutive rounds of one member. 0 lists the
-    /// spans, and needs no dataset. Default: 1, or all for an export. For a run, `--sample 1`
-    /// replays one random segment, and exits with 2 at best.
+    /// Replay only this many random spans. A span is a few consecutive rounds of one member. 0
+    /// lists the spans, and needs no dataset. For a run, `--sample 1` replays one random segment. A
+    /// sample of a run or an export exits with 2 at best.
     #[arg(long, value_name = "N", conflicts_with = "all", help_heading = "For a federation")]
     pub sample: Option<u32>,
     /// The model that should have generated the response.
@@ -113,7 +114,7 @@ fn audit(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             )?;
             let is_unread = |key: &str| UNREAD_BY_FEDERATIONS.iter().any(|it| key.starts_with(it));
             args.reject_settings(kind, is_unread)?;
-            super::federation::audit::run(args, kind, None, out)
+            archive::run(args, kind, out)
         }
         PathKind::HuggingFaceModel | PathKind::Adapter | PathKind::Gguf => {
             Err(Error::no_manifest(&args.path).into())
@@ -135,7 +136,7 @@ fn audit(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 /// Runs an audit on every rank.
-pub fn on_ranks(
+fn on_ranks(
     args: &Args,
     out: &mut Stdout,
     body: impl Fn(&Rank, &mut Stdout) -> Result<CommandStatus, Failure> + Sync,
@@ -150,7 +151,7 @@ pub fn on_ranks(
 }
 
 impl Args {
-    pub fn named_inputs(&self) -> NamedInputs {
+    fn named_inputs(&self) -> NamedInputs {
         let Self { data, from, tokenizer, chat_template, .. } = self.clone();
         NamedInputs { data, from, tokenizer, chat_template }
     }

@@ -3,8 +3,11 @@
 use serde_json::{Value, json};
 
 use crate::cli::output::Stdout;
+use crate::cli::progress::SlowNotice;
 use crate::cli::{CommandStatus, Failure, keep_verdict};
-use crate::job::{AuditReport, AuditSubject, AuditVerdict, ClaimResult, InputBasis, PathKind};
+use crate::job::{
+    AuditEvent, AuditReport, AuditSubject, AuditVerdict, ClaimResult, InputBasis, PathKind, Rank,
+};
 
 /// Prints a report while it grows, so that nobody waits for days to learn that an input is missing.
 pub struct ReportPrinter {
@@ -18,6 +21,19 @@ pub struct ReportPrinter {
 impl ReportPrinter {
     pub fn new(is_json: bool, kind: PathKind) -> Self {
         Self { is_json, kind, printed_facts: 0, printed_inputs: 0, printed_claims: 0 }
+    }
+
+    /// Shows the events of an audit on `rank`.
+    pub fn observer(&mut self, rank: &Rank, out: &mut Stdout) -> impl FnMut(AuditEvent<'_>) {
+        let mut notice = None;
+        move |event| match event {
+            AuditEvent::Began(what) => notice = rank.is_rank_zero().then(|| SlowNotice::new(what)),
+            AuditEvent::Ended => drop(notice.take()),
+            // If printing fails, it fails again at the end.
+            AuditEvent::Found(report) | AuditEvent::Replaying(report) => {
+                _ = self.update(report, out);
+            }
+        }
     }
 
     /// Prints the lines that `report` has gained. JSON comes only at the end.

@@ -1,6 +1,5 @@
 //! The commands and flags of the cargo feature `federation`.
 
-pub mod audit;
 mod create;
 mod datasets;
 mod demo;

@@ -6,12 +6,8 @@ use neuroshard_protocol::Validator;
 
 use crate::cli::terminal::ScreenLine;
 use crate::job::federation::NodeDir;
+pub(super) use crate::job::federation::shown_name;
 use crate::job::federation::status::{NodeStatus, Severity};
-
-/// A federation's name after the label `federation`, which the default name would only repeat.
-pub fn shown_name(name: &str) -> &str {
-    if name == "federation" { "unnamed" } else { name }
-}
 
 /// The status that the node in `dir` has written, as of the Unix time `now`. Anybody may have made
 /// that file, so nothing of it is printed but as a [`ScreenLine`].

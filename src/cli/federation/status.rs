@@ -15,8 +15,9 @@ use crate::cli::next::next_commands;
 use crate::cli::output::Stdout;
 use crate::cli::status::{StatusView, pool_view};
 use crate::cli::{CommandStatus, Failure};
+use crate::job::InvitationSummary;
 use crate::job::federation::status::{NodeHealth, unix_time};
-use crate::job::federation::{InvitationSummary, NodeDir, VolunteerDir, read_genesis};
+use crate::job::federation::{NodeDir, VolunteerDir, read_genesis};
 use crate::job::{PathKind, list_directory};
 
 pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::{abbreviate, one_line};
 use neuroshard_base::files;
+use neuroshard_base::naming;
 use neuroshard_base::units::format_number;
 use neuroshard_data::{
     ChatTemplate, Corpus, DataError, InputEntry, InputList, Manifest, Preparation, Recipe,
@@ -80,7 +81,7 @@ fn find_named_tokenizer(
     scratch: &Path,
     report: &mut AuditReport,
 ) -> Result<PathBuf, Error> {
-    check_is_unambiguous("--tokenizer", name)?;
+    check_is_unambiguous(&naming::named("tokenizer"), name)?;
     if name.is_file() {
         // Files beside a tokenizer add tokens and a template, and the author may have shipped them.
         let alone = scratch.join(TOKENIZER_FILE);
@@ -95,7 +96,7 @@ fn find_named_tokenizer(
         && files.adapter.is_some()
     {
         let reason = "this is an adapter; name a whole model, or a tokenizer.json";
-        return Err(Error::invalid("--tokenizer", reason));
+        return Err(Error::invalid(&naming::named("tokenizer"), reason));
     }
     find_tokenizer(name)
 }
@@ -124,7 +125,8 @@ fn percent(part: u64, whole: u64) -> String {
     format!("{}%", format_number(100.0 * part as f64 / whole.max(1) as f64, 3))
 }
 
-/// Reports the named files that no recipe has. Returns false if the text is the wrong one.
+/// Reports the named files that no recipe has. Returns false if the text is the wrong one, or is
+/// saved in another way.
 fn check_text_is_used(
     text: &NamedText,
     claimed: &[ClaimedDataset<'_>],
@@ -142,9 +144,22 @@ fn check_text_is_used(
         !text.select(it.list).contains(&None) || text.prepared(it.recipe).is_some()
     };
     if claimed.iter().all(is_found) {
-        return Err(Error::invalid("--data", format!("{problem}; leave it out")));
+        return Err(Error::invalid(&naming::named("data"), format!("{problem}; leave it out")));
     }
-    report.different("the text", problem);
+    let Some(copies) = text.find_other_copies(&arguments, claimed)? else {
+        report.different("the text", problem);
+        return Ok(false);
+    };
+    // A root covers the bytes of its inputs, so these copies can neither confirm nor refute it.
+    for (name, input) in copies {
+        let why = format!("{name} has it in another encoding, compression or line ends");
+        let saved = match input.text {
+            None => "uncompressed, in UTF-8 without a byte order mark, and with LF".to_owned(),
+            Some(_) => format!("as {} of {} bytes", abbreviate(&input.format, 20), input.bytes),
+        };
+        let remedy = format!("{} with {name} saved {saved}", naming::named("data"));
+        report.not_checked("the text", why, Some(remedy));
+    }
     Ok(false)
 }
 
@@ -158,7 +173,7 @@ enum TokenizerSource {
     Parent,
     /// The dataset with this number.
     Dataset(usize),
-    /// The auditor's `--tokenizer`.
+    /// The auditor's `tokenizer`.
     Named(PathBuf),
     AuthorsCopy,
 }
@@ -194,13 +209,13 @@ impl DatasetCheck<'_> {
             if !recipe.name.is_empty() {
                 what += &format!(", which its author calls {}", abbreviate(&recipe.name, 80));
             }
-            report.on_authors_word(what, "--data TEXT");
+            report.on_authors_word(what, naming::named("data").with("TEXT"));
             return text.prepared(recipe).map_or(Ok(None), |dir| self.check_copy(dir, report));
         };
         report.fact("dataset", format!("{number}: {}", self.describe_files(&files)));
         let paths = text.paths(&files);
         let Some(preparation) = self.find_preparation(&paths, tokenizers, report)? else {
-            report.on_authors_word(self.tokenizer_and_template(), NAME_TOKENIZER);
+            report.on_authors_word(self.tokenizer_and_template(), name_tokenizer());
             return Ok(None);
         };
         let manifest = show_progress(&paths, |show| preparation.write(out, show))?;
@@ -291,7 +306,7 @@ impl DatasetCheck<'_> {
                 name.display().to_string()
             }
             TokenizerSource::AuthorsCopy => {
-                report.on_authors_word(self.tokenizer_and_template(), NAME_TOKENIZER);
+                report.on_authors_word(self.tokenizer_and_template(), name_tokenizer());
                 return Ok(());
             }
         };
@@ -344,6 +359,11 @@ impl DatasetCheck<'_> {
     }
 }
 
-const NAME_TOKENIZER: &str =
-    "--tokenizer MODEL (and --chat-template FILE, if that has another one)";
+/// How the auditor names a tokenizer.
+fn name_tokenizer() -> String {
+    let tokenizer = naming::named("tokenizer").with("MODEL");
+    let template = naming::named("chat_template").with("FILE");
+    format!("{tokenizer} (and {template}, if that has another one)")
+}
+
 const CHATML: &str = "chatml";

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 
 use super::AuditReport;
@@ -10,14 +11,14 @@ use crate::hub::{self, HubName, RepositoryKind};
 use crate::job::Error;
 use crate::job::model::split_at_plus;
 
-/// Refuses a value of `flag` that may mean a repository or `BASE+ADAPTER`, but is also a path here.
+/// Refuses a value of `option` that may mean a repository or `BASE+ADAPTER`, but is also a path here.
 /// Other commands take the path, but an author can ship files under the name that an auditor types.
-pub(crate) fn check_is_unambiguous(flag: &str, name: &Path) -> Result<(), Error> {
+pub(crate) fn check_is_unambiguous(option: &str, name: &Path) -> Result<(), Error> {
     let text = name.to_string_lossy();
     let is_pair = |(base, adapter)| [name, base, adapter].into_iter().all(files::exists);
     if split_at_plus(name).is_some_and(is_pair) {
         let reason = format!("{text} is a path here, and so are both of its parts; rename it");
-        return Err(Error::invalid(flag, reason));
+        return Err(Error::invalid(option, reason));
     }
     let repositories = text.split('+').filter(|part| !hub::is_like_path(part));
     for repository in repositories.filter_map(HubName::parse) {
@@ -32,7 +33,7 @@ pub(crate) fn check_is_unambiguous(flag: &str, name: &Path) -> Result<(), Error>
                 "{path} is a path here, and may also be a name on the Hub. If the path is your \
                  own, {remedy}; for the Hub, audit in another directory"
             );
-            return Err(Error::invalid(flag, reason));
+            return Err(Error::invalid(option, reason));
         }
     }
     Ok(())
@@ -78,10 +79,11 @@ pub(super) fn pin_commit(
             "may be anybody's, since its branches and tags are not available".to_owned()
         }
     };
-    let settled_by = match kind {
-        RepositoryKind::Model => "--from with your own copy of a branch or a tag",
-        RepositoryKind::Dataset => "--data with your own copy of a branch or a tag",
+    let option = match kind {
+        RepositoryKind::Model => named("from"),
+        RepositoryKind::Dataset => named("data"),
     };
+    let settled_by = format!("{option} with your own copy of a branch or a tag");
     report.on_authors_word(format!("{what} {repository}: the commit {commit} {doubt}"), settled_by);
     pinned
 }

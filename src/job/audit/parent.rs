@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
+use neuroshard_base::naming;
 
 use super::hub::{check_is_unambiguous, pin_commit};
 use super::{AuditReport, NamedInputs};
@@ -23,13 +24,15 @@ pub(crate) fn find_parent(
     report.limit(NEEDS_OWN_AUDIT);
     let Some(from) = &named.from else {
         let what = claimed.map_or_else(|| PARENT.to_owned(), |name| format!("{PARENT} {name}"));
-        report.on_authors_word(what, "--from MODEL");
-        claimed.map(|name| check_is_unambiguous("--from", name.as_ref())).transpose()?;
+        report.on_authors_word(what, naming::named("from").with("MODEL"));
+        claimed
+            .map(|name| check_is_unambiguous(&naming::named("from"), name.as_ref()))
+            .transpose()?;
         return Ok(claimed.map(PathBuf::from));
     };
     let claimed = claimed.into_iter().flat_map(|name| name.split('+'));
     let claimed = Vec::from_iter(claimed.filter_map(HubName::parse));
-    check_is_unambiguous("--from", from)?;
+    check_is_unambiguous(&naming::named("from"), from)?;
     let mut pin = |name: &Path| match HubName::from_path(name).filter(|_| !files::exists(name)) {
         Some(name) => {
             pin_commit(RepositoryKind::Model, &name, &claimed, PARENT, report).to_string()
@@ -43,12 +46,12 @@ pub(crate) fn find_parent(
         Some((base, adapter)) => format!("{}+{}", pin(base), pin(adapter)),
         None => pin(from),
     });
-    check_is_unambiguous("--from", &name)?;
+    check_is_unambiguous(&naming::named("from"), &name)?;
     if let ModelSource::HuggingFace(files) = ModelSource::resolve(&name)?
         && files.is_base_implied
     {
         let what = "the base model, which only the parent's adapter_config.json names";
-        report.on_authors_word(what, "--from BASE+ADAPTER");
+        report.on_authors_word(what, naming::named("from").with("BASE+ADAPTER"));
     }
     Ok(Some(name))
 }

@@ -48,7 +48,7 @@ pub enum InputBasis {
     NamedByAuditor,
     /// Only the author names it.
     AuthorsWord {
-        /// The argument with which the auditor can name it, such as `--from OWNER/MODEL`.
+        /// The argument with which the auditor can name it, such as `from=OWNER/MODEL`.
         settled_by: String,
     },
 }
@@ -158,8 +158,8 @@ impl AuditReport {
         }
     }
 
-    pub(crate) fn on_authors_word(&mut self, what: impl Into<String>, settled_by: &str) {
-        let basis = InputBasis::AuthorsWord { settled_by: settled_by.to_owned() };
+    pub(crate) fn on_authors_word(&mut self, what: impl Into<String>, settled_by: impl ToString) {
+        let basis = InputBasis::AuthorsWord { settled_by: settled_by.to_string() };
         self.inputs.push(AuditInput { what: what.into(), basis });
     }
 
@@ -180,9 +180,8 @@ impl AuditReport {
         &mut self,
         what: impl Into<String>,
         why: impl Into<String>,
-        settled_by: Option<&str>,
+        settled_by: Option<String>,
     ) {
-        let settled_by = settled_by.map(str::to_owned);
         let result = ClaimResult::NotChecked { why: why.into(), settled_by };
         self.claims.push(AuditClaim { what: what.into(), result });
     }
@@ -205,7 +204,7 @@ mod tests {
         assert_eq!(passed.verdict(), AuditVerdict::Equal);
 
         let mut unnamed = passed.clone();
-        unnamed.on_authors_word("the parent", "--from");
+        unnamed.on_authors_word("the parent", "from");
         assert_eq!(unnamed.verdict(), AuditVerdict::Open);
 
         let mut report = passed;

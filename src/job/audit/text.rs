@@ -1,4 +1,4 @@
-//! [`NamedText`]: the files behind the auditor's `--data`.
+//! [`NamedText`]: the files that the auditor names as `data`.
 //!
 //! A recipe's inputs are recognized among them by their contents. They are shown under the
 //! auditor's names.
@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::{Domain, Hash, hash_file};
 use neuroshard_base::files;
-use neuroshard_data::{self as data, InputEntry, InputList, Manifest, Recipe};
+use neuroshard_base::naming::named;
+use neuroshard_data::{self as data, InputEntry, InputFile, InputList, Manifest, Recipe};
 use walkdir::WalkDir;
 
 use super::hub::{check_is_unambiguous, pin_commit};
@@ -52,7 +53,7 @@ impl NamedText {
             } else if data::is_prepared(path) {
                 text.prepared.push((argument, Manifest::load(path)?));
             } else {
-                check_is_unambiguous("--data", path)?;
+                check_is_unambiguous(&named("data"), path)?;
                 text.list(argument, path)?;
                 report.named(format!("the text {}", path.display()));
             }
@@ -89,7 +90,7 @@ impl NamedText {
             let index = path.with_extension("idx");
             positions.get(&index).copied().ok_or_else(|| {
                 let reason = format!("{name} was read with an index; name your own .idx file too");
-                Error::invalid("--data", reason)
+                Error::invalid(&named("data"), reason)
             })
         };
         indexed.map(find).collect()
@@ -147,6 +148,33 @@ impl NamedText {
         let unused = self.arguments.iter().enumerate().filter(|(at, _)| !arguments.contains(at));
         let unused = unused.map(|(_, path)| path.clone()).collect();
         (unused, (0..self.files.len()).filter(is_left_out).collect())
+    }
+
+    /// For each of the `unused` arguments, the name of a file in it that has the text of a missing
+    /// input in other bytes, and that input. `None` if an argument has no such file.
+    pub fn find_other_copies<'a>(
+        &self,
+        unused: &[PathBuf],
+        claimed: &[ClaimedDataset<'a>],
+    ) -> Result<Option<Vec<(&str, &'a InputFile)>>, Error> {
+        let inputs = claimed.iter().flat_map(|it| it.list.entries());
+        let missing = inputs.map(|it| &it.file).filter(|it| !self.by_hash.contains_key(&it.hash));
+        let missing: HashMap<_, _> =
+            missing.flat_map(|input| input.hashes().map(move |hash| (hash, input))).collect();
+        let mut copies = Vec::new();
+        'arguments: for argument in unused {
+            let is_in =
+                |it: &&NamedFile| it.argument.is_some_and(|at| self.arguments[at] == *argument);
+            for NamedFile { name, path, .. } in self.files.iter().filter(is_in) {
+                let mut hashes = InputFile::from_text(path)?.hashes();
+                if let Some(&input) = hashes.find_map(|hash| missing.get(&hash)) {
+                    copies.push((name.as_str(), input));
+                    continue 'arguments;
+                }
+            }
+            return Ok(None);
+        }
+        Ok(Some(copies))
     }
 
     /// Adds a file, or those of a directory that are not hidden.

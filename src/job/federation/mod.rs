@@ -18,30 +18,29 @@
 //! ```
 
 // Each of these modules uses only those before it: `error`, `agreed`, `node_dir`, `governance`,
-// `founding`, `trainer`, `verification`, `site`, `node`, `member`, `invitation`, `pool`,
+// `founding`, `trainer`, `site`, `node`, `member`, `invitation`, `pool`,
 // `volunteer`. They import from each other by name, and not through the re-exports below, so that a
 // test can rule out cycles.
-mod agreed;
+pub(super) mod agreed;
 mod api;
 mod archiving;
-mod error;
-mod founding;
+pub(super) mod error;
+pub(super) mod founding;
 mod governance;
 mod invitation;
 mod member;
 mod node;
-mod node_dir;
+pub(super) mod node_dir;
 mod pool;
 mod publishing;
 mod site;
-mod trainer;
-mod verification;
+pub(super) mod trainer;
 mod volunteer;
 
 #[doc(hidden)]
 pub use agreed::verify_chain;
 pub(crate) use agreed::{
-    AgreedModel, CHAIN_FILE, FederatedJob, federation_settings, node_history, set_dataset,
+    AgreedModel, FederatedJob, federation_settings, node_history, set_dataset,
 };
 pub use api::Node;
 pub use archiving::Archiving;
@@ -69,17 +68,13 @@ pub use neuroshard_protocol::{
 };
 pub use node::{Dashboard, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
 pub use node_dir::NodeDir;
-pub(crate) use node_dir::{GENESIS_FILE, read_genesis};
+pub(crate) use node_dir::{GENESIS_FILE, read_genesis, shown_name};
 #[doc(hidden)]
 pub use pool::Task;
 pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader, ServingPool};
 pub use publishing::Publishing;
 pub(crate) use publishing::SITE_SETTINGS_FILE;
 pub use trainer::{EpsilonLimit, FederatedTrainer, IdleLimit, MemberEvent, TrainerConfig};
-pub(crate) use verification::{
-    Archive, ArchiveAudit, ArchivedExport, ArchivedSpan, InvitationSummary, SpanVerdict,
-    TrustedFederation, check_regular_files, verify_record,
-};
 pub(crate) use volunteer::{
     Activity, Condition, Costs, HostedAccount, Service, ServiceStart, VolunteerConfig,
     VolunteerDir, VolunteerEvent, VolunteerLimits, volunteer,

@@ -256,5 +256,10 @@ pub fn read_genesis(path: &Path) -> Result<Genesis, Error> {
 
 /// The name of the genesis file in a node's directory.
 pub const GENESIS_FILE: &str = "genesis.toml";
+/// A federation's name after the label `federation`, which the default name would only repeat.
+pub fn shown_name(name: &str) -> &str {
+    if name == "federation" { "unnamed" } else { name }
+}
+
 const MAX_SUBMIT_TRIES: usize = 100;
 const SUBMIT_PAUSE: Duration = Duration::from_millis(300);

@@ -47,11 +47,7 @@ pub fn detect(path: &Path, read_options: &ReadOptions<'_>) -> Result<Detected, D
     if let Some(detected) = detect_tokens(path, &start, &ending, read_options) {
         return Ok(detected);
     }
-    let compression = match start[..] {
-        [0x1f, 0x8b, ..] => Compression::Gz,
-        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Compression::Zst,
-        _ => Compression::Plain,
-    };
+    let compression = compression_in(&start);
     match (compression, ending.compression) {
         (Compression::Plain, Compression::Plain) => {}
         (Compression::Plain, claimed) => {
@@ -105,6 +101,19 @@ fn detect_tokens(
     match NamedSplit::from_name(&path.file_name()?.to_string_lossy()) {
         Some(_) => Some(Detected::Damaged(reason)),
         None => Some(Detected::Other(reason)),
+    }
+}
+
+/// How the file `path` is compressed, by its contents.
+pub fn detect_compression(path: &Path) -> Result<Compression, DataError> {
+    Ok(compression_in(&read_start(path, Compression::Plain)?))
+}
+
+fn compression_in(start: &[u8]) -> Compression {
+    match start {
+        [0x1f, 0x8b, ..] => Compression::Gz,
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Compression::Zst,
+        _ => Compression::Plain,
     }
 }
 

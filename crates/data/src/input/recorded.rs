@@ -9,8 +9,9 @@ use rayon::prelude::*;
 use walkdir::{DirEntry, WalkDir};
 
 use super::bin::{self, TokenFormat};
+use super::detect::detect_compression;
 use super::{Compression, FileKind, Input, hash_input};
-use crate::{DataError, InputEntry};
+use crate::{DataError, InputEntry, InputFile};
 
 /// The file for each of `entries`, among `paths` and in those that are directories. `advance` gets
 /// the size of each file that has been hashed.
@@ -67,6 +68,14 @@ fn list_files(path: &Path) -> impl Iterator<Item = (PathBuf, u64)> {
         let bytes = entry.metadata().ok().filter(std::fs::Metadata::is_file)?.len();
         Some((entry.into_path(), bytes))
     })
+}
+
+impl InputFile {
+    /// Hashes the file `path` as plain text. Its [hashes](Self::hashes) recognize any copy of it.
+    pub fn from_text(path: &Path) -> Result<Self, DataError> {
+        Input::new(path, String::new(), FileKind::Txt, detect_compression(path)?)
+            .identify_with_text()
+    }
 }
 
 impl Input {

@@ -12,6 +12,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::OuterSetup;
+use neuroshard_kernels::backend;
 use neuroshard_node::node::{
     self, AutoBack, BindAddress, NetworkOptions, NodeSetup, NodeStatus, Readiness,
 };
@@ -32,7 +33,6 @@ use crate::job::federation::governance::check_name;
 use crate::job::federation::node_dir::{NodeDir, read_genesis};
 use crate::job::federation::publishing::Publishing;
 use crate::job::federation::trainer::KeptLimit;
-use crate::job::federation::verification::verifier_kernels;
 use crate::job::readers::readers_of_inputs;
 
 /// How a [`Node`] starts: the node's arguments of `neuroshard join` and `federation start`.
@@ -438,7 +438,7 @@ impl NodeConfig {
             dir: dir.to_owned(),
             outer: OuterSetup::new(&genesis, &genesis.member_plan(0)?)?,
             name: founder.map(|member| member.name.clone()).or_else(|| self.name.clone()),
-            cpu: verifier_kernels()?,
+            cpu: backend::select(&backend::Config { threads: 1, ..backend::Config::cpu() })?,
             pace: Pace::default(),
             page: bind_dashboard(&network, views, &self.dir),
             commands: self.dir.start_commands(),

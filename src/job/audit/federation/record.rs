@@ -6,6 +6,7 @@ use std::path::Path;
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::{self, ScratchDir};
+use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, OuterSource};
 use neuroshard_node::node::{self, ChainFile};
@@ -83,7 +84,7 @@ impl TrustedFederation {
         self.genesis_or(|| match kind {
             PathKind::Archive if !node.has_genesis() => {
                 let reason = format!("{} has no {GENESIS_FILE}; name one", dir.display());
-                Err(Error::invalid("--trust", reason))
+                Err(Error::invalid(&named("trust"), reason))
             }
             _ => node.genesis(),
         })
@@ -95,9 +96,12 @@ impl TrustedFederation {
         let founders = genesis.members.iter();
         let founders = founders.map(|it| format!("{} {:.8}", it.name, it.key.to_string()));
         let founders = Vec::from_iter(founders).join(", ");
-        self.genesis
-            .is_none()
-            .then(|| format!("{founders}; only the keys are verified without --trust GENESIS_FILE"))
+        self.genesis.is_none().then(|| {
+            format!(
+                "{founders}; only the keys are verified without {} GENESIS_FILE",
+                named("trust")
+            )
+        })
     }
 
     fn genesis_or(&self, own: impl FnOnce() -> Result<Genesis, Error>) -> Result<Genesis, Error> {
@@ -118,7 +122,10 @@ impl TrustedFederation {
                 found.add(Invalid, format!("it is about federation {federation}, not {hash}"));
             }
             Some(_) => {}
-            None => found.add(NotCovered, "that this is the federation you mean: pass --trust"),
+            None => found.add(
+                NotCovered,
+                format!("that this is the federation you mean: pass {}", named("trust")),
+            ),
         }
     }
 }
@@ -167,7 +174,10 @@ fn verify_invitation(path: &Path, trusted: &TrustedFederation, found: &mut Verif
     match invitation.federation {
         Some(federation) => trusted.compare(federation, found),
         None if trusted.hash.is_some() => {
-            found.add(Inconclusive, "--trust: a pool's invitation names no federation");
+            found.add(
+                Inconclusive,
+                format!("{}: a pool's invitation names no federation", named("trust")),
+            );
         }
         None => {}
     }

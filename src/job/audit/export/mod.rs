@@ -2,7 +2,7 @@
 //! (docs/internals/provenance.md).
 //!
 //! `inputs` matches the auditor's text and parent model with the manifest, and [`RunAudit`] replays
-//! the steps. `federation/verification/` does the same for the model of a federation.
+//! the steps. For the model of a federation, `audit/federation/` does both.
 
 mod inputs;
 mod loaders;
@@ -13,23 +13,27 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::diagnostic::{Diagnose, OtherVersion};
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion};
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_train::checkpoint::ARITHMETIC;
 use neuroshard_train::export::{self, DEFAULT_FILE_BYTES, StoredTensor};
 use neuroshard_train::train::provenance::{
     ExportLocation, ExportManifest, Lineage, ModelOrigin, RunOrigin,
 };
+use serde_json::json;
 
 use self::inputs::InputSearch;
-use super::audit::{check_is_unambiguous, find_parent};
-use super::inspect::FoundExport;
-use super::model::ConvertedRun;
-use super::run_audit::describe_steps;
+use super::run::describe_steps;
 use super::{
-    AuditReport, AuditSubject, Error, ExportFormat, ExportedWeights, Model, ModelOptions,
-    NamedInputs, Profile, Rank, RunAudit, RunAuditOptions,
+    ArchiveAuditOptions, AuditEvent, AuditOutcome, AuditReport, AuditSubject, FoundExport,
+    NamedInputs, RunAudit, RunAuditOptions, TrustAnchor, audit_archive, check_is_unambiguous,
+    find_parent,
+};
+use crate::job::model::ConvertedRun;
+use crate::job::{
+    Error, ExportFormat, ExportedWeights, Model, ModelOptions, PathKind, Profile, Rank,
 };
 use crate::progress;
 
@@ -38,12 +42,15 @@ use crate::progress;
 pub struct ExportAudit {
     export: FoundExport,
     pub(crate) manifest: ExportManifest,
+    trust: Option<TrustAnchor>,
+    sample: Option<u32>,
 }
 
 /// What an [`ExportAudit`] needs besides the export.
 #[derive(Clone, Debug, Default)]
 pub struct ExportAuditOptions {
-    /// The text and the parent model, as the auditor names them.
+    /// The text and the parent model, as the auditor names them. For the model of a federation,
+    /// `data` also has its archive, or the directory of a member that keeps one.
     pub inputs: NamedInputs,
     /// `section.key=value` for settings that do not affect results, such as `device.kind=cuda`.
     pub overrides: Vec<String>,
@@ -73,7 +80,7 @@ impl ExportAudit {
 
     pub(crate) fn new(export: FoundExport) -> Result<Self, Error> {
         let manifest = export.location.read_manifest()?;
-        Ok(Self { export, manifest })
+        Ok(Self { export, manifest, trust: None, sample: None })
     }
 
     /// The hash of the manifest, which commits to the whole export.
@@ -81,42 +88,131 @@ impl ExportAudit {
         self.manifest.hash()
     }
 
+    /// Sets what you got from a source that you trust: the hash of the manifest, or the hash or the
+    /// genesis file of the federation. A federation's model passes only with one of the last two.
+    #[must_use]
+    pub fn trust(self, anchor: TrustAnchor) -> Self {
+        let trust = Some(anchor).filter(|it| *it != TrustAnchor::Hash(self.manifest_hash()));
+        Self { trust, ..self }
+    }
+
+    /// Replays only this many random spans of a federation's model, or with `None` all, which is
+    /// the default. Such a spot check can expose the model, but it never passes.
+    #[must_use]
+    pub fn sample(self, spans: Option<u32>) -> Self {
+        Self { sample: spans, ..self }
+    }
+
     /// Trains the model again, exports it, and compares the files. The temporary files, which are
     /// the datasets, a checkpoint and an export, are in the working directory. `observer` gets the
     /// report so far before the steps are replayed. Collective.
     ///
     /// # Errors
-    /// If an input cannot be read, the device is unavailable, or the model is a federation's or
-    /// from another version of the arithmetic. A difference is not an error: see
+    /// If an input cannot be read, the device is unavailable, the export is not the trusted one, or
+    /// it is from another version of the arithmetic. A difference is not an error: see
     /// [`AuditReport::verdict`].
     pub fn replay(
         &self,
         options: &ExportAuditOptions,
         observer: impl FnOnce(&AuditReport),
     ) -> Result<AuditReport, Error> {
-        let named = &options.inputs;
+        let mut observer = Some(observer);
+        let outcome = self.replay_with_events(options, &mut |event| {
+            if let AuditEvent::Replaying(report) = event
+                && let Some(observer) = observer.take()
+            {
+                observer(report);
+            }
+        })?;
+        Ok(outcome.report)
+    }
+
+    /// As [`replay`](Self::replay), for a caller that shows all progress.
+    pub(crate) fn replay_with_events(
+        &self,
+        options: &ExportAuditOptions,
+        observer: &mut dyn FnMut(AuditEvent<'_>),
+    ) -> Result<AuditOutcome, Error> {
+        let ExportAuditOptions { overrides, rank, .. } = options;
+        let mut inputs = rank.agree(self.complete_inputs(&options.inputs))?;
+        if self.is_from_federation() {
+            let (dir, kind) = rank.agree(take_archive(&mut inputs.data))?;
+            let archive = ArchiveAuditOptions {
+                dir: &dir,
+                kind,
+                trust: self.trust.as_ref(),
+                member: None,
+                at: None,
+                sample: self.sample,
+                overrides,
+                rank,
+            };
+            return audit_archive(archive, Some((self, &inputs)), observer);
+        }
+        let options = ExportAuditOptions { inputs, ..options.clone() };
+        observer(AuditEvent::Began("computing the export again"));
+        let report = self.replay_alone(&options, |it| observer(AuditEvent::Replaying(it)))?;
+        observer(AuditEvent::Ended);
+        Ok(AuditOutcome { report, details: json!({ "manifest": self.manifest_hash() }) })
+    }
+
+    /// Whether a federation has trained the model.
+    pub(crate) fn is_from_federation(&self) -> bool {
+        matches!(self.manifest.origin, ModelOrigin::Federation(_))
+    }
+
+    /// Adds the parent of `BASE+ADAPTER` to the `given` inputs. Fails if anything that the auditor
+    /// has asked for does not fit this export.
+    fn complete_inputs(&self, given: &NamedInputs) -> Result<NamedInputs, Error> {
+        let base = &self.export.base;
+        if given.from.is_some() && base.is_some() {
+            let reason = "BASE+ADAPTER names the parent already; leave out one of them";
+            return Err(Error::invalid(&named("from"), reason));
+        }
+        match (self.is_from_federation(), self.sample) {
+            (true, Some(0)) => {
+                let none = named("sample").with(0);
+                let problem = format!("{none} lists the spans of an archive; name that instead");
+                Err(Diagnostic::new(problem).into())
+            }
+            (false, Some(_)) => {
+                Err(Error::invalid(&named("sample"), "only the model of a federation has spans"))
+            }
+            (false, None) if self.trust.is_some() => {
+                let hash = self.manifest_hash();
+                let reason = format!("not the published export: its manifest's hash is {hash}");
+                Err(Error::invalid(&named("trust"), reason))
+            }
+            _ => Ok(NamedInputs { from: given.from.clone().or(base.clone()), ..given.clone() }),
+        }
+    }
+
+    /// Audits a model that no federation has trained.
+    fn replay_alone(
+        &self,
+        options: &ExportAuditOptions,
+        observer: impl FnOnce(&AuditReport),
+    ) -> Result<AuditReport, Error> {
+        let inputs = &options.inputs;
         let mut report = options.rank.on_rank_zero(|| self.start_report())?;
         match &self.manifest.origin {
             _ if report.has_difference() => {}
             ModelOrigin::Run(run) => return self.replay_run(run, options, report, observer),
             ModelOrigin::Private { .. } => report.not_checked("the training", PRIVATE, None),
-            ModelOrigin::Converted { .. } if !named.data.is_empty() => {
+            ModelOrigin::Converted { .. } if !inputs.data.is_empty() => {
                 let reason = "the export is a conversion of another model; audit that one with it";
-                return Err(Error::invalid("--data", reason));
+                return Err(Error::invalid(&named("data"), reason));
             }
             ModelOrigin::Converted { parent } => {
                 return options.rank.on_rank_zero(|| {
                     report.fact("start", "the parent, which was exported without training");
-                    if let Some(parent) = find_parent(named, parent.as_deref(), &mut report)? {
+                    if let Some(parent) = find_parent(inputs, parent.as_deref(), &mut report)? {
                         self.compare_model(&parent, &mut report)?;
                     }
                     Ok(report)
                 });
             }
-            ModelOrigin::Federation(_) => {
-                let reason = "a federation's; use `neuroshard audit EXPORT --data ARCHIVE`";
-                return Err(Error::invalid("the model", reason));
-            }
+            ModelOrigin::Federation(_) => unreachable!("its audit reads an archive"),
         }
         Ok(report)
     }
@@ -271,6 +367,23 @@ impl ExportAudit {
         }
         Ok(())
     }
+}
+
+/// Removes the one archive from `data`, which leaves the text.
+fn take_archive(data: &mut Vec<PathBuf>) -> Result<(PathBuf, PathKind), Error> {
+    let kinds = data.iter().map(|path| PathKind::detect(path).ok()).enumerate();
+    let archives = kinds.filter_map(|(index, kind)| match kind? {
+        kind @ (PathKind::Archive | PathKind::Member) => Some((index, kind)),
+        _ => None,
+    });
+    let [(index, kind)] = Vec::from_iter(archives)[..] else {
+        let reason = format!(
+            "besides the text, name one archive of the federation, or a member that runs with {}",
+            named("archiving").with("On")
+        );
+        return Err(Error::invalid(&named("data"), reason));
+    };
+    Ok((data.remove(index), kind))
 }
 
 /// The author's choices in writing the files.

@@ -1,15 +1,23 @@
-//! [`verify`] and its result.
+//! [`verify`] checks the hashes, signatures and proofs of whatever has some, and replays nothing.
+
+mod checkpoints;
+mod contents;
+mod export;
+mod hugging_face;
 
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::naming::named;
 use rustix::io::Errno;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{FoundExport, PathKind, checkpoints, contents, hugging_face};
-use crate::job::Error;
+pub(crate) use self::contents::read_inclusion_proof;
+pub(crate) use self::export::FoundExport;
+pub(crate) use self::hugging_face::HuggingFaceSummary;
+use crate::job::{Error, PathKind};
 
 /// Something that you got from a source that you trust. Without one, a verification shows only
 /// that the files are consistent with each other.
@@ -93,7 +101,7 @@ pub fn verify(path: impl AsRef<Path>, trust: Option<&TrustAnchor>) -> Result<Ver
         | PathKind::FraudProof
         | PathKind::Genesis
         | PathKind::Invitation => {
-            crate::job::federation::verify_record(path, trust, &mut found)?;
+            super::federation::verify_record(path, trust, &mut found)?;
         }
         _ => {
             let problem = match kind {
@@ -115,7 +123,10 @@ impl TrustAnchor {
             Self::Hash(hash) => Ok(*hash),
             Self::Genesis(_) => {
                 let remedy = "so pass a hash of 64 hexadecimal digits and not a file";
-                Err(Error::invalid("--trust", format!("{} is {kind}, {remedy}", path.display())))
+                Err(Error::invalid(
+                    &named("trust"),
+                    format!("{} is {kind}, {remedy}", path.display()),
+                ))
             }
         }
     }

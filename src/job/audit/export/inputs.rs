@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::naming;
 use neuroshard_data::{Dataset, InputList, WeightedDir};
 use neuroshard_train::train::provenance::RunOrigin;
 use neuroshard_train::train::{Parent, context_length};
@@ -54,7 +55,7 @@ impl<'a> InputSearch<'a> {
         let config = read_settings(audit, run)?;
         if named.from.is_some() && run.parent_state().is_none() {
             return Err(Error::invalid(
-                "--from",
+                &naming::named("from"),
                 "the run began with random weights; leave it out",
             ));
         }
@@ -70,7 +71,7 @@ impl<'a> InputSearch<'a> {
         // The datasets probably need its tokenizer.
         if self.parent.is_none() && self.run.parent_state().is_some() {
             if self.named.data.is_empty() {
-                report.on_authors_word("the text", "--data TEXT");
+                report.on_authors_word("the text", naming::named("data").with("TEXT"));
             }
             return Ok(false);
         }
@@ -147,7 +148,7 @@ impl<'a> InputSearch<'a> {
                 if step > 0 {
                     reason += "; the run that was exported may have it in its parent-state";
                 }
-                return Err(Error::invalid("--from", reason));
+                return Err(Error::invalid(&naming::named("from"), reason));
             }
             opened => Some(opened?),
         };

@@ -84,11 +84,11 @@ impl<'a> ArchiveAudit<'a> {
     }
 
     /// Replays the spans in order, and reports each verdict. Collective.
-    pub fn replay<E: From<Error>>(
+    pub fn replay(
         &self,
         spans: &[ArchivedSpan],
-        mut report: impl FnMut(&ArchivedSpan, SpanVerdict) -> Result<(), E>,
-    ) -> Result<(), E> {
+        mut report: impl FnMut(&ArchivedSpan, SpanVerdict),
+    ) -> Result<(), Error> {
         let stop = StopSignal::new();
         // An engine that has an earlier outer state may step past a snapshot instead of loading it.
         // After a rollback, it would read the record of a cancelled round, which nobody has signed.
@@ -99,7 +99,7 @@ impl<'a> ArchiveAudit<'a> {
                     Some(why) => SpanVerdict::NotChecked(why),
                     None => self.replay_span(&mut engine, span)?,
                 };
-                report(span, verdict)?;
+                report(span, verdict);
             }
         }
         Ok(())

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::naming::named;
 use neuroshard_train::export::HfPart;
 use neuroshard_train::model::Dims;
 
@@ -76,7 +77,8 @@ pub(super) fn verify_model(
         Some(trusted) => found.add(Invalid, format!("the hash of {hashed} is not {trusted}")),
         None if has_checksums => {}
         None => {
-            let reason = "this format has no hashes; compare the one above with --trust";
+            let reason =
+                format!("this format has no hashes; compare the one above with {}", named("trust"));
             found.add(NotCovered, format!("that {hashed} are unchanged: {reason}"));
         }
     }

@@ -6,16 +6,17 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_train::export::{BaseModelName, HfListing, HfPart, PROVENANCE_FILE};
 use neuroshard_train::train::provenance::{
     ExportFormat, ExportLocation, ExportManifest, ModelOrigin,
 };
 
+use super::Verification;
 use super::VerifyOutcome::{Invalid, NotCovered, Verified};
-use super::{PathKind, Verification};
 use crate::hub::{HubName, HubSnapshot, as_path};
 use crate::job::model::split_at_plus;
-use crate::job::{Error, command_line};
+use crate::job::{Error, PathKind, command_line};
 
 /// A model that has a manifest, with its files on this machine.
 #[derive(Debug)]
@@ -145,7 +146,7 @@ impl FoundExport {
                 found.add(Verified, "the manifest has the trusted hash")
             }
             Some(other) => found.add(Invalid, format!("the hash of the manifest is not {other}")),
-            None => found.add(NotCovered, UNSIGNED),
+            None => found.add(NotCovered, unsigned()),
         }
         if location.is_one_file() {
             found.add(NotCovered, OTHER_FILES);
@@ -212,7 +213,12 @@ fn suggests_export(name: &str, kind: PathKind) -> bool {
     name.ends_with(".gguf") || is_setting && kind != PathKind::Checkpoint
 }
 
-const UNSIGNED: &str = "who made it: anybody can write a manifest for changed files, so get its \
-                        hash from the author and pass --trust HASH";
+fn unsigned() -> String {
+    format!(
+        "who made it: anybody can write a manifest for changed files, so get its hash from the \
+         author and pass {}",
+        named("trust").with("HASH")
+    )
+}
 const OTHER_FILES: &str = "anything but this one file: llama.cpp also reads those beside it if it \
                            is given their directory or repository, so verify that instead";

@@ -11,8 +11,8 @@ use neuroshard_train::run_audit::Mismatch;
 use neuroshard_train::train::{ARITHMETIC_KEY, Parent, Plan, SegmentReceiptLog, saved_dims};
 use serde_json::json;
 
-use super::Error;
 use crate::config::RunConfig;
+use crate::job::Error;
 
 /// The job that the first line of the receipts describes.
 pub(super) struct ClaimedJob<'a> {

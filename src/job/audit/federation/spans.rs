@@ -1,101 +1,105 @@
-//! `neuroshard audit` of a member or an archive: replays spans of a federation, offline.
+//! The audit of an archive, alone or with an export: which spans are replayed, and what follows.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use neuroshard_base::files::ScratchDir;
+use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
+use neuroshard_page::count;
 use neuroshard_protocol::{Seat, Seats};
 use neuroshard_train::train::provenance::ModelOrigin;
 use serde_json::{Value, json};
 
-use crate::cli::audit::{Args, ReportPrinter, on_ranks};
-use crate::cli::output::Stdout;
-use crate::cli::progress::SlowNotice;
-use crate::cli::terminal::count;
-use crate::cli::{CommandStatus, Failure};
+use super::archive::{Archive, ArchivedSpan, check_regular_files};
+use super::archive_audit::{ArchiveAudit, SpanVerdict};
+use super::export::ArchivedExport;
+use super::record::TrustedFederation;
 use crate::config::RunConfig;
-use crate::job::federation::{
-    Archive, ArchiveAudit, ArchivedExport, ArchivedSpan, CHAIN_FILE, NodeDir, SpanVerdict,
-    TrustedFederation, check_regular_files, federation_settings, node_history,
+use crate::job::audit::{
+    ArchiveAuditOptions, AuditEvent, AuditOutcome, AuditReport, AuditSubject, ExportAudit,
+    NamedInputs,
 };
-use crate::job::{self, AuditReport, AuditSubject, ExportAudit, PathKind, Rank};
+use crate::job::federation::agreed::{CHAIN_FILE, federation_settings, node_history};
+use crate::job::federation::node_dir::{NodeDir, shown_name};
+use crate::job::{Error, PathKind};
 use crate::progress;
 
-/// With an `export`, this ties it to the archive, and replays the spans that are in it.
-pub fn run(
-    args: &Args,
-    kind: PathKind,
-    export: Option<&ExportAudit>,
-    out: &mut Stdout,
-) -> Result<CommandStatus, Failure> {
-    let is_member = kind == PathKind::Member;
-    let history = if is_member { node_history(&args.path) } else { History::new(&args.path) };
+/// Replays spans of an archive. With an `export`, this first ties that to the archive and to the
+/// auditor's inputs, and replays the spans that are in it. Collective.
+pub(crate) fn audit_archive(
+    options: ArchiveAuditOptions<'_>,
+    export: Option<(&ExportAudit, &NamedInputs)>,
+    observer: &mut dyn FnMut(AuditEvent<'_>),
+) -> Result<AuditOutcome, Error> {
+    let ArchiveAuditOptions { dir, kind, rank, .. } = options;
+    let history = if kind == PathKind::Member { node_history(dir) } else { History::new(dir) };
     let history = history.only_updates();
-    check_regular_files(history.dir())?;
-    let trusted = TrustedFederation::new(args.trust.as_ref())?;
-    let mut genesis = args.genesis(kind, &trusted)?;
+    rank.agree(check_regular_files(history.dir()))?;
+    let trusted = rank.agree(TrustedFederation::new(options.trust))?;
+    let mut genesis = rank.agree(options.genesis(&trusted))?;
     if export.is_some() {
-        // The federation's hash does not cover this path, so only `--set` may name it.
+        // The federation's hash does not cover this path, so only the auditor may name it.
         genesis.data.dir = None;
     }
-    let federation = federation_settings(&genesis, Path::new("federation"));
-    let config =
-        RunConfig::load_over("the federation", &federation, |_| true, None, &args.overrides)?;
-    on_ranks(args, out, |rank, out| {
-        let notice = rank.is_rank_zero().then(|| SlowNotice::new("reading the archive"));
-        // A node's database is exported only once: a crafted one can give another chain each time.
-        let scratch = ScratchDir::create()?;
-        let (archive, chain) = rank.on_rank_zero(|| args.read(&history, &genesis, &scratch))?;
-        drop(notice);
-        let report = match export {
-            Some(export) => rank.on_rank_zero(|| export.start_report())?,
-            None => AuditReport::new(AuditSubject::Steps),
-        };
-        let mut audit = Audit {
-            args,
-            genesis: &genesis,
-            history: &history,
-            config: &config,
-            archive: &archive,
-            export,
-            report,
-            printer: ReportPrinter::new(args.json, kind),
-            rows: Vec::new(),
-            unsampled: 0,
-        };
-        audit.report_archive(&trusted);
-        audit.printer.update(&audit.report, out)?;
-        let spans = match export {
-            Some(export) => audit.compare_export(export, &chain, rank)?,
-            None => Some(rank.agree(args.matching(&archive, &genesis))?),
-        };
-        match spans {
-            Some(spans) if args.lists() => return audit.list(spans, out),
-            Some(spans) => audit.replay(spans, rank, out)?,
-            None => {}
+    let agreed = federation_settings(&genesis, Path::new("federation"));
+    let config = RunConfig::load_over("the federation", &agreed, |_| true, None, options.overrides);
+    let config = rank.agree(config)?;
+    observer(AuditEvent::Began("reading the archive"));
+    // A node's database is exported only once: a crafted one can give another chain each time.
+    let scratch = ScratchDir::create()?;
+    let (archive, chain) = rank.on_rank_zero(|| options.read(&history, &genesis, &scratch))?;
+    observer(AuditEvent::Ended);
+    let report = match export {
+        Some((export, _)) => rank.on_rank_zero(|| export.start_report())?,
+        None => AuditReport::new(AuditSubject::Steps),
+    };
+    let mut audit = Audit {
+        options,
+        genesis: &genesis,
+        history: &history,
+        config: &config,
+        archive: &archive,
+        export: export.map(|(export, _)| export),
+        report,
+        rows: Vec::new(),
+        unsampled: 0,
+    };
+    audit.report_archive(&trusted);
+    observer(AuditEvent::Found(&audit.report));
+    let spans = match export {
+        Some((export, inputs)) => {
+            observer(AuditEvent::Began("computing the export again"));
+            let spans = audit.compare_export(export, inputs, &chain)?;
+            observer(AuditEvent::Ended);
+            spans
         }
-        let details = audit.details();
-        audit.printer.finish(&audit.report, details, out)
-    })
+        None => Some(rank.agree(options.matching(&archive, &genesis))?),
+    };
+    match spans {
+        Some(spans) if options.lists() => audit.list(spans),
+        Some(spans) => audit.replay(spans, observer)?,
+        None => {}
+    }
+    Ok(AuditOutcome { details: audit.details(), report: audit.report })
 }
 
-impl Args {
+impl ArchiveAuditOptions<'_> {
     /// Whether the spans are only listed.
     fn lists(&self) -> bool {
         self.sample == Some(0)
     }
 
     /// The genesis file. Fails if the directory has that of another federation than is `trusted`.
-    fn genesis(&self, kind: PathKind, trusted: &TrustedFederation) -> Result<Genesis, Failure> {
-        let genesis = trusted.genesis_for(&self.path, kind)?;
-        let node = NodeDir::new(&self.path);
+    fn genesis(&self, trusted: &TrustedFederation) -> Result<Genesis, Error> {
+        let genesis = trusted.genesis_for(self.dir, self.kind)?;
+        let node = NodeDir::new(self.dir);
         let own = if node.has_genesis() { node.genesis()?.hash() } else { genesis.hash() };
         if let Some(hash) = trusted.hash.filter(|hash| *hash != own) {
-            let found = format!("{} is about federation {own}", self.path.display());
-            return Err(format!("--trust: {found}, not {hash}").into());
+            let reason = format!("{} is about federation {own}, not {hash}", self.dir.display());
+            return Err(Error::invalid(&named("trust"), reason));
         }
         Ok(genesis)
     }
@@ -106,41 +110,35 @@ impl Args {
         history: &History,
         genesis: &Genesis,
         scratch: &ScratchDir,
-    ) -> Result<(Archive, PathBuf), job::Error> {
-        let own = self.path.join(CHAIN_FILE);
-        if own.is_file() || History::is_in(&self.path) {
+    ) -> Result<(Archive, PathBuf), Error> {
+        let own = self.dir.join(CHAIN_FILE);
+        if own.is_file() || History::is_in(self.dir) {
             return Ok((Archive::read(history, genesis, own.is_file().then_some(&own))?, own));
         }
         let exported = scratch.path().join(CHAIN_FILE);
-        Ok((Archive::read_from_node(&self.path, genesis, &exported)?, exported))
+        Ok((Archive::read_from_node(self.dir, genesis, &exported)?, exported))
     }
 
-    /// The spans that `--member` and `--at` select.
-    fn matching(
-        &self,
-        archive: &Archive,
-        genesis: &Genesis,
-    ) -> Result<Vec<ArchivedSpan>, job::Error> {
+    /// The spans that `member` and `at` select.
+    fn matching(&self, archive: &Archive, genesis: &Genesis) -> Result<Vec<ArchivedSpan>, Error> {
         let mut spans = archive.spans.clone();
-        if let Some(member) = &self.member {
+        let hint = format!("{} lists the spans", named("sample").with(0));
+        if let Some(member) = self.member {
             let seat = author_seat(member, &spans, genesis).ok_or_else(|| {
-                let reason = format!(
-                    "{member} does not name one author in the archive; --sample 0 lists the spans"
-                );
-                job::Error::invalid("--member", reason)
+                let reason = format!("{member} does not name one author in the archive; {hint}");
+                Error::invalid(&named("member"), reason)
             })?;
             spans.retain(|span| span.seat == seat);
         }
         if let Some(round) = self.at {
             spans.retain(|span| (span.id.first..span.end).contains(&round));
             if spans.is_empty() {
-                let reason =
-                    format!("no such span contains round {round}; --sample 0 lists the spans");
-                return Err(job::Error::invalid("--at", reason));
+                let reason = format!("no such span contains round {round}; {hint}");
+                return Err(Error::invalid(&named("at"), reason));
             }
         }
         if spans.is_empty() && !self.lists() {
-            return Err(job::Error::invalid("the archive", "it has no closed round yet"));
+            return Err(Error::invalid("the archive", "it has no closed round yet"));
         }
         Ok(spans)
     }
@@ -159,14 +157,13 @@ fn author_seat(member: &str, spans: &[ArchivedSpan], genesis: &Genesis) -> Optio
 
 /// An audit in progress, on one rank.
 struct Audit<'a> {
-    args: &'a Args,
+    options: ArchiveAuditOptions<'a>,
     genesis: &'a Genesis,
     history: &'a History,
     config: &'a RunConfig,
     archive: &'a Archive,
     export: Option<&'a ExportAudit>,
     report: AuditReport,
-    printer: ReportPrinter,
     rows: Vec<(ArchivedSpan, Option<SpanVerdict>)>,
     /// The number of selected spans that the random sample has left out.
     unsampled: usize,
@@ -175,8 +172,8 @@ struct Audit<'a> {
 impl Audit<'_> {
     /// Reports the federation, who has named it, and how far its chain vouches for the archive.
     fn report_archive(&mut self, trusted: &TrustedFederation) {
-        let Self { args, genesis, archive, report, .. } = self;
-        let name = super::node_status::shown_name(&genesis.federation.name);
+        let Self { options, genesis, archive, report, .. } = self;
+        let name = shown_name(&genesis.federation.name);
         report.fact("federation", format!("{} ({name})", genesis.hash()));
         if let Some(names) = trusted.unverified_names(genesis) {
             report.fact("names", names);
@@ -184,9 +181,12 @@ impl Audit<'_> {
         match trusted.hash {
             Some(_) => report.named("the genesis file"),
             None if self.export.is_some() => {
-                report.on_authors_word("the genesis file", "--trust GENESIS_FILE");
+                report.on_authors_word("the genesis file", named("trust").with("GENESIS_FILE"));
             }
-            None => report.limit("Only --trust shows that this is the federation you mean."),
+            None => {
+                let trust = named("trust");
+                report.limit(format!("Only {trust} shows that this is the federation you mean."));
+            }
         }
         let Archive { rounds, spans, gaps, chain, .. } = archive;
         let dir = self.history.dir().display();
@@ -196,7 +196,7 @@ impl Audit<'_> {
             report.fact("missing", format!("{rounds}; a founder keeps them by default"));
         }
         let Some(chain) = chain else {
-            let remedy = "an archive with the file `chain`, which `ledger export` writes";
+            let remedy = "an archive with the file `chain`, which `ledger export` writes".into();
             return report.not_checked(
                 "the members' signatures",
                 "there is no chain",
@@ -210,9 +210,10 @@ impl Audit<'_> {
             report.fact("later", format!("{} rounds follow the chain's end", chain.later_records));
         }
         // An export needs only its own rounds, and checks that they are there.
-        if args.all && args.at.is_none() && self.export.is_none() && !archive.is_complete() {
+        let claims_all_rounds = options.sample.is_none() && options.at.is_none();
+        if claims_all_rounds && self.export.is_none() && !archive.is_complete() {
             let why = "they are missing, or later than the chain";
-            report.not_checked("the other rounds", why, Some("a complete archive"));
+            report.not_checked("the other rounds", why, Some("a complete archive".into()));
         }
     }
 
@@ -220,18 +221,16 @@ impl Audit<'_> {
     fn compare_export(
         &mut self,
         export: &ExportAudit,
+        named: &NamedInputs,
         chain: &Path,
-        rank: &Rank,
-    ) -> Result<Option<Vec<ArchivedSpan>>, Failure> {
+    ) -> Result<Option<Vec<ArchivedSpan>>, Error> {
         let ModelOrigin::Federation(origin) = &export.manifest.origin else {
-            return Err("the export is not the model of a federation".into());
+            return Err(Error::invalid("the export", "it is not the model of a federation"));
         };
-        let Self { args, history, archive, .. } = *self;
+        let Self { options: ArchiveAuditOptions { dir, rank, .. }, history, archive, .. } = *self;
         let genesis = &Genesis { data: self.config.data.clone(), ..self.genesis.clone() };
-        let (named, dir) = (&args.named_inputs(), &args.path);
         let archived =
             ArchivedExport { export, origin, named, dir, genesis, history, archive, chain };
-        let _notice = rank.is_rank_zero().then(|| SlowNotice::new("computing the export again"));
         let mut report = self.report.clone();
         let spans;
         (spans, self.report) =
@@ -239,31 +238,36 @@ impl Audit<'_> {
         Ok(spans)
     }
 
-    /// Replays the `spans`, or a sample of them. A false one is printed at once. Collective.
+    /// Replays the `spans`, or a sample of them. A false one is told at once. Collective.
     fn replay(
         &mut self,
         spans: Vec<ArchivedSpan>,
-        rank: &Rank,
-        out: &mut Stdout,
-    ) -> Result<(), Failure> {
+        observer: &mut dyn FnMut(AuditEvent<'_>),
+    ) -> Result<(), Error> {
+        let rank = self.options.rank;
         let audit = ArchiveAudit::open(self.genesis, self.history, self.config, rank)?;
         let spans = self.choose(&audit, spans)?;
-        self.printer.update(&self.report, out)?;
+        observer(AuditEvent::Replaying(&self.report));
         let note = |text: String| rank.is_rank_zero().then(|| progress::note(text));
         note(format!("replaying {} on {}", count(spans.len() as u64, "span"), audit.device()));
         let mut noted = Instant::now();
         audit.replay(&spans, |span, verdict| {
             if let SpanVerdict::Different { round, what } = &verdict {
                 self.report.different(self.describe(span), format!("in round {round}, {what}"));
+                observer(AuditEvent::Found(&self.report));
             }
             self.rows.push((*span, Some(verdict)));
             if noted.elapsed() > PROGRESS_PERIOD {
                 note(format!("replayed {} of {} spans ...", self.rows.len(), spans.len()));
                 noted = Instant::now();
             }
-            self.printer.update(&self.report, out)
         })?;
         self.summarize_spans();
+        let all = self.archive.spans.len();
+        if self.export.is_none() && spans.len() < all {
+            let part = format!("{} of the archive's {all} spans", spans.len());
+            self.report.limit(format!("This is a spot check of {part}, and clears no other."));
+        }
         Ok(())
     }
 
@@ -272,27 +276,27 @@ impl Audit<'_> {
         &mut self,
         audit: &ArchiveAudit<'_>,
         spans: Vec<ArchivedSpan>,
-    ) -> Result<Vec<ArchivedSpan>, Failure> {
-        let args = self.args;
-        let Some(size) = args.sample.or((!args.all && args.at.is_none()).then_some(1)) else {
-            return Ok(spans);
-        };
+    ) -> Result<Vec<ArchivedSpan>, Error> {
+        let Some(size) = self.options.sample else { return Ok(spans) };
         let all = spans.len();
         // A forger would put its false updates into exactly those that no sample can draw.
         let always_counts = |span: &_| self.export.is_some() && audit.obstacle(span).is_some();
         let (mut chosen, others): (Vec<_>, _) = spans.into_iter().partition(always_counts);
         chosen.extend(audit.sample(others, size)?);
         self.unsampled = all - chosen.len();
-        let rest = format!("{} of {}", self.unsampled, count(all as u64, "span"));
-        match self.export {
-            None if self.unsampled == 0 => {}
-            // A script must not come to rely on a sample that happens to be large enough.
-            Some(_) if self.unsampled == 0 => {
-                let why = "--sample asks only for a spot check, however large it is";
-                self.report.not_checked("the export as a whole", why, Some("--all"));
-            }
-            Some(_) => self.report.not_checked(rest, "they are not in the sample", Some("--all")),
-            None => self.report.fact("sample", format!("leaves out {rest}; --all replays them")),
+        if self.export.is_some() {
+            let (what, why) = match self.unsampled {
+                // A script must not come to rely on a sample that happens to be large enough.
+                0 => (
+                    "the export as a whole".to_owned(),
+                    format!("{} asks only for a spot check, however large it is", named("sample")),
+                ),
+                rest => (
+                    format!("{rest} of {}", count(all as u64, "span")),
+                    "they are not in the sample".to_owned(),
+                ),
+            };
+            self.report.not_checked(what, why, Some(named("sample").with("None").to_string()));
         }
         Ok(chosen)
     }
@@ -334,12 +338,8 @@ impl Audit<'_> {
         text
     }
 
-    /// Only lists the `spans`, which is no audit and has no verdict.
-    fn list(
-        mut self,
-        spans: Vec<ArchivedSpan>,
-        out: &mut Stdout,
-    ) -> Result<CommandStatus, Failure> {
+    /// Only lists the `spans`. That claims nothing, so it cannot pass.
+    fn list(&mut self, spans: Vec<ArchivedSpan>) {
         for span in spans {
             let obstacle = match span.snapshot {
                 _ if span.is_private => ": private text",
@@ -349,14 +349,9 @@ impl Audit<'_> {
             self.report.fact("span", self.describe(&span) + obstacle);
             self.rows.push((span, None));
         }
-        match self.args.json {
-            true => out.json(&self.details())?,
-            false => self.printer.update(&self.report, out)?,
-        }
-        Ok(CommandStatus::Done)
     }
 
-    /// What JSON has besides the report.
+    /// What a script gets besides the report.
     fn details(&self) -> Value {
         let spans = Vec::from_iter(self.rows.iter().map(|(span, it)| self.json(span, it.as_ref())));
         json!({

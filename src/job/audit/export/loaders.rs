@@ -6,6 +6,7 @@
 use std::fs;
 
 use neuroshard_base::error_chain::abbreviate;
+use neuroshard_base::naming::named;
 use neuroshard_data::TOKENIZER_CONFIG;
 use neuroshard_train::export::{BaseModelName, CONFIG_FILE};
 use neuroshard_train::model::Dims;
@@ -68,7 +69,7 @@ impl ExportAudit {
             match claimed.revision.map(|revision| abbreviate(&revision, 200)) {
                 Some(revision) => {
                     let what = format!("{what}, {name}@{revision}");
-                    report.on_authors_word(what, "--from OWNER/MODEL");
+                    report.on_authors_word(what, named("from").with("OWNER/MODEL"));
                 }
                 // No remedy may send the auditor to a path of the author's.
                 None => report.not_checked(what, format!("{name} is not the named parent"), None),

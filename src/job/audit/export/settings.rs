@@ -7,7 +7,7 @@
 use neuroshard_train::model::{self, Dims};
 use neuroshard_train::train::is_part_of_job;
 
-use crate::config::{Context, GivenSettings, Origin, RunConfig};
+use crate::config::{Context, GivenSettings, Layer, Origin, RunConfig};
 use crate::job::audit::changed_values;
 use crate::job::{AuditReport, Error};
 
@@ -63,7 +63,11 @@ fn default_settings(
         ("train.seq_len", config.train.seq_len as u64),
         ("model.vocab", vocab as u64),
     ];
-    let mut given = GivenSettings::load(None, &printed.map(|(key, it)| format!("{key}={it}")))?;
+    let mut layer = Layer::default();
+    for (key, value) in printed {
+        layer.insert(key, value);
+    }
+    let mut given = GivenSettings::from_layer(layer)?;
     given.config.data = config.data.clone();
     let sizes = match parent {
         Some(parent) => model::Config::of_dims(&parent.dims),

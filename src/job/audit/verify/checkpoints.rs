@@ -6,6 +6,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files::{ScratchDir, Storage};
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::naming::named;
 use neuroshard_data::Dataset;
 use neuroshard_page::count;
 use neuroshard_train::checkpoint::{self, SavedCheckpoint};
@@ -14,12 +15,12 @@ use neuroshard_train::run_audit::Mismatch;
 use neuroshard_train::train::{BaseModel, SegmentReceiptLog, saved_dims};
 
 use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
-use super::kind::checkpoints_directory;
 use super::{Verification, VerifyOutcome};
 use crate::config::RunConfig;
-use crate::job::claimed_job::{ClaimedJob, steps_before_receipts};
+use crate::job::audit::claimed_job::{ClaimedJob, steps_before_receipts};
 use crate::job::data::restore_stories;
 use crate::job::inputs::newest_checkpoint;
+use crate::job::inspect::checkpoints_directory;
 use crate::job::stored_config::read_stored_config;
 use crate::job::{Error, command_line};
 
@@ -44,7 +45,10 @@ pub(super) fn verify_checkpoint(
     match trusted {
         Some(trusted) if trusted == state => found.add(Verified, "it has the trusted state hash"),
         Some(trusted) => found.add(Invalid, format!("its state hash is not {trusted}")),
-        None => found.add(NotCovered, "who made it; compare its state hash with --trust HASH"),
+        None => found.add(
+            NotCovered,
+            format!("who made it; compare its state hash with {} HASH", named("trust")),
+        ),
     }
     found.add(NotCovered, OUTSIDE_OF_STATE);
     Ok(())
@@ -237,7 +241,10 @@ fn compare_chain(receipts: &SegmentReceiptLog, trusted: Option<Hash>, found: &mu
         Some(trusted) => {
             found.add(Invalid, format!("not the published receipts: they do not end in {trusted}"));
         }
-        None => found.add(NotCovered, "that this is the published run: pass --trust HASH"),
+        None => found.add(
+            NotCovered,
+            format!("that this is the published run: pass {} HASH", named("trust")),
+        ),
     }
 }
 

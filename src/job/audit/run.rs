@@ -9,6 +9,7 @@ use std::sync::Arc;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_data::{Dataset, Loader};
 use neuroshard_kernels::backend;
@@ -26,14 +27,14 @@ use neuroshard_train::train::{
 use neuroshard_train::{collective, parallel, run_audit};
 
 use super::claimed_job::{ClaimedJob, steps_before_receipts};
-use super::inputs::newest_checkpoint;
-use super::inspect::checkpoints_directory;
-use super::model::StoredModel;
-use super::stored_config::read_stored_config;
-use super::{
-    AuditReport, AuditSubject, Error, Rank, attachments, check_plan, place_layers, plan_for,
-};
+use super::{AuditReport, AuditSubject};
 use crate::config::{Devices, RunConfig};
+use crate::job::data::restore_stories;
+use crate::job::inputs::newest_checkpoint;
+use crate::job::inspect::checkpoints_directory;
+use crate::job::model::StoredModel;
+use crate::job::stored_config::read_stored_config;
+use crate::job::{Error, Rank, attachments, check_plan, place_layers, plan_for};
 
 /// An audit of a run, ready to [`replay`](Self::replay).
 #[derive(Debug)]
@@ -237,10 +238,12 @@ impl RunAudit {
             let skipped = describe_steps(*all.start()..=self.steps().start() - 1);
             report.not_checked(skipped, "there is no checkpoint before them", None);
         } else if all != self.steps() && self.options.segments == Segments::Random {
-            report.not_checked("the other steps", "this is a spot check", Some("--all"));
+            let every = named("segments").with("All").to_string();
+            report.not_checked("the other steps", "this is a spot check", Some(every));
         } else if all != self.steps() {
             let all = describe_steps(all);
-            report.limit(format!("This is a spot check of {all}. --all replays every step."));
+            let every = named("segments").with("All");
+            report.limit(format!("This is a spot check of {all}. {every} replays every step."));
         }
         self.compare_checkpoints(&mut report)?;
         Ok(report)
@@ -349,7 +352,7 @@ impl RunAudit {
             } else if step > last && self.options.published.is_some() {
                 let reason = "is later than the last receipt, so the hash does not cover it";
                 let reason = format!("{} {reason}; move it elsewhere", path.display());
-                return Err(Error::invalid("--trust", reason));
+                return Err(Error::invalid(&named("published"), reason));
             } else if !job.has_receipt(step) && !self.steps().contains(&step) {
                 self.report_uncovered(&path, "it has no receipt", report);
             }
@@ -439,7 +442,7 @@ fn replay_config(run: &Path, mut own: RunConfig, overrides: &[String]) -> Result
     own.parallel = parallel::Config { shards: own.parallel.shards, ..Default::default() };
     let name = RunDir::new(run).config().display().to_string();
     let mut config = RunConfig::load_over(&name, &own, |_| true, None, overrides)?;
-    super::data::restore_stories(&mut config.data, &config.model, &config.train, run)?;
+    restore_stories(&mut config.data, &config.model, &config.train, run)?;
     Ok(config)
 }
 
@@ -447,8 +450,11 @@ fn replay_config(run: &Path, mut own: RunConfig, overrides: &[String]) -> Result
 fn open_replay(config: &RunConfig, receipts: &SegmentReceiptLog) -> Result<(Plan, Loader), Error> {
     check_arithmetic(&receipts.head.plan).map_err(|it| it.diagnose().at("the run's arithmetic"))?;
     if let Some(dir) = config.data.dirs().find(|dir| !dir.exists()) {
-        let set = if config.data.dir.is_some() { "data.dir=DIR" } else { "data.mixture=[...]" };
-        let reason = format!("{} does not exist; pass --set {}", dir.display(), quote(set));
+        let set = match config.data.dir {
+            Some(_) => named("data.dir").with("DIR"),
+            None => named("data.mixture").with(quote("[...]")),
+        };
+        let reason = format!("{} does not exist; pass {set}", dir.display());
         return Err(Error::invalid("data.dir", reason));
     }
     let dataset = Arc::new(Dataset::open(&config.data)?);

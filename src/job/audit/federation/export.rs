@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use neuroshard_base::files;
+use neuroshard_base::naming;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, OuterModel, OuterSetup};
 use neuroshard_train::train::StopSignal;
@@ -13,7 +14,7 @@ use neuroshard_train::train::provenance::{FederationOrigin, Lineage, is_fixed_pa
 use walkdir::WalkDir;
 
 use super::archive::{Archive, ArchivedSpan};
-use crate::job::export_audit::create_scratch;
+use crate::job::audit::export::create_scratch;
 use crate::job::federation::agreed::{
     AgreedModel, ModelWork, RoundMixture, StreamedModel, check_file, lineage_of, model_files,
     origin_of, with_local_data,
@@ -81,7 +82,7 @@ impl ArchivedExport<'_> {
                  founder, or of another member that has kept one from the start",
                 self.dir.display()
             );
-            return Err(Error::invalid("--data", reason));
+            return Err(Error::invalid(&naming::named("data"), reason));
         }
         ModelWork::read_chain(self.chain, self.genesis, rounds)
     }
@@ -98,7 +99,8 @@ impl ArchivedExport<'_> {
         let Some(claimed) = &origin.chain else { return };
         if self.archive.chain.is_some_and(|chain| chain.height < claimed.height) {
             let why = format!("they need a chain up to block {}", claimed.height);
-            let remedy = "--data with an archive that has a longer chain";
+            let remedy =
+                format!("{} with an archive that has a longer chain", naming::named("data"));
             return report.not_checked("the manifest's counts", why, Some(remedy));
         }
         let found = work.summarize(claimed.first_round, claimed.height);

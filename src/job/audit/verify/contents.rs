@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_data::{Corpus, MAX_PROOF_BYTES, check_proof};
 
 use super::Verification;
@@ -42,7 +43,10 @@ pub(super) fn verify_dataset(
                 }
             }
         }
-        None => found.add(NotCovered, "who made it; pass its root or its signer with --trust"),
+        None => found.add(
+            NotCovered,
+            format!("who made it; pass its root or its signer with {}", named("trust")),
+        ),
     }
     let progress =
         ByteProgress::start("verifying", manifest.tokens * u64::from(manifest.token_bytes));
@@ -81,7 +85,8 @@ pub(super) fn verify_inclusion_proof(
             ),
         ),
         // A modified proof also leads to some root.
-        None => found.add(Inconclusive, format!("{claim}: pass the dataset's root with --trust")),
+        None => found
+            .add(Inconclusive, format!("{claim}: pass the dataset's root with {}", named("trust"))),
     }
     Ok(())
 }

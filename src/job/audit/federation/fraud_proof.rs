@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
@@ -11,7 +10,6 @@ use neuroshard_base::files;
 use neuroshard_diloco::dispute::{self, Fraud, FraudProof};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::Kernels;
 
 /// Why a file does not prove fraud.
 #[derive(Debug, thiserror::Error)]
@@ -58,11 +56,6 @@ impl FraudProofError {
     }
 }
 
-/// The kernels that check fraud proofs: one core of the CPU.
-pub fn verifier_kernels() -> Result<Arc<dyn Kernels>, backend::Unavailable> {
-    backend::select(&backend::Config { threads: 1, ..backend::Config::cpu() })
-}
-
 /// Checks the proof in a file. It must be about the `required` federation, if one is given.
 pub fn verify_proof_file(
     path: &Path,
@@ -97,8 +90,8 @@ pub fn verify_proof(
     if let Some(required) = required.map(Genesis::hash).filter(|required| *required != found) {
         return Err(FraudProofError::OtherFederation { found, required });
     }
-    let fraud =
-        proof.verify(verifier_kernels()?)?.with_name_from(required.unwrap_or(&proof.genesis));
+    let cpu = backend::select(&backend::Config { threads: 1, ..backend::Config::cpu() })?;
+    let fraud = proof.verify(cpu)?.with_name_from(required.unwrap_or(&proof.genesis));
     Ok((proof, fraud))
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
+use neuroshard_base::naming;
 use neuroshard_data::{InputList, Manifest};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, BundleFile, History};
@@ -12,8 +13,8 @@ use neuroshard_train::export::{BaseModelName, KeptFile};
 use neuroshard_train::train::provenance::{CARD_FILE, Lineage, TrainingTexts};
 
 use super::export::ArchivedExport;
+use crate::job::audit::export::create_scratch;
 use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
-use crate::job::export_audit::create_scratch;
 use crate::job::federation::agreed::{
     InitialModel, ModelWork, check_bundle, model_files, with_local_data,
 };
@@ -94,7 +95,10 @@ impl ArchivedExport<'_> {
                 (None, Some(dir)) => dir.clone(),
                 _ => {
                     let what = format!("dataset {}", datasets.len() + 1);
-                    let remedy = bundle.map_or("--set data.dir=DATASET", |_| COMPLETE_ARCHIVE);
+                    let remedy = match bundle {
+                        Some(_) => format!("{} with a complete archive", naming::named("data")),
+                        None => naming::named("data.dir").with("DATASET").to_string(),
+                    };
                     report.not_checked(what, "the archive lacks it", Some(remedy));
                     return Ok(None);
                 }
@@ -151,7 +155,7 @@ impl ArchivedExport<'_> {
         let Some(weights) = genesis.federation.initial_weights else {
             if named.from.is_some() {
                 let reason = "the federation began with random weights; leave it out";
-                return Err(Error::invalid("--from", reason));
+                return Err(Error::invalid(&naming::named("from"), reason));
             }
             report.fact("start", "random weights");
             return Ok(None);
@@ -258,4 +262,3 @@ fn is_note(name: &str) -> bool {
 }
 
 const INITIAL_MODEL: &str = "the initial model";
-const COMPLETE_ARCHIVE: &str = "--data with a complete archive";

@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 
 use neuroshard_base::files;
+use neuroshard_base::naming;
 use neuroshard_data::{self as data, Dataset, Options, Preparation, WeightedDir};
 use neuroshard_train::train::provenance::RunOrigin;
 
@@ -33,13 +34,17 @@ impl UnrecordedData<'_> {
         }
         report.not_checked("the datasets", "the manifest lacks their recipes", None);
         if self.named.is_empty() || sources > 1 && self.named.len() != sources {
-            let each = format!("--data with each of its {sources} datasets, in order");
-            report.on_authors_word("the text", if sources > 1 { &each } else { "--data TEXT" });
+            let each =
+                format!("{} with each of its {sources} datasets, in order", naming::named("data"));
+            report.on_authors_word(
+                "the text",
+                if sources > 1 { each } else { format!("{} TEXT", naming::named("data")) },
+            );
             return Ok(None);
         }
         let text = Vec::from_iter(self.named.iter().filter(|path| !data::is_prepared(path)));
         for path in &text {
-            check_is_unambiguous("--data", path)?;
+            check_is_unambiguous(&naming::named("data"), path)?;
         }
         let attempts = if text.is_empty() { 1 } else { 2 * self.preparations.len() };
         let mut errors = Vec::new();
@@ -58,7 +63,11 @@ impl UnrecordedData<'_> {
             return Err(errors.swap_remove(0));
         }
         let why = format!("the tokens of the log were not found in {}", names(self.named));
-        report.not_checked("the training", why, Some("--data DATASET, as its author prepared it"));
+        report.not_checked(
+            "the training",
+            why,
+            Some(format!("{} DATASET, as its author prepared it", naming::named("data"))),
+        );
         Ok(None)
     }
 
