@@ -39,8 +39,12 @@ const CFG: &[&str] = &[
     "src/config/mod.rs",
     "src/config/reference/mod.rs",
     "src/job/audit/mod.rs",
+    "src/job/conversion.rs",
     "src/job/error.rs",
     "src/job/mod.rs",
+    "src/job/model/mod.rs",
+    "src/job/model/source.rs",
+    "src/job/model/store.rs",
     "src/lib.rs",
 ];
 

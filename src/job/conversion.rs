@@ -14,8 +14,7 @@ use neuroshard_train::train::{context_length, saved_dims};
 
 use super::inputs::{FirstState, JobInputs, newest_checkpoint};
 use super::model::{
-    ConvertedRun, HfLocation, MemberModel, ModelSource, Pretrained, TextKind, check_text_settings,
-    explain,
+    ConvertedRun, HfLocation, ModelSource, Pretrained, TextKind, check_text_settings, explain,
 };
 use super::parent_pin::ParentPin;
 use super::{Error, PreparationLevel};
@@ -35,7 +34,11 @@ pub(super) struct ParentModel {
 
 /// Keeps the parent's checkpoint until the run has one of its own. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Conversion(Arc<Mutex<(Option<ConvertedRun>, Option<ParentPin>)>>);
+pub(super) struct Conversion {
+    kept: Arc<Mutex<(Option<ConvertedRun>, Option<ParentPin>)>>,
+    /// Stands for a checkpoint that has not been written. It has no tensors.
+    described: Option<Arc<SavedCheckpoint>>,
+}
 
 impl ParentModel {
     /// Opens the model `name`. The weights of a Hugging Face model are not downloaded or read.
@@ -47,27 +50,52 @@ impl ParentModel {
     ) -> Result<Self, Error> {
         match ModelSource::resolve(name)? {
             ModelSource::Run => Self::open_run(name, child),
-            ModelSource::Member => {
-                let member = MemberModel::write(name, weights)?;
-                let parent = Self::open_run(&member.run.path(), None)?;
-                let origin = member.origin();
-                Ok(Self { origin, conversion: Conversion::new(member.run), ..parent })
-            }
+            ModelSource::Member => Self::open_member(name, weights, child),
             ModelSource::HuggingFace(files) => {
                 let origin = files.origin();
                 let model = Pretrained::open(name, *files)?;
                 let saved = model.describe()?;
                 check_text_settings(&saved, TextKind::DocumentsOrChats)?;
                 Ok(Self {
-                    path: name.to_owned(),
-                    manifest: saved.manifest().clone(),
-                    context: context_length(&saved)?,
-                    origin,
                     pretrained: Some(Box::new(model)),
-                    conversion: Conversion::default(),
+                    ..Self::without_tensors(saved, origin)?
                 })
             }
         }
+    }
+
+    /// A member's model changes with every round, so it is written at once, or else never.
+    #[cfg(feature = "federation")]
+    fn open_member(
+        dir: &Path,
+        weights: super::MemberWeights,
+        child: Option<&RunDir>,
+    ) -> Result<Self, Error> {
+        let model = super::model::member::AgreedModel::open(dir, weights)?;
+        let absolute = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+        let origin = format!("{} after {} rounds", absolute.display(), model.rounds());
+        if let Some(child) = child {
+            let run = ConvertedRun::create_in(child.path())?;
+            let parent = Self::open_run(&model.write_run(&run.path())?, None)?;
+            return Ok(Self { origin, conversion: Conversion::new(run), ..parent });
+        }
+        Self::without_tensors(model.describe()?, origin)
+    }
+
+    #[cfg(not(feature = "federation"))]
+    fn open_member(dir: &Path, _: super::MemberWeights, _: Option<&RunDir>) -> Result<Self, Error> {
+        Err(super::PathKind::Member.needs_federation(dir).into())
+    }
+
+    fn without_tensors(saved: SavedCheckpoint, origin: String) -> Result<Self, Error> {
+        Ok(Self {
+            path: saved.path().to_owned(),
+            manifest: saved.manifest().clone(),
+            context: context_length(&saved)?,
+            origin,
+            pretrained: None,
+            conversion: Conversion { described: Some(Arc::new(saved)), ..Conversion::default() },
+        })
     }
 
     fn open_run(dir: &Path, child: Option<&RunDir>) -> Result<Self, Error> {
@@ -82,7 +110,7 @@ impl ParentModel {
         let context = context_length(&SavedCheckpoint::open_groups(&path, &[])?)?;
         let absolute = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
         let origin = absolute.display().to_string();
-        let conversion = Conversion(Arc::new(Mutex::new((None, pin))));
+        let conversion = Conversion { kept: Arc::new(Mutex::new((None, pin))), described: None };
         Ok(Self { path, manifest, context, origin, pretrained: None, conversion })
     }
 }
@@ -100,16 +128,24 @@ fn warn_of_later_checkpoints(dir: &Path, chosen: &Path, step: u64) -> Result<(),
 
 impl Conversion {
     fn new(run: ConvertedRun) -> Self {
-        Self(Arc::new(Mutex::new((Some(run), None))))
+        Self { kept: Arc::new(Mutex::new((Some(run), None))), described: None }
     }
 
     /// Removes the converted model.
     pub fn remove(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (None, None);
+        *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = (None, None);
     }
 }
 
 impl JobInputs {
+    /// The checkpoint that a new run starts from. It may lack its tensors.
+    pub(super) fn open_parent(&self) -> Result<Option<Arc<SavedCheckpoint>>, Error> {
+        Ok(match (&self.conversion.described, self.parent_checkpoint()) {
+            (None, Some(checkpoint)) => Some(Arc::new(SavedCheckpoint::open(checkpoint)?)),
+            (described, _) => described.clone(),
+        })
+    }
+
     /// Downloads, checks and converts the weights of a Hugging Face model, as far as the
     /// preparation goes.
     pub(super) fn prepare_weights(&mut self) -> Result<(), Error> {

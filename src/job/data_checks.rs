@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::{Corpus, Dataset, InputList, open_validation_sets};
-use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::train::Plan;
 use neuroshard_train::train::provenance::Lineage;
 
@@ -31,7 +30,7 @@ impl JobInputs {
             opened => opened?,
         };
         if let Some(saved) = self.open_parent()? {
-            check_tokenizer_of(&saved, &dataset, dir)?;
+            check_tokenizer_of(&*saved, &dataset, dir)?;
         }
         check_vocab(vocab, &dataset)?;
         Corpus::expect_one_template(dataset.corpora())?;
@@ -121,14 +120,5 @@ impl JobInputs {
         Err(Diagnostic::new(format!("{} {problem}", name.display()))
             .with_remedy("start from a new model, or from one that was trained on other text")
             .into())
-    }
-
-    /// The checkpoint that a new run starts from. It may lack its tensors.
-    pub(super) fn open_parent(&self) -> Result<Option<SavedCheckpoint>, Error> {
-        let Some(checkpoint) = self.parent_checkpoint() else { return Ok(None) };
-        Ok(Some(match &self.pretrained {
-            Some(model) => model.describe()?,
-            None => SavedCheckpoint::open(checkpoint)?,
-        }))
     }
 }

@@ -9,12 +9,13 @@ use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::files;
 use neuroshard_base::format::Format;
 use neuroshard_data::{
     DataError, Dataset, InputList, MIN_CHAT_SEQ_LEN, MIN_VOCAB, Manifest, PrivacyUnit,
     PrivacyUnits, Recipe, is_prepared,
 };
-use neuroshard_train::checkpoint::SavedCheckpoint;
+use neuroshard_train::checkpoint::{Attachment, SavedCheckpoint};
 use neuroshard_train::train::provenance::TrainingTexts;
 use neuroshard_train::train::{Disclosure, PrivacyConfig};
 use serde::{Deserialize, Serialize};
@@ -221,7 +222,12 @@ pub(super) fn record_tokenizer_history(tokenizer: &Path, dataset: &Path) -> Resu
     }
     let texts = match SavedCheckpoint::open(dir) {
         Ok(saved) => TrainingTexts::from_checkpoint(&saved)?,
-        Err(_) => TrainingTexts::from_export(dir),
+        Err(_) => {
+            // A member's tokenizer comes with the attachments of its model.
+            let mut texts = TrainingTexts::from_attachments(&stored_texts(dir)?)?;
+            texts.extend(&TrainingTexts::from_export(dir));
+            texts
+        }
     };
     let mut history = TokenizerHistory::default();
     for earlier in texts.datasets().iter().filter(|it| learns_tokenizer(&it.recipe)) {
@@ -233,6 +239,17 @@ pub(super) fn record_tokenizer_history(tokenizer: &Path, dataset: &Path) -> Resu
     history.save(dataset)
 }
 
+/// The files in `dir` in which a model's attachments state its texts.
+fn stored_texts(dir: &Path) -> Result<Vec<Attachment>, files::Error> {
+    let names = files::list_names(dir).unwrap_or_default().into_iter();
+    let read = |name: String| {
+        let path = dir.join(&name);
+        let bytes = files::read_regular(&path, MAX_TEXTS_BYTES);
+        Ok(Attachment { name, bytes: bytes.map_err(files::Error::new("read", &path))? })
+    };
+    names.filter(|name| TrainingTexts::is_stored_in(name)).map(read).collect()
+}
+
 /// The smallest vocabulary has only the bytes.
 fn learns_tokenizer(recipe: &Recipe) -> bool {
     recipe.tokenizer.is_none() && recipe.options.vocab_size != MIN_VOCAB
@@ -242,5 +259,7 @@ fn file_hashes(list: &InputList) -> BTreeSet<Hash> {
     list.entries().iter().flat_map(|input| input.file.hashes()).collect()
 }
 
+/// The most that a federation accepts in one of a model's files.
+const MAX_TEXTS_BYTES: u64 = 64 << 20;
 const HISTORY_FILE: &str = "tokenizer-inputs.json";
 const FORMAT: Format = Format::json(1, &[]);

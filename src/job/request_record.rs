@@ -17,7 +17,7 @@ use neuroshard_train::train::{self, Parent};
 use serde::{Deserialize, Serialize};
 
 use super::inputs::newest_checkpoint;
-use super::model::{HfFiles, HfLocation, MemberModel, ModelSource};
+use super::model::{HfFiles, HfLocation, ModelSource, is_member_origin};
 use super::{Error, Request, ResumeMode, free_name};
 use crate::config::GivenSettings;
 
@@ -146,7 +146,7 @@ fn is_same_model(
     let compare = || -> Result<bool, Error> {
         Ok(match ModelSource::resolve(from)? {
             // Its model changes with every round.
-            ModelSource::Member => MemberModel::is_origin(origin, from),
+            ModelSource::Member => is_member_origin(origin, from),
             ModelSource::HuggingFace(files) if record.fingerprint.is_none() => {
                 files.origin() == origin
             }

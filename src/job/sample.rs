@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::error_chain::one_line;
-use neuroshard_base::files::{self, Storage};
+use neuroshard_base::files;
 use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, Manifest};
 use neuroshard_kernels::backend::malloc;
 use neuroshard_kernels::ops::Kernels;
@@ -15,10 +15,11 @@ use neuroshard_page::{Sample, SampleLog};
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::model::{self, DecodingBatch, DecodingRequest, NeuroLlm, PackedModel};
 use neuroshard_train::parallel::{SaveMode, Zero};
-use neuroshard_train::train::{BaseModel, Plan, StopSignal, Trainer, saved_dims};
+use neuroshard_train::train::weights::{CheckpointWeights, StoredWeights};
+use neuroshard_train::train::{Plan, StopSignal, Trainer};
 
 use super::Error;
-use super::model::{GenerateOptions, ModelError, SavedWeights, free_bytes};
+use super::model::{GenerateOptions, ModelError, WeightLoader, free_bytes};
 
 /// Writes the samples of a plain run into its directory. Only rank 0 has one.
 pub(super) struct SampleRecorder<'a> {
@@ -73,22 +74,13 @@ impl<'a> SampleRecorder<'a> {
         if is_split || plan.save_mode == SaveMode::Synchronous {
             return Ok(None);
         }
-        let saved = SavedCheckpoint::open(checkpoint)?;
-        let dims = saved_dims(&saved)?;
+        let weights = CheckpointWeights::new(SavedCheckpoint::open(checkpoint)?)?;
         // A parent with a smaller vocabulary may lack tokens of the prompt.
-        if dims.vocab != plan.dims.vocab {
+        if weights.dims().vocab != plan.dims.vocab {
             return Ok(None);
         }
-        let base = BaseModel::open(&Storage::Shared, &BaseModel::path_for(checkpoint), &dims)?;
-        let precision = plan.precision;
-        let weights = SavedWeights {
-            saved: &saved,
-            base: base.as_ref(),
-            pretrained: None,
-            kernels,
-            precision,
-        };
-        let model = weights.load(&dims, plan.train.seq_len)?;
+        let loader = WeightLoader { weights: &weights, kernels, precision: plan.precision };
+        let model = loader.load(plan.train.seq_len)?;
         generate(kernels, model, plan, self.dataset, proceed)
     }
 
@@ -166,7 +158,8 @@ pub(crate) fn or_warn(sample: Result<Option<String>, Error>) -> Option<String> {
     })
 }
 
-fn generate(
+/// Like [`sample_text`], for a `model` that has been loaded.
+pub(crate) fn generate(
     kernels: &dyn Kernels,
     model: NeuroLlm,
     plan: &Plan,

@@ -1,9 +1,11 @@
 //! Stored files keep their identity and their meaning. `tests/stored/check.sh` opens all that each
 //! release has stored. These tests change or remove parts of that.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::SystemTime;
 
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
@@ -12,6 +14,7 @@ use neuroshard_node::node::NodeStatus;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
+use walkdir::WalkDir;
 
 const FIRST: &str = "fa846d0b";
 const SECOND: &str = "831b7421";
@@ -42,6 +45,7 @@ impl Store {
     fn run(&self, line: &str, code: i32) -> String {
         let mut command = Command::new(env!("CARGO_BIN_EXE_neuroshard"));
         command.args(line.split(' ')).current_dir(self.0.path()).env("HF_HUB_OFFLINE", "1");
+        command.env("XDG_CACHE_HOME", self.path("cache"));
         let output = command.output().unwrap();
         let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert_eq!(output.status.code(), Some(code), "{line}\n{printed}");
@@ -211,6 +215,42 @@ fn an_old_run_and_an_old_export_are_exported_without_file_names() {
         }
     }
     store.run("audit ./of-run --data book.txt", 0);
+}
+
+/// Every entry below `dir`, with its size and the time of its last change. That of a directory
+/// shows even a file that was removed again.
+fn entries(dir: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
+    let describe = |entry: walkdir::DirEntry| {
+        let found = entry.metadata().unwrap();
+        (entry.into_path(), (found.len(), found.modified().unwrap()))
+    };
+    WalkDir::new(dir).into_iter().map(Result::unwrap).map(describe).collect()
+}
+
+/// So these commands work on a read-only mount. Permissions would not stop a test that runs as
+/// root.
+#[test]
+fn reading_a_members_model_changes_nothing_in_its_directory() {
+    let store = Store::unpack(SECOND);
+    let before = ["anna", "volunteer"].map(|name| entries(&store.path(name)));
+    for line in [
+        "chat anna the --tokens 2",
+        "eval ./volunteer book.txt --sequences 1 --seq-len 16",
+        "export anna out",
+        "plan letters.txt --from anna",
+        "train letters.txt --from anna --out child --steps 1",
+    ] {
+        store.run(line, 0);
+    }
+    assert_eq!(["anna", "volunteer"].map(|name| entries(&store.path(name))), before);
+
+    // The chain in its database was read all the same, and the weights are the old release's.
+    let [now, then] = ["out", "exports/federation"].map(|dir| {
+        let manifest = store.json(&format!("{dir}/provenance.json"));
+        let tokens = &manifest["origin"]["federation"]["chain"]["tokens"]["total"];
+        (tokens.as_u64().unwrap(), manifest["files"]["model.safetensors"].clone())
+    });
+    assert_eq!(now, then);
 }
 
 #[test]

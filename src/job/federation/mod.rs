@@ -40,7 +40,8 @@ mod volunteer;
 #[doc(hidden)]
 pub use agreed::verify_chain;
 pub(crate) use agreed::{
-    AgreedModel, FederatedJob, federation_settings, node_history, set_dataset,
+    AgreedModel, FederatedJob, evaluate_model, federation_settings, node_history, sample_model,
+    set_dataset,
 };
 pub use api::Node;
 pub use archiving::Archiving;

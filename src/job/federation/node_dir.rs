@@ -5,21 +5,17 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
-use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
-use neuroshard_base::files::{self, StagedDir};
+use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::History;
 use neuroshard_node::node::{self, NodeStatus, StartCommands};
 use neuroshard_protocol::{Ledger, Payload, Transaction};
-use neuroshard_train::train::merge_attachments;
-use neuroshard_train::train::provenance::ChainSummary;
 
-use crate::config::{self, GenesisFile, load_genesis};
-use crate::job::federation::agreed::{
-    AgreedModel, FederatedJob, ModelWork, model_files, node_history, with_local_data,
-};
+use crate::job::federation::agreed::{AgreedModel, ModelWork};
 use crate::job::federation::error::FederationError;
-use crate::job::{Error, MemberWeights, attachments, command_line};
+use crate::job::model::member::genesis_in;
+pub(crate) use crate::job::model::member::{GENESIS_FILE, read_genesis};
+use crate::job::{Error, MemberWeights, command_line};
 
 /// The directory of a member's node: its key, its copy of the chain, and the spool of its trainer.
 ///
@@ -87,22 +83,9 @@ impl NodeDir {
     /// # Errors
     /// If `run` is not empty, or the node lacks the dataset or the history.
     pub fn write_model(&self, run: &Path) -> Result<u64, Error> {
-        self.write_weights(run, MemberWeights::default())
-    }
-
-    /// Like [`Self::write_model`], with a choice of `weights`.
-    pub(crate) fn write_weights(&self, run: &Path, weights: MemberWeights) -> Result<u64, Error> {
-        self.open_for_writing()?;
-        let genesis = with_local_data(&self.genesis()?, &node_history(&self.path))?;
-        let mut model = AgreedModel::new(&genesis)?;
-        model.read(&self.path, weights)?;
+        let model = AgreedModel::open(&self.path, MemberWeights::default())?;
         model.write_run(run)?;
         Ok(model.rounds())
-    }
-
-    /// What the chain says about the model after `rounds`, if it can be read.
-    pub(crate) fn summarize_chain(&self, rounds: u64) -> Result<Option<ChainSummary>, Error> {
-        Ok(ModelWork::summarize_for_export(&self.path, &self.genesis()?, rounds))
     }
 
     /// The oldest round in the model that has an update by one of the `authors`. It looks no
@@ -111,26 +94,6 @@ impl NodeDir {
         let work = ModelWork::read(&self.path, &self.genesis()?, self.ledger()?.open_round())?;
         let first = work.updates().find(|update| authors.contains(&update.span.author));
         Ok(first.map(|update| update.round))
-    }
-
-    /// Writes the files that describe the model's tokens and chats, without computing its weights.
-    /// Returns their directory.
-    pub(crate) fn write_tokenizer(&self) -> Result<PathBuf, Error> {
-        self.open_for_writing()?;
-        let history = node_history(&self.path);
-        let genesis = with_local_data(&self.genesis()?, &history)?;
-        let mut own = attachments(&FederatedJob::open(&genesis)?.dataset);
-        merge_attachments(&mut own, model_files(&genesis, &history)?);
-        let dir = self.path.join("tokenizer");
-        // They never change, and several ranks may write them at once.
-        if !files::exists(&dir) {
-            let staged = StagedDir::create(&dir)?;
-            for file in &own {
-                staged.write(&file.name, &file.bytes)?;
-            }
-            staged.publish().or_else(|error| files::exists(&dir).then_some(()).ok_or(error))?;
-        }
-        Ok(dir)
     }
 
     /// Lets a key that was copied from `old` vote from the first block of the federation
@@ -163,21 +126,7 @@ impl NodeDir {
 
     /// The node's copy of the genesis file.
     pub(crate) fn genesis(&self) -> Result<Genesis, Error> {
-        let path = self.path.join(GENESIS_FILE);
-        if !files::retry(&path, || path.try_exists()).map_err(files::Error::new("read", &path))? {
-            return Err(FederationError::NoNode(self.path.clone()).into());
-        }
-        let mut genesis = read_genesis(&path).map_err(|error| match error {
-            Error::Config(why @ config::Error::Syntax { .. }) => {
-                why.diagnose().with_remedy("restore the file from any other member").into()
-            }
-            other => other,
-        })?;
-        // The federation's hash does not cover this path, and anybody can republish an archive.
-        if History::is_in(&self.path) {
-            genesis.data.dir = None;
-        }
-        Ok(genesis)
+        genesis_in(&self.path)
     }
 
     /// Stores the genesis file. Fails if that of another federation is there.
@@ -249,13 +198,6 @@ pub(super) fn retry_while_busy<T>(
     .into())
 }
 
-/// Reads and validates a genesis file.
-pub fn read_genesis(path: &Path) -> Result<Genesis, Error> {
-    Ok(load_genesis(&GenesisFile::read(path)?, &[])?)
-}
-
-/// The name of the genesis file in a node's directory.
-pub const GENESIS_FILE: &str = "genesis.toml";
 /// A federation's name after the label `federation`, which the default name would only repeat.
 pub fn shown_name(name: &str) -> &str {
     if name == "federation" { "unnamed" } else { name }

@@ -33,6 +33,11 @@ impl ConvertedRun {
         Ok(this)
     }
 
+    /// Reserves a place in the working directory, which all ranks can see, unless it is read-only.
+    pub fn create() -> Result<Self, files::Error> {
+        Self::create_in(".".as_ref()).or_else(|_| Self::create_in(&std::env::temp_dir()))
+    }
+
     /// The run directory, which does not exist until it is written.
     pub fn path(&self) -> PathBuf {
         self.dir.join(CONTENTS).join("run")

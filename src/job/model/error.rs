@@ -88,6 +88,21 @@ impl From<train::Error> for Error {
     }
 }
 
+impl From<train::weights::Error> for Error {
+    fn from(error: train::weights::Error) -> Self {
+        match error {
+            train::weights::Error::Export(error) => Self::Export(error),
+            train::weights::Error::Other(diagnostic) => Self::Other(diagnostic),
+        }
+    }
+}
+
+impl From<train::weights::Error> for crate::job::Error {
+    fn from(error: train::weights::Error) -> Self {
+        Self::Model(error.into())
+    }
+}
+
 other_errors!(Error: checkpoint::Error, config::Error, model::ModelError, HubError);
 other_errors!(Error: DataError, OpError, Unavailable);
 

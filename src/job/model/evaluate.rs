@@ -85,7 +85,7 @@ impl Model {
         }
         self.check_text_settings(TextKind::DocumentsOrChats)?;
         let split = options.split.or(options.data.is_none().then_some(NamedSplit::Validation));
-        let profile = self.checkpoint.manifest().plan.get("numerics.profile");
+        let profile = self.planned("numerics.profile");
         if profile.is_some_and(|profile| profile.contains("bf16")) {
             tracing::warn!(
                 "the run computed its losses in bf16, and this computes in grid, so their last \
@@ -143,7 +143,7 @@ impl Model {
             return Err(ModelError::NoDataset(self.path().to_owned()));
         };
         let dataset = Dataset::open(&config)?;
-        let trained_on = self.checkpoint.manifest().plan.get("data");
+        let trained_on = self.planned("data");
         let is_trained_on = trained_on.map(|hash| *hash == dataset.hash().to_string());
         if options.data.is_none() && is_trained_on == Some(false) {
             return Err(Diagnostic::new(format!(
@@ -156,7 +156,7 @@ impl Model {
             ))
             .into());
         }
-        check_tokenizer_of(&self.checkpoint, &dataset, dir)?;
+        check_tokenizer_of(self.weights(), &dataset, dir)?;
         let is_own = |own: &Path| own.canonicalize().ok() == dir.canonicalize().ok();
         if split.is_none() && (is_trained_on == Some(true) || self.config.data.dirs().any(is_own)) {
             tracing::warn!(

@@ -1,10 +1,10 @@
 //! [`Model`]: a model opened for inference.
 //!
 //! * `source`: resolves the name of a model. `locate` finds the checkpoint of a run, `pretrained`
-//!   reads a Hugging Face model, and `member` writes the model of a federation.
+//!   reads a Hugging Face model, and `member` the model of a federation.
 //! * `stored`: decides which model a directory holds.
 //! * `adapter_base`, `text_settings`: find what would make a Hugging Face model's results wrong.
-//! * `weights`: reads the weights of any of these.
+//! * `store`: any of these as stored weights, which `loader` brings onto a device.
 //! * `generate`, `score`, `evaluate`, `serve`: generation, log-probabilities, loss, serving.
 //! * `prompt`, `conversation`: chat templates, and chats of several turns.
 //! * `export`: the formats of transformers, llama.cpp and PEFT.
@@ -18,18 +18,21 @@ mod evaluate;
 mod export;
 mod generate;
 pub(super) mod initial_state;
+mod loader;
 mod locate;
-mod member;
+#[cfg(feature = "federation")]
+pub(super) mod member;
+mod member_weights;
 mod pretrained;
 mod prompt;
 mod score;
 mod serve;
 mod source;
+mod store;
 mod stored;
 mod text_settings;
-mod weights;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 pub(crate) use conversation::DEFAULT_CONTEXT;
@@ -41,30 +44,31 @@ pub use error::Error as ModelError;
 pub use evaluate::{EvalObserver, EvalOptions, EvalReport};
 pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
 pub(crate) use generate::{MAX_TOKENS, free_bytes};
+pub(crate) use loader::WeightLoader;
 pub(crate) use locate::{checkpoints_of, did_you_mean, explain, run_of, similar_run};
-pub(crate) use member::MemberModel;
-pub use member::MemberWeights;
+pub use member_weights::MemberWeights;
+pub(crate) use member_weights::is_member_origin;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::{ChatTemplate, Tokenizer};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::checkpoint::SavedCheckpoint;
-use neuroshard_train::export::{CONFIG_FILE, GENERATION_CONFIG, TOKENIZER_FILE, end_tokens};
+use neuroshard_train::export::TOKENIZER_FILE;
 use neuroshard_train::model::{Dims, NeuroLlm, PackedModel};
+use neuroshard_train::train::Profile;
 pub use neuroshard_train::train::provenance::{ExportFormat, ExportedWeights};
-use neuroshard_train::train::{BaseModel, Profile, context_length};
+use neuroshard_train::train::weights::StoredWeights;
 pub(crate) use pretrained::Pretrained;
 pub use prompt::PromptFormat;
 pub use score::Score;
 pub(crate) use score::check_tokenizer_of;
 pub(crate) use source::{HfFiles, HfLocation, ModelSource, split_at_plus, tokenizer_file};
+pub(crate) use store::ModelStore;
 pub(crate) use stored::StoredModel;
 pub(crate) use text_settings::{TextKind, check_text_settings};
-pub(crate) use weights::SavedWeights;
 
 use self::device::DeviceNeeds;
 use self::pretrained::PretrainedWeights;
-use self::weights::ModelFiles;
 use crate::config::RunConfig;
 
 /// A trained model on a device, for inference.
@@ -72,22 +76,15 @@ use crate::config::RunConfig;
 /// The weights are read on first use and then cached, which is why the methods that compute take
 /// `&mut self`. Results are bitwise identical on every device.
 pub struct Model {
-    /// That of a Hugging Face model has no tensors.
-    pub(super) checkpoint: SavedCheckpoint,
+    store: ModelStore,
     pub(super) kernels: Arc<dyn Kernels>,
     pub(super) config: RunConfig,
     dims: Dims,
-    /// The frozen weights, if the checkpoint is a LoRA adapter.
-    base: Option<BaseModel>,
-    /// The weights of a Hugging Face model.
-    pub(super) pretrained: Option<PretrainedWeights>,
     tokenizer: OnceLock<Tokenizer>,
     /// The weights, laid out for whole sequences.
     dense: Option<NeuroLlm>,
     /// The weights, laid out for decoding.
     decoder: Option<generate::Decoder>,
-    /// Holds the checkpoint of a member's model. It is last, so that the files are closed first.
-    member: Option<MemberModel>,
 }
 
 /// Which checkpoint [`Model::open_with`] opens, and on which device.
@@ -141,7 +138,7 @@ impl Model {
     /// As [`Model::open`], and if the step has no checkpoint or the device is unavailable.
     pub fn open_with(path: impl AsRef<Path>, options: &ModelOptions) -> Result<Self, ModelError> {
         let model = Self::open_as_recorded(path.as_ref(), options)?;
-        if let Some(weights) = &model.pretrained {
+        if let Some(weights) = model.pretrained() {
             weights.check_base()?;
         }
         Ok(model)
@@ -153,16 +150,20 @@ impl Model {
         path: &Path,
         options: &ModelOptions,
     ) -> Result<Self, ModelError> {
-        let ModelFiles { checkpoint, dims, base, pretrained, member } =
-            ModelFiles::open(path, options.step, options.member_weights)?;
-        if let Some(step) = options.step.filter(|&s| s != checkpoint.manifest().progress.step) {
+        let (store, config) = ModelStore::open(path, options.step, options.member_weights)?;
+        if let Some(step) = options.step.filter(|&step| step != store.step()) {
             return Err(ModelError::NoSuchStep(path.to_owned(), step));
         }
-        let name = format!("{} (its run config)", checkpoint.path().display());
-        let mut config = RunConfig::from_text(&name, &checkpoint.manifest().config, &[])?;
-        if let Some(run) = run_of(checkpoint.path()) {
-            config.find_inputs(run);
-        }
+        Self::new(store, config, options)
+    }
+
+    /// The model in `store`, whose run has the settings `config`, on the device of `options`.
+    pub(crate) fn new(
+        store: ModelStore,
+        mut config: RunConfig,
+        options: &ModelOptions,
+    ) -> Result<Self, ModelError> {
+        let dims = *store.weights().dims();
         if let Some(profile) = options.profile.filter(|it| *it != config.numerics.profile) {
             config.numerics.profile = profile;
             config.parts().validate().map_err(super::Error::from)?;
@@ -172,32 +173,21 @@ impl Model {
             config.numerics.profile = Profile::Grid;
         }
         let precision = config.numerics.precision();
-        let usual = context_length(&checkpoint)?.min(DEFAULT_CONTEXT);
+        let usual = store.weights().context_length()?.min(DEFAULT_CONTEXT);
         let context = options.context.unwrap_or(usual);
         let kernels = DeviceNeeds { dims: &dims, precision, context }.open(&options.device)?;
         let tokenizer = OnceLock::new();
-        Ok(Self {
-            checkpoint,
-            kernels,
-            config,
-            dims,
-            base,
-            pretrained,
-            tokenizer,
-            dense: None,
-            decoder: None,
-            member,
-        })
+        Ok(Self { store, kernels, config, dims, tokenizer, dense: None, decoder: None })
     }
 
     /// The directory of a run's checkpoint. For any other model, the name that it was opened with.
     pub fn path(&self) -> &Path {
-        self.member.as_ref().map_or(self.checkpoint.path(), |member| &member.dir)
+        self.weights().path()
     }
 
     /// A short name for display: `OWNER/MODEL` on the Hub, and otherwise that of its directory.
     pub fn name(&self) -> String {
-        match &self.pretrained {
+        match self.pretrained() {
             Some(weights) => weights.model.files.short_name(),
             None => source::directory_name(run_of(self.path()).unwrap_or(self.path())),
         }
@@ -205,17 +195,17 @@ impl Model {
 
     /// Whether it is a Hugging Face model or adapter, which has no steps of its own.
     pub fn is_hugging_face(&self) -> bool {
-        self.pretrained.is_some()
+        self.pretrained().is_some()
     }
 
     /// The number of a federation's rounds that the weights include, if it is a member's model.
     pub fn rounds(&self) -> Option<u64> {
-        self.member.as_ref().map(|member| member.rounds)
+        self.store.rounds()
     }
 
     /// The number of optimizer steps that the weights were trained for.
     pub fn step(&self) -> u64 {
-        self.checkpoint.manifest().progress.step
+        self.store.step()
     }
 
     /// The model's architecture: layers, width, heads and vocabulary size.
@@ -256,7 +246,7 @@ impl Model {
     /// # Errors
     /// If the checkpoint cannot be read.
     pub fn context_length(&self) -> Result<usize, ModelError> {
-        Ok(context_length(&self.checkpoint)?)
+        Ok(self.weights().context_length()?)
     }
 
     /// Tokenizes `text` as transformers does: with a BOS token if the tokenizer adds one, and with
@@ -290,27 +280,26 @@ impl Model {
 
     /// The chat template, unless this is a base model.
     pub(crate) fn chat_template(&self) -> Result<Option<ChatTemplate>, ModelError> {
-        // Clients of a server see its errors, so they name no directory.
-        ChatTemplate::from_files(Path::new(""), |name| Ok(self.checkpoint.attachment(name)?))
+        Ok(self.weights().chat_template()?)
     }
 
     fn read_tokenizer(&self) -> Result<Tokenizer, ModelError> {
         self.check_has_tokenizer()?;
-        let read = |name: &str| Ok::<_, ModelError>(self.checkpoint.attachment(name)?);
+        let read = |name: &str| Ok::<_, ModelError>(self.weights().attachment(name)?);
         let path = self.path().join(TOKENIZER_FILE);
-        if let Some(parsed) = self.pretrained.as_ref().and_then(|it| it.model.take_tokenizer()) {
+        if let Some(parsed) = self.pretrained().and_then(|it| it.model.take_tokenizer()) {
             return parsed.with_side_files(&path, read);
         }
         let missing =
             || ModelError::NoTokenizer(self.path().into(), format!("no {TOKENIZER_FILE}"));
-        let json = self.checkpoint.attachment(TOKENIZER_FILE)?.ok_or_else(missing)?;
+        let json = self.weights().attachment(TOKENIZER_FILE)?.ok_or_else(missing)?;
         Tokenizer::from_files(&path, json, read)
     }
 
     /// Checks that the model came with a tokenizer that can be used.
     pub(crate) fn check_has_tokenizer(&self) -> Result<(), ModelError> {
-        let is_missing = self.checkpoint.manifest().file(TOKENIZER_FILE).is_none();
-        let problem = match &self.pretrained {
+        let is_missing = !self.weights().has_attachment(TOKENIZER_FILE);
+        let problem = match self.pretrained() {
             Some(weights) => weights.model.tokenizer_problem.clone(),
             None => is_missing.then(|| format!("no {TOKENIZER_FILE}")),
         };
@@ -332,9 +321,7 @@ impl Model {
 
     /// The end-of-document token, and the stop tokens of a chat model.
     fn stop_tokens(&self) -> Result<Vec<u32>, ModelError> {
-        let mut tokens = listed_stop_tokens(&self.checkpoint)?;
-        tokens.push(self.tokenizer()?.end_of_text());
-        Ok(tokens)
+        Ok(self.weights().stop_tokens(self.tokenizer()?)?)
     }
 
     /// The cached weights, loaded again if `positions` tokens do not fit.
@@ -348,33 +335,43 @@ impl Model {
     fn load_packed(&self, positions: usize) -> Result<PackedModel, ModelError> {
         // Parsing the tokenizer has left many free pages, which packed weights would not reuse.
         backend::malloc::release_free_pages();
-        self.weights().load_packed(&self.dims, positions)
-    }
-
-    pub(crate) fn weights(&self) -> SavedWeights<'_> {
-        SavedWeights {
-            saved: &self.checkpoint,
-            base: self.base.as_ref(),
-            pretrained: self.pretrained.as_ref(),
-            kernels: self.kernels.as_ref(),
-            precision: self.config.numerics.precision(),
-        }
+        self.loader().load_packed(positions)
     }
 
     /// Reads and verifies the weights, for sequences of at most `positions` tokens.
     fn load(&self, positions: usize) -> Result<NeuroLlm, ModelError> {
-        self.weights().load(&self.dims, positions)
+        self.loader().load(positions)
     }
-}
 
-/// The generation settings or, as in transformers, the model's config.
-fn generation_file(saved: &SavedCheckpoint) -> Result<Option<Vec<u8>>, ModelError> {
-    Ok(saved.attachment(GENERATION_CONFIG)?.or(saved.attachment(CONFIG_FILE)?))
-}
+    pub(crate) fn weights(&self) -> &dyn StoredWeights {
+        self.store.weights()
+    }
 
-/// The `eos_token_id` of the generation settings.
-fn listed_stop_tokens(saved: &SavedCheckpoint) -> Result<Vec<u32>, ModelError> {
-    Ok(generation_file(saved)?.map_or_else(Vec::new, |json| end_tokens(&json)))
+    pub(crate) fn loader(&self) -> WeightLoader<'_> {
+        let kernels = self.kernels.as_ref();
+        WeightLoader { weights: self.weights(), kernels, precision: self.precision() }
+    }
+
+    /// Its files, if it is a Hugging Face model.
+    pub(crate) fn pretrained(&self) -> Option<&PretrainedWeights> {
+        if let ModelStore::HuggingFace(weights) = &self.store { Some(weights) } else { None }
+    }
+
+    /// Its checkpoint, if it is a run's model.
+    pub(crate) fn checkpoint(&self) -> Option<&SavedCheckpoint> {
+        if let ModelStore::Run(weights) = &self.store { Some(weights.saved()) } else { None }
+    }
+
+    /// The directory of a checkpoint with its weights. Unless it is a run's model, it is first
+    /// written as the run `dir`.
+    pub(crate) fn to_checkpoint(&self, dir: &Path) -> Result<PathBuf, super::Error> {
+        self.store.to_checkpoint(dir)
+    }
+
+    /// The value of `key` in the plan of the job that has trained it, if there is one.
+    fn planned(&self, key: &str) -> Option<&String> {
+        self.store.planned(key)
+    }
 }
 
 /// Cached weights are sized to a multiple of this many positions, so that a slightly longer input

@@ -1,4 +1,4 @@
-//! A Hugging Face model, seen as a run at step 0.
+//! A Hugging Face model, with or without a PEFT adapter.
 //!
 //! [`Pretrained`] has its settings and its small files, and needs no weights. [`PretrainedWeights`]
 //! reads those from the safetensors files for inference, or converts them for training.
@@ -15,7 +15,8 @@ use neuroshard_train::export::{
     PeftAdapter, SavedModules,
 };
 use neuroshard_train::model::{self, Dims};
-use neuroshard_train::train::provenance::{Lineage, TrainingTexts};
+use neuroshard_train::train::provenance::{Lineage, ModelOrigin, TrainingTexts, public_name};
+use neuroshard_train::train::weights::{self, ModelFiles, StoredWeights, context_length_in};
 use neuroshard_train::train::{Plan, expected_weights, keep_context, warn_of_adapter_stop_tokens};
 
 use super::initial_state::{step_zero, write_base, write_step_zero};
@@ -101,11 +102,16 @@ impl Pretrained {
         self.tokenizer.lock().ok()?.take()
     }
 
-    /// Its checkpoint, in memory and without tensors.
+    /// The checkpoint that a run from it will have as its parent, in memory and without tensors.
     pub fn describe(&self) -> Result<SavedCheckpoint, Error> {
         let plan = Plan::new(&self.config.parts(), NO_DATA)?;
         let contents = step_zero(&self.config.to_toml()?, &plan, self.attachments.clone());
         Ok(SavedCheckpoint::without_tensors(&self.name, contents))
+    }
+
+    /// The settings that a run from this model inherits.
+    pub fn config(&self) -> &RunConfig {
+        &self.config
     }
 
     /// The sizes of the model and its adapter.
@@ -140,10 +146,6 @@ impl Pretrained {
 }
 
 impl PretrainedWeights {
-    pub fn dims(&self) -> &Dims {
-        &self.plan.dims
-    }
-
     /// Fails if its adapter is known to belong to another base model.
     pub fn check_base(&self) -> Result<(), ModelError> {
         let Some((adapter, hash)) = self.model.adapter.as_ref().zip(self.config.model.lora_base)
@@ -153,44 +155,8 @@ impl PretrainedWeights {
         Ok(adapter_base::check_base(&self.model.files, adapter, hash)?)
     }
 
-    /// Overwrites `values` with the weight `name`, without the adapter.
-    pub fn read_base(&self, name: &str, values: &mut [f32]) -> Result<(), ModelError> {
-        Ok(self.base.read_named(name, values)?)
-    }
-
-    /// Opens the weight `name`, without the adapter, to read it in parts.
-    pub fn open_base(&self, name: &str) -> Result<HfWeightReader, ModelError> {
-        Ok(self.base.open_weight(name)?)
-    }
-
-    /// Overwrites `values` with a weight that a checkpoint would hold: a factor of the adapter if
-    /// there is one. A matrix that the adapter does not target gets new factors.
-    pub fn read_trainable(&self, name: &str, values: &mut [f32]) -> Result<(), ModelError> {
-        let Some(adapter) = &self.model.adapter else { return self.read_base(name, values) };
-        model::fill_initial_weight(&self.plan.dims, self.plan.initialization(), name, 0, values);
-        Ok(adapter.read(&self.base, name, values)?)
-    }
-
-    /// Which weights of the base model its adapter has replaced.
-    pub fn saved_modules(&self) -> SavedModules {
-        self.model.adapter.as_ref().map(|it| it.saved_modules().clone()).unwrap_or_default()
-    }
-
-    /// The name of the base model, for an export of its adapter. Warns of the adapter's stop tokens
-    /// that PEFT would not use.
-    pub fn name_base(&self) -> Result<BaseModelName, ModelError> {
-        warn_of_adapter_stop_tokens(self.base_settings()?, self.model.attachments.clone());
-        Ok(self.model.files.base_of_adapter())
-    }
-
     fn base_settings(&self) -> Result<Vec<Attachment>, export::Error> {
         Ok(self.base.base_settings()?.into_iter().map(to_attachment).collect())
-    }
-
-    /// The hash that a checkpoint of these weights has. This reads all of them.
-    pub fn hash(&self) -> Result<Hash, ModelError> {
-        let read = |name: &str, values: &mut [f32]| self.read_trainable(name, values);
-        checkpoint::weights_root(&expected_weights(self.dims()), read)
     }
 
     /// Warns of the files that a run or an export does not carry.
@@ -216,7 +182,7 @@ impl PretrainedWeights {
         attachments.retain(|file| file.name != source.name);
         if self.model.adapter.is_some() {
             let read = |name: &str, values: &mut [f32]| Ok(self.read_base(name, values)?);
-            let bytes = serde_json::to_vec(&self.saved_modules()).unwrap_or_default();
+            let bytes = serde_json::to_vec(&self.saved_modules()?).unwrap_or_default();
             let modules = Attachment { name: SavedModules::FILE.into(), bytes };
             let mut of_base = self.base_settings()?;
             of_base.extend([source, modules]);
@@ -230,7 +196,72 @@ impl PretrainedWeights {
     }
 }
 
-fn to_attachment(file: KeptFile) -> Attachment {
+impl ModelFiles for PretrainedWeights {
+    fn path(&self) -> &Path {
+        &self.model.name
+    }
+
+    fn has_attachment(&self, name: &str) -> bool {
+        self.model.attachments.iter().any(|file| file.name == name)
+    }
+
+    fn attachment(&self, name: &str) -> Result<Option<Vec<u8>>, weights::Error> {
+        let file = self.model.attachments.iter().find(|file| file.name == name);
+        Ok(file.map(|file| file.bytes.clone()))
+    }
+
+    fn attachments(&self) -> Result<Vec<Attachment>, weights::Error> {
+        Ok(self.model.attachments.clone())
+    }
+}
+
+impl StoredWeights for PretrainedWeights {
+    fn dims(&self) -> &Dims {
+        &self.plan.dims
+    }
+
+    fn context_length(&self) -> Result<usize, weights::Error> {
+        Ok(context_length_in(&self.model.attachments, self.config.train.seq_len))
+    }
+
+    fn origin(&self) -> Result<ModelOrigin, weights::Error> {
+        Ok(ModelOrigin::Converted { parent: public_name(&self.model.files.origin()) })
+    }
+
+    fn lineage(&self) -> Result<Lineage, weights::Error> {
+        Ok(Lineage::from_model_files(&self.model.attachments)?)
+    }
+
+    fn texts(&self) -> Result<TrainingTexts, weights::Error> {
+        Ok(TrainingTexts::from_attachments(&self.model.attachments)?)
+    }
+
+    /// A matrix that the adapter does not target gets new factors.
+    fn read_trainable(&self, name: &str, values: &mut [f32]) -> Result<(), weights::Error> {
+        let Some(adapter) = &self.model.adapter else { return self.read_base(name, values) };
+        model::fill_initial_weight(&self.plan.dims, self.plan.initialization(), name, 0, values);
+        Ok(adapter.read(&self.base, name, values)?)
+    }
+
+    fn read_base(&self, name: &str, values: &mut [f32]) -> Result<(), weights::Error> {
+        Ok(self.base.read_named(name, values)?)
+    }
+
+    fn open_base(&self, name: &str) -> Result<Option<HfWeightReader>, weights::Error> {
+        Ok(Some(self.base.open_weight(name)?))
+    }
+
+    fn base_name(&self) -> Result<BaseModelName, weights::Error> {
+        warn_of_adapter_stop_tokens(self.base_settings()?, self.model.attachments.clone());
+        Ok(self.model.files.base_of_adapter())
+    }
+
+    fn saved_modules(&self) -> Result<SavedModules, weights::Error> {
+        Ok(self.model.adapter.as_ref().map(|it| it.saved_modules().clone()).unwrap_or_default())
+    }
+}
+
+pub(super) fn to_attachment(file: KeptFile) -> Attachment {
     Attachment { name: file.checkpoint_name(), bytes: file.bytes }
 }
 

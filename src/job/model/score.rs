@@ -4,9 +4,9 @@ use std::path::Path;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::{Dataset, Tokenizer};
-use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::export::TOKENIZER_FILE;
 use neuroshard_train::model::MicroBatch;
+use neuroshard_train::train::weights::ModelFiles;
 
 use super::{Model, ModelError};
 
@@ -65,7 +65,7 @@ impl Model {
 
 /// Checks that the dataset in `dir` has the tokenizer that `saved` was trained with.
 pub fn check_tokenizer_of(
-    saved: &SavedCheckpoint,
+    saved: &dyn ModelFiles,
     dataset: &Dataset,
     dir: &Path,
 ) -> Result<(), ModelError> {
@@ -94,7 +94,7 @@ pub fn check_tokenizer_of(
         return Err(Diagnostic::new(message).with_remedy(remedy).into());
     }
     let end = corpus.tokenizer().end_of_text();
-    let stops = end == ours.end_of_text() || super::listed_stop_tokens(saved)?.contains(&end);
+    let stops = saved.stop_tokens(&ours)?.contains(&end);
     // Training on chats adds their stop tokens to the model's.
     if !stops && corpus.chat_settings().is_none() {
         tracing::warn!(

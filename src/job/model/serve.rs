@@ -6,7 +6,7 @@ use neuroshard_train::export::GENERATION_CONFIG;
 use neuroshard_train::generation::GenerationConfig;
 use neuroshard_train::model::{PackedModel, Sampling};
 
-use super::{Model, ModelError, TextKind, generation_file};
+use super::{Model, ModelError, TextKind};
 
 impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.
@@ -23,10 +23,7 @@ impl Model {
     ) -> Result<ServedModel, ModelError> {
         let stop_tokens = self.stop_tokens()?;
         let tokenizer = self.read_tokenizer()?;
-        let weights = match &self.pretrained {
-            Some(weights) => weights.hash()?,
-            None => self.checkpoint.state_roots().weights,
-        };
+        let weights = self.weights().hash()?;
         let identity = ModelIdentity {
             precision: self.config.numerics.precision(),
             dims: &self.dims,
@@ -58,7 +55,7 @@ impl Model {
     /// The model's `generation_config.json`. As in transformers, a model without that file may have
     /// its settings in `config.json`.
     pub(crate) fn generation_config(&self) -> Result<GenerationConfig, ModelError> {
-        let Some(json) = generation_file(&self.checkpoint)? else {
+        let Some(json) = self.weights().generation_file()? else {
             return Ok(GenerationConfig::default());
         };
         GenerationConfig::parse(&json).map_err(|why| {

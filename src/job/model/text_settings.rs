@@ -4,8 +4,8 @@
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::TOKENIZER_CONFIG;
-use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::export::{CONFIG_FILE, TOKENIZER_FILE};
+use neuroshard_train::train::weights::ModelFiles;
 use serde_json::Value;
 
 use super::{Model, ModelError};
@@ -22,13 +22,13 @@ pub(crate) enum TextKind {
 impl Model {
     /// Checks that transformers would give this `kind` of text the same tokens.
     pub(crate) fn check_text_settings(&self, kind: TextKind) -> Result<(), ModelError> {
-        if self.is_hugging_face() { check_text_settings(&self.checkpoint, kind) } else { Ok(()) }
+        if self.is_hugging_face() { check_text_settings(self.weights(), kind) } else { Ok(()) }
     }
 }
 
 /// The same for the files of a Hugging Face `model`.
 pub(crate) fn check_text_settings(
-    model: &SavedCheckpoint,
+    model: &dyn ModelFiles,
     kind: TextKind,
 ) -> Result<(), ModelError> {
     let settings = read(model, TOKENIZER_CONFIG)?;
@@ -48,7 +48,7 @@ pub(crate) fn check_text_settings(
 
 /// Whether transformers 4 or 5 follows `key`.
 fn changes_tokens(
-    model: &SavedCheckpoint,
+    model: &dyn ModelFiles,
     settings: &Value,
     key: &str,
     kind: TextKind,
@@ -74,7 +74,7 @@ fn changes_tokens(
 }
 
 /// A JSON file of `model`. A missing one is null.
-fn read(model: &SavedCheckpoint, name: &str) -> Result<Value, ModelError> {
+fn read(model: &dyn ModelFiles, name: &str) -> Result<Value, ModelError> {
     let json = model.attachment(name)?.unwrap_or_default();
     Ok(serde_json::from_slice(&json).unwrap_or_default())
 }

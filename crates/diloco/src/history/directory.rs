@@ -235,60 +235,6 @@ impl History {
         Ok(first..(first..).find(|n| present.binary_search(n).is_err()).unwrap_or(first))
     }
 
-    /// The newest whole state, from the newest intact snapshot and the rounds after it. This takes
-    /// the files on trust, as far as their checksums hold.
-    ///
-    /// A volunteer has its steps only on its host's word. So this stops at the last state that the
-    /// receipts of a closed round name, or at the snapshot, which the node has compared with the
-    /// ledger.
-    ///
-    /// # Errors
-    /// [`Error::NotAgreed`] if the steps lead to another state than the receipts name.
-    pub fn load_newest(&self, setup: &OuterSetup) -> Result<OuterModel, Error> {
-        let Range { start: first, end } = self.newest_rounds()?;
-        if self.source()? == OuterSource::Updates {
-            return self.load_from_any(setup, &self.snapshots()?, end, |_| Ok(()));
-        }
-        for round in (first..end).rev() {
-            if let Some(agreed) = self.require_closed(round)?.outer_state() {
-                let model = self.load(setup, first..round)?;
-                return (model.hash() == agreed).then_some(model).ok_or(Error::NotAgreed { round });
-            }
-        }
-        self.load(setup, first..first)
-    }
-
-    /// The whole state before round `end`, from the newest of the `snapshots` that is intact and
-    /// passes `check`. After a damaged one it tries the one before, down to the initial state.
-    pub fn load_from_any(
-        &self,
-        setup: &OuterSetup,
-        snapshots: &[u64],
-        end: u64,
-        check: impl Fn(u64) -> Result<(), Error>,
-    ) -> Result<OuterModel, Error> {
-        let mut failures = Vec::new();
-        for &first in snapshots.iter().rev().filter(|n| (1..=end).contains(n)).chain(&[0]) {
-            match check(first).and_then(|()| self.load(setup, first..end)) {
-                Ok(model) => {
-                    for path in failures.iter().filter_map(Error::lost_file) {
-                        let path = path.display();
-                        tracing::warn!("{path} is damaged; using the older files, which suffice");
-                    }
-                    return Ok(model);
-                }
-                Err(error) => {
-                    let is_snapshot = error.lost_file() == Some(&self.snapshot_path(first));
-                    failures.push(error);
-                    if !is_snapshot {
-                        break;
-                    }
-                }
-            }
-        }
-        Err(failures.swap_remove(0))
-    }
-
     /// Adds or repairs a round. `locate` gives the file of each update, which is
     /// hard-linked if possible and else copied.
     pub fn add_round(

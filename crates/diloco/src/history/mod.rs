@@ -17,6 +17,7 @@ mod bundle;
 mod directory;
 mod error;
 mod initial_weights;
+mod newest;
 mod opening;
 mod outer_model;
 mod replay;

@@ -64,6 +64,46 @@ impl OuterReader {
         Ok(values)
     }
 
+    /// Overwrites `values` with the whole trainable weight `name`.
+    pub fn read_tensor(&mut self, name: &str, values: &mut [f32]) -> Result<(), Error> {
+        let size = self.size();
+        let tensors = self.setup.format.layout(size).tensors();
+        let tensor = tensors.iter().position(|it| it.name == name).unwrap_or(tensors.len());
+        let mut rest = values;
+        for (slab, part) in Place::find(&self.setup, size, tensor, 0..rest.len())?.slabs() {
+            let (own, later) = rest.split_at_mut(part.len());
+            own.copy_from_slice(&self.slabs.slab(slab)?.weights[part]);
+            rest = later;
+        }
+        Ok(())
+    }
+
+    /// Compares every slab of its snapshot with its checksum, without applying any round.
+    pub(super) fn check_snapshot(&self) -> Result<(), Error> {
+        self.slabs.replay.check_snapshot()
+    }
+
+    /// The hash that receipts name as their outer state. The first call derives all slabs.
+    pub fn hash(&mut self) -> Result<Hash, Error> {
+        let Self { setup, slabs, hashes, .. } = self;
+        if slabs.replay.is_initial() {
+            return Ok(setup.format.initial_state());
+        }
+        Ok(combine_hashes(match hashes {
+            Some(hashes) => hashes,
+            None => hashes.insert(hash_slabs(setup, slabs)?),
+        }))
+    }
+
+    /// The first round that has not been applied.
+    pub fn next(&self) -> u64 {
+        self.slabs.replay.next()
+    }
+
+    pub fn setup(&self) -> &OuterSetup {
+        &self.setup
+    }
+
     /// How often the model has grown.
     pub fn size(&self) -> usize {
         self.slabs.replay.size

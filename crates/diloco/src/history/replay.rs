@@ -194,6 +194,22 @@ impl Replay {
         self.base.is_initial() && self.rounds.is_empty()
     }
 
+    /// Compares every slab of its snapshot, if it has one, with its checksum.
+    pub fn check_snapshot(&self) -> Result<(), Error> {
+        let file = match &self.base {
+            Base::Initial | Base::Trained(_) => return Ok(()),
+            Base::Grown(grown) => return grown.1.replay.check_snapshot(),
+            Base::Snapshot(file) => file,
+        };
+        let format = &self.setup.format;
+        let mut state = OuterState::default();
+        for (index, slab) in format.layout(self.size).slabs().iter().enumerate() {
+            state.weights.resize(slab.range.len(), 0.0);
+            file.read(format, index, &mut state)?;
+        }
+        Ok(())
+    }
+
     /// Whether the state has a momentum.
     pub fn has_momentum(&self) -> bool {
         self.source == OuterSource::Updates && self.setup.settings.has_momentum()

@@ -223,13 +223,13 @@ fn a_volunteers_newest_model_is_one_that_the_members_have_named() {
     hosted.serve();
     let Hosted { run, volunteer, hashes } = &hosted;
     // The receipts of these rounds name arbitrary states.
-    assert!(matches!(volunteer.load_newest(&run.setup), Err(Error::NotAgreed { round: 2 })));
+    assert!(matches!(volunteer.open_newest(&run.setup), Err(Error::NotAgreed { round: 2 })));
     let mut closed = run.rounds[2].clone();
     closed.updates.iter_mut().for_each(|it| it.receipt.outer_state = hashes[1]);
     volunteer.add_round_with_step(&closed, Some(&volunteer.step_path(2))).unwrap();
-    assert_eq!(volunteer.load_newest(&run.setup).unwrap().next(), 2);
+    assert_eq!(volunteer.open_newest(&run.setup).unwrap().next(), 2);
     hosted.follow(0, 3).unwrap();
-    assert_eq!(volunteer.load_newest(&run.setup).unwrap().hash(), hashes[2]);
+    assert_eq!(volunteer.open_newest(&run.setup).unwrap().hash().unwrap(), hashes[2]);
 }
 
 #[test]

@@ -9,10 +9,11 @@ use std::panic::{self, AssertUnwindSafe};
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 
-use redb::Database;
+use redb::{Builder, Database, DatabaseError};
 
 use super::Error;
 use super::database_file::open_database;
+use super::database_view::FileView;
 
 /// An open database.
 #[derive(Debug)]
@@ -25,9 +26,21 @@ pub(super) struct GuardedDatabase {
 impl GuardedDatabase {
     /// Opens or creates the database at `path`.
     pub fn open(path: &Path) -> Result<Self, Error> {
+        Self::open_with(path, |builder| open_database(builder, path))
+    }
+
+    /// Opens the database at `path`, but keeps all changes in memory, and takes no lock.
+    pub fn open_view(path: &Path) -> Result<Self, Error> {
+        Self::open_with(path, |builder| builder.create_with_backend(FileView::open(path)?))
+    }
+
+    fn open_with(
+        path: &Path,
+        open: impl FnOnce(&Builder) -> Result<Database, DatabaseError>,
+    ) -> Result<Self, Error> {
         let mut builder = Database::builder();
         builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
-        let database = guard(path, "open", || Ok(open_database(&builder, path)?))?;
+        let database = guard(path, "open", || Ok(open(&builder)?))?;
         Ok(Self { path: path.to_owned(), database: Some(database) })
     }
 

@@ -51,8 +51,8 @@ impl SubmitResponse {
 
 /// The ledger of the node in `dir`.
 pub fn read_ledger(dir: &Path) -> Result<Ledger, Error> {
-    match &open_store(dir)? {
-        Some((store, _lock)) => Ok(store.restore()?.ledger),
+    match read_store(dir, Store::restore)? {
+        Some(restored) => Ok(restored.ledger),
         None => {
             let (root, snapshot): (Hash, Vec<u8>) = ask(dir, &LocalRequest::Ledger)?.decode()?;
             Ok(Ledger::from_snapshot(&snapshot, root)?)
@@ -62,7 +62,7 @@ pub fn read_ledger(dir: &Path) -> Result<Ledger, Error> {
 
 /// Checks that the node in `dir` is running.
 pub fn require_running(dir: &Path) -> Result<(), Error> {
-    open_store(dir)?.map_or(Ok(()), |_| Err(Error::NotRunning))
+    read_store(dir, |_| Ok(()))?.map_or(Ok(()), |()| Err(Error::NotRunning))
 }
 
 /// Exports the blocks of the node in `dir` to `out`. `genesis` is the text of its genesis file.
@@ -81,8 +81,7 @@ pub fn export_chain(dir: &Path, genesis: &str, out: &Path) -> Result<(), Error> 
 
 /// Like [`export_chain`], but returns `false` instead of asking a node that is running.
 pub fn export_stored_chain(dir: &Path, genesis: &str, out: &Path) -> Result<bool, Error> {
-    let Some((store, _lock)) = &open_store(dir)? else { return Ok(false) };
-    write_chain(&store.chain()?, genesis, out).map(|()| true)
+    Ok(read_store(dir, |store| write_chain(&store.chain()?, genesis, out))?.is_some())
 }
 
 /// Submits a transaction to the node in `dir` and waits for its block. Returns the height, or
@@ -100,8 +99,12 @@ pub fn submit_transaction(dir: &Path, transaction: &Transaction) -> Result<Optio
     }
 }
 
-/// The database with the lock of its directory, or `None` if the node is running.
-fn open_store(dir: &Path) -> Result<Option<(Store, DirLock)>, Error> {
+/// What `read` finds in the database, or `None` if the node is running. It writes nothing to `dir`,
+/// and so cannot keep a node from starting meanwhile. The result is then discarded.
+fn read_store<T>(
+    dir: &Path,
+    read: impl FnOnce(&Store) -> Result<T, Error>,
+) -> Result<Option<T>, Error> {
     let path = database(dir);
     if !files::metadata(&path).is_ok_and(|file| file.len() > 0)
         && NodeStatus::read(dir).is_some_and(|status| status.height > 0)
@@ -111,13 +114,15 @@ fn open_store(dir: &Path) -> Result<Option<(Store, DirLock)>, Error> {
     if !files::exists(&path) {
         return Err(Error::NotStarted);
     }
-    let Ok(lock) = DirLock::take(dir)? else { return Ok(None) };
-    // Opening modifies the database, and an archive may link to that of the auditor's own node.
-    files::reject_link(&path).map_err(files::Error::new("open", &path))?;
-    match Store::open(&path) {
-        Err(Error::InUse { .. }) => Ok(None),
-        opened => Ok(Some((opened?, lock))),
+    if DirLock::peek(dir).is_some() {
+        return Ok(None);
     }
+    // An archive may link to the database of the auditor's own node.
+    files::reject_link(&path).map_err(files::Error::new("open", &path))?;
+    let version = || files::metadata(&path).ok().map(|file| (file.len(), file.modified().ok()));
+    let before = version();
+    let found = Store::open_view(&path).and_then(|store| read(&store));
+    if version() == before { found.map(Some) } else { Ok(None) }
 }
 
 pub(super) fn request_dir(dir: &Path) -> PathBuf {
@@ -186,7 +191,7 @@ mod tests {
         let target = temp.path().join("target");
         std::fs::write(&target, "").unwrap();
         std::os::unix::fs::symlink(&target, database(temp.path())).unwrap();
-        assert!(open_store(temp.path()).is_err());
+        assert!(read_store(temp.path(), |_| Ok(())).is_err());
         assert_eq!(target.metadata().unwrap().len(), 0);
     }
 }

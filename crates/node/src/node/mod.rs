@@ -15,6 +15,7 @@ mod address_book;
 mod chain_file;
 mod database_file;
 mod database_guard;
+mod database_view;
 mod directory;
 mod error;
 mod fingerprint;

@@ -49,7 +49,15 @@ pub struct Restored {
 impl Store {
     /// Opens or creates the database.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        let database = GuardedDatabase::open(path)?;
+        Self::new(path, GuardedDatabase::open(path)?)
+    }
+
+    /// Opens the database of a node that is not running, without changing its file.
+    pub fn open_view(path: &Path) -> Result<Self, Error> {
+        Self::new(path, GuardedDatabase::open_view(path)?)
+    }
+
+    fn new(path: &Path, database: GuardedDatabase) -> Result<Self, Error> {
         let store =
             Self { database: Arc::new(database), log: Vec::new(), kept_blocks: KEPT_BLOCKS };
         let found = store.schema_version()?.unwrap_or(SCHEMA_VERSION);

@@ -38,6 +38,7 @@ mod settings;
 mod signals;
 mod step;
 mod trainer;
+pub mod weights;
 
 pub use communication::agree::{all_reduce_or, check_equal};
 pub use communication::timeouts::Timeouts;
@@ -58,7 +59,6 @@ pub use persistence::attachments::{
     warn_of_adapter_context, warn_of_adapter_stop_tokens,
 };
 pub use persistence::base_model::BaseModel;
-pub use persistence::hugging_face::{ExportOptions, export_adapter, export_checkpoint};
 pub use persistence::parent::Parent;
 pub use persistence::receipts::{SegmentReceipt, SegmentReceiptHead, SegmentReceiptLog};
 pub use persistence::resume::{expected_weights, saved_dims, state_table};

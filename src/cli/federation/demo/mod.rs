@@ -50,8 +50,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let host = &dirs[0];
     let present = remaining_members(&genesis, host);
     out.show(&view::opening(&genesis, &present, &attacks, &dir)?)?;
-    let mut model = AgreedModel::new(&genesis)?;
-    model.read(host, MemberWeights::Unchecked)?;
+    let model = AgreedModel::open_with(host, &genesis, MemberWeights::Unchecked)?;
     let earlier = NodeStatus::read(host);
     let mut operators =
         Operators::new(&genesis, &attacks, !args.no_rollback, NodeDir::new(host), &stop);
@@ -62,6 +61,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let start = |index: usize| start_member(args, &genesis, index, &dirs[index], attacks[index]);
     let members = present.into_iter().map(start).collect::<Result<Vec<_>, _>>()?;
     let view = DemoView::new(&dir, members[0].id, earlier.as_ref(), &model, &stop)?;
+    drop(model);
     let has_cheaters = !operators.cheaters.is_empty()
         && !earlier.as_ref().is_some_and(|earlier| operators.are_done(earlier));
     let mut demo = Demo {
@@ -78,7 +78,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let last = demo.watch(&stop, out)?;
     let running = demo.stop(last.as_ref(), &dirs);
     let Demo { operators, volunteers, view, .. } = demo;
-    let mut outcome = Outcome::find(&running, &operators.cheaters, model)?;
+    let mut outcome = Outcome::find(&running, &operators.cheaters, &genesis)?;
     outcome.volunteers = volunteers.as_ref().map(Volunteers::summarize).transpose()?;
     outcome.save(&dir, host)?;
     drop(view);

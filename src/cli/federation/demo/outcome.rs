@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_base::metrics::EvalRecord;
+use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{
     ConvictionStatus, FederationRecord, MemberStatus, NodeStatus, RoundWait, Standing, unix_time,
 };
 use neuroshard_page::{Sample, SampleLog, format_loss};
 use neuroshard_protocol::Amount;
-use neuroshard_train::train::{Evaluation, StopSignal};
+use neuroshard_train::train::Evaluation;
 use serde_json::{Value, json};
 
 use super::Args;
@@ -25,7 +26,7 @@ use crate::cli::terminal::{ScreenLine, count, short_hash};
 use crate::cli::{CommandStatus, Failure};
 use crate::hub;
 use crate::job::MemberWeights;
-use crate::job::federation::{AgreedModel, NodeDir, node_history};
+use crate::job::federation::{AgreedModel, NodeDir, evaluate_model, node_history};
 
 /// What has come of a demo.
 pub struct Outcome {
@@ -47,31 +48,27 @@ pub struct Outcome {
 
 impl Outcome {
     /// Reads the state of the nodes in `dirs`, and evaluates the first node's model.
-    pub fn find(
-        dirs: &[PathBuf],
-        cheaters: &[PeerId],
-        mut model: AgreedModel,
-    ) -> Result<Self, Failure> {
+    pub fn find(dirs: &[PathBuf], cheaters: &[PeerId], genesis: &Genesis) -> Result<Self, Failure> {
         let observer = dirs.first().ok_or("no node is running; the same command resumes")?;
         let statuses: Vec<_> = dirs.iter().map(|dir| NodeStatus::read(dir)).collect();
         // A node may have stopped during a round that the others completed.
         let reported = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_round));
         let done = reported.zip(dirs).map(|(rounds, dir)| stored_rounds(dir, rounds));
         let rounds = done.min().unwrap_or(0);
+        let model = AgreedModel::open_with(observer, genesis, MemberWeights::Unchecked)?;
         let state = |(status, dir): (&Option<NodeStatus>, &PathBuf)| {
             let status = status.as_ref().filter(|_| rounds > 0)?;
             let current = status.outer_state.filter(|_| status.next_round == rounds);
-            current.or_else(|| model.hash_in(dir, rounds))
+            current.or_else(|| model.state_hash_in(dir, rounds))
         };
         let states = statuses.iter().zip(dirs).map(state).collect();
-        model.read(observer, MemberWeights::Unchecked)?;
         Ok(Self {
             rounds,
             states,
             status: statuses.into_iter().flatten().next(),
             cheaters: cheaters.to_vec(),
             sample: sample(&model)?,
-            evaluation: model.evaluate(&StopSignal::new())?,
+            evaluation: evaluate_model(&model)?,
             model,
             page: None,
             volunteers: None,
@@ -130,7 +127,8 @@ impl Outcome {
         // A node that has loaded a later snapshot never had this state.
         let known: Vec<Hash> = self.states.iter().flatten().copied().collect();
         let hash = known.first().copied();
-        let exported = self.model.hash().filter(|_| self.model.rounds() == self.rounds);
+        let exported = (self.model.rounds() == self.rounds).then(|| self.model.state_hash());
+        let exported = exported.transpose()?;
         let agree = hash.is_some() && known.iter().chain(&exported).all(|it| Some(*it) == hash);
         let mut lines = vec![ScreenLine::Blank, ScreenLine::sample(self.sample.clone())];
         let heading = format!("The demo has ended after {}.", count(self.model.rounds(), "round"));

@@ -15,7 +15,7 @@ use crate::cli::Failure;
 use crate::cli::federation::narrator::{Listener, Narrator, join_names};
 use crate::cli::output::Stdout;
 use crate::cli::terminal::{ScreenLine, StatusLine, StatusPart, count};
-use crate::job::federation::AgreedModel;
+use crate::job::federation::{AgreedModel, sample_model};
 use crate::job::{StopSignal, is_stories};
 
 /// The events and the status line of a demo.
@@ -82,7 +82,7 @@ pub fn sample(model: &AgreedModel) -> Result<Sample, Failure> {
         0 => "At the start".to_owned(),
         rounds => format!("After {}", count(rounds, "round")),
     };
-    Ok(Sample { label, text: model.sample()? })
+    Ok(Sample { label, text: sample_model(model)? })
 }
 
 /// Gives each fraud proof a copy in the demo's directory, with a name that is short enough to type.

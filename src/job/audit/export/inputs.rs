@@ -6,14 +6,14 @@ use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming;
 use neuroshard_data::{Dataset, InputList, WeightedDir};
+use neuroshard_train::train::Parent;
 use neuroshard_train::train::provenance::RunOrigin;
-use neuroshard_train::train::{Parent, context_length};
 use neuroshard_train::{checkpoint, parallel};
 use serde::{Deserialize, Serialize};
 
+use super::ExportAudit;
 use super::settings::{ParentShape, report_settings};
 use super::unrecorded::UnrecordedData;
-use super::{ExportAudit, create_scratch};
 use crate::config::RunConfig;
 use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
 use crate::job::data::likely_options;
@@ -38,7 +38,6 @@ pub(super) struct InputSearch<'a> {
     run: &'a RunOrigin,
     named: &'a NamedInputs,
     config: RunConfig,
-    /// A member's checkpoint exists only while its model is open.
     parent: Option<Model>,
     parent_tokenizer: Option<PathBuf>,
     scratch: ConvertedRun,
@@ -59,7 +58,7 @@ impl<'a> InputSearch<'a> {
                 "the run began with random weights; leave it out",
             ));
         }
-        let scratch = create_scratch()?;
+        let scratch = ConvertedRun::create()?;
         let replayed = Vec::new();
         let (parent, parent_tokenizer) = (None, None);
         Ok(Self { audit, run, named, config, parent, parent_tokenizer, scratch, replayed })
@@ -95,7 +94,11 @@ impl<'a> InputSearch<'a> {
         let mut plan = plan_for(&config, &dataset)?;
         let parent = match self.replayed.last() {
             Some(smaller) => Some(smaller.clone()),
-            None => self.parent.as_ref().map(|model| self.checkpoint_of(model)).transpose()?,
+            None => {
+                // It is converted as it was for the run.
+                let convert = |model: &Model| model.to_checkpoint(&self.temporary("parent"));
+                self.parent.as_ref().map(convert).transpose()?
+            }
         };
         if let Some(path) = &parent {
             let mut found = Parent::new(&checkpoint::Manifest::read(path)?, &plan);
@@ -162,14 +165,6 @@ impl<'a> InputSearch<'a> {
         Ok(())
     }
 
-    /// The parent's checkpoint. A Hugging Face model is converted, as it was for the run.
-    fn checkpoint_of(&self, parent: &Model) -> Result<PathBuf, Error> {
-        match &parent.pretrained {
-            Some(weights) => weights.write_run(&self.temporary("parent")),
-            None => Ok(parent.checkpoint.path().to_owned()),
-        }
-    }
-
     /// Puts the datasets into the settings. Returns whether all of them are there.
     fn find_datasets(&mut self, report: &mut AuditReport) -> Result<bool, Error> {
         let RunOrigin { datasets, dataset_weights, .. } = self.run;
@@ -228,7 +223,7 @@ impl<'a> InputSearch<'a> {
         }
         self.audit.check_adapter_base(&config.model.dims()?, self.parent.as_ref(), report)?;
         let shape = |model: &Model| -> Result<_, Error> {
-            Ok(ParentShape { dims: *model.dims(), context: context_length(&model.checkpoint)? })
+            Ok(ParentShape { dims: *model.dims(), context: model.context_length()? })
         };
         let parent = self.parent.as_ref().map(shape).transpose()?;
         for size in run.sizes() {

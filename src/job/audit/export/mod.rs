@@ -15,7 +15,6 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion};
 use neuroshard_base::error_chain::abbreviate;
-use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_train::checkpoint::ARITHMETIC;
 use neuroshard_train::export::{self, DEFAULT_FILE_BYTES, StoredTensor};
@@ -295,7 +294,7 @@ impl ExportAudit {
 
     /// Exports the model `name` as the manifest says, and compares the result.
     fn compare_model(&self, name: &Path, report: &mut AuditReport) -> Result<(), Error> {
-        let model = self.open_model(name)?;
+        let model = Model::open_as_recorded(name, &self.model_options())?;
         // `check_adapter_base` compares this name with the parent.
         let is_adapter = self.manifest.export == ExportFormat::Adapter;
         let base = is_adapter.then(|| self.claimed_base()).transpose()?;
@@ -305,9 +304,9 @@ impl ExportAudit {
         })
     }
 
-    pub(super) fn open_model(&self, name: &Path) -> Result<Model, Error> {
-        let profile = Some(self.manifest.profile);
-        Ok(Model::open_as_recorded(name, &ModelOptions { profile, ..ModelOptions::default() })?)
+    /// How the exported model was opened.
+    pub(super) fn model_options(&self) -> ModelOptions {
+        ModelOptions { profile: Some(self.manifest.profile), ..ModelOptions::default() }
     }
 
     /// Lets `write` export the replayed model, with the claims that have been checked and with its
@@ -323,7 +322,7 @@ impl ExportAudit {
         if claimed.lineage != lineage {
             report.different("the lineage", "the manifest's is not the model's");
         }
-        let scratch = create_scratch()?;
+        let scratch = ConvertedRun::create()?;
         let out = scratch.path().join("export");
         write(&out, claimed.for_replay(lineage))?;
         let location = ExportLocation::new(&out);
@@ -406,12 +405,6 @@ fn describe_format(manifest: &ExportManifest) -> String {
         text += &format!(", rounded as in the profile {:?}", manifest.profile).to_lowercase();
     }
     text
-}
-
-/// A place for large files that all ranks can see, unless the working directory is read-only.
-pub(super) fn create_scratch() -> Result<ConvertedRun, files::Error> {
-    ConvertedRun::create_in(".".as_ref())
-        .or_else(|_| ConvertedRun::create_in(&std::env::temp_dir()))
 }
 
 const FILES: &str = "the files";

@@ -14,12 +14,11 @@ use neuroshard_train::train::provenance::{FederationOrigin, Lineage, is_fixed_pa
 use walkdir::WalkDir;
 
 use super::archive::{Archive, ArchivedSpan};
-use crate::job::audit::export::create_scratch;
 use crate::job::federation::agreed::{
-    AgreedModel, ModelWork, RoundMixture, StreamedModel, check_file, lineage_of, model_files,
-    origin_of, with_local_data,
+    AgreedModel, ModelWork, RoundMixture, check_file, lineage_of, model_files, origin_of,
 };
-use crate::job::{AuditReport, Error, ExportAudit, ExportFormat, NamedInputs};
+use crate::job::model::ModelStore;
+use crate::job::{AuditReport, Error, ExportAudit, ExportFormat, Model, NamedInputs};
 
 /// An export, and the archive that it claims to come from.
 pub struct ArchivedExport<'a> {
@@ -165,16 +164,14 @@ impl ArchivedExport<'_> {
         let mixture = mixture.as_ref();
         let lineage = self.lineage(work)?;
         export.compare_export(lineage, report, |out, manifest| {
+            let model = AgreedModel::after_rounds(genesis, history, rounds, mixture)?;
             if origin.is_from_site && manifest.export == ExportFormat::default() {
-                let model = StreamedModel::open(genesis, history, rounds)?;
-                return model.export(out, manifest, mixture, &StopSignal::new());
+                return model.export_for_site(out, manifest, &StopSignal::new());
             }
-            let scratch = create_scratch()?;
-            let mut model = AgreedModel::new(&with_local_data(genesis, history)?)?;
-            model.read_rounds(history, rounds, mixture)?;
-            model.write_run(&scratch.path())?;
-            drop(model);
-            export.open_model(&scratch.path())?.export_with_manifest(out, manifest, None)?;
+            let config = model.config().clone();
+            let store = ModelStore::Member(Box::new(model));
+            let model = Model::new(store, config, &export.model_options())?;
+            model.export_with_manifest(out, manifest, None)?;
             Ok(())
         })
     }

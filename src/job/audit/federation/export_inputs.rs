@@ -13,13 +13,13 @@ use neuroshard_train::export::{BaseModelName, KeptFile};
 use neuroshard_train::train::provenance::{CARD_FILE, Lineage, TrainingTexts};
 
 use super::export::ArchivedExport;
-use crate::job::audit::export::create_scratch;
 use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
 use crate::job::federation::agreed::{
     InitialModel, ModelWork, check_bundle, model_files, with_local_data,
 };
 use crate::job::federation::founding::Predecessor;
 use crate::job::federation::node_dir::NodeDir;
+use crate::job::model::ConvertedRun;
 use crate::job::{AuditReport, Error, ExportFormat, PathKind};
 
 /// A dataset of the federation, as its archive has it.
@@ -41,7 +41,7 @@ impl ArchivedExport<'_> {
         report: &mut AuditReport,
     ) -> Result<bool, Error> {
         let Some(datasets) = self.open_datasets(work, report)? else { return Ok(false) };
-        let scratch = create_scratch()?;
+        let scratch = ConvertedRun::create()?;
         let parent = self.check_parent(&scratch.path().with_file_name("parent"), report)?;
         // A parent that nobody has named is already on the author's word.
         if parent.is_some() || self.genesis.federation.initial_weights.is_none() {

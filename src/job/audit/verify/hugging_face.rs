@@ -6,6 +6,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::naming::named;
 use neuroshard_train::export::HfPart;
 use neuroshard_train::model::Dims;
+use neuroshard_train::train::weights::StoredWeights;
 
 use super::Verification;
 use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};

@@ -1,4 +1,4 @@
-//! Finds a federation's datasets on this machine, and adds new ones to a node.
+//! Checks a federation's datasets, and adds new ones to a node.
 
 use std::path::Path;
 
@@ -8,38 +8,13 @@ use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, History, SequenceOpening};
 use neuroshard_protocol::{BlobRef, DataSource};
-use neuroshard_train::checkpoint::Attachment;
-use neuroshard_train::train::provenance::TrainingTexts;
 
 use super::initial_model::InitialModel;
 use super::job::FederatedJob;
-use super::model::node_history;
+use crate::job::model::member::node_history;
 use crate::job::private_text::check_is_public;
 use crate::job::readers::{model_dirs, readers_of_inputs};
 use crate::job::{Error, Model, check_vocab};
-
-/// The bundle of the genesis dataset, if neither `history` nor `local` has that dataset.
-pub(crate) fn missing_dataset(
-    genesis: &Genesis,
-    history: &History,
-    local: &data::Config,
-) -> Option<BlobRef> {
-    let is_copy = |dir: &Path| Manifest::load(dir).is_ok_and(|it| genesis.is_dataset(&it));
-    let id = genesis.federation.data_bundle.filter(|id| !history.has_bundle(*id));
-    id.filter(|_| !local.dir.as_deref().is_some_and(is_copy))
-}
-
-/// `genesis` with the `data.dir` of this machine: the copy in `history`, or else the operator's.
-pub fn with_local_data(genesis: &Genesis, history: &History) -> Result<Genesis, Error> {
-    if let Some(id) = missing_dataset(genesis, history, &genesis.data) {
-        history.require_bundle(id)?;
-    }
-    let mut genesis = genesis.clone();
-    if let Some(id) = genesis.federation.data_bundle.filter(|id| history.has_bundle(*id)) {
-        genesis.data.dir = Some(history.bundle_dir(id));
-    }
-    Ok(genesis)
-}
 
 /// Checks that a trainer could use the operator's copy of the genesis dataset. Once the `node` has
 /// its own, a damaged or purged copy must not keep it from restarting: it may owe a dispute move.
@@ -122,9 +97,9 @@ pub fn set_dataset(
 }
 
 fn readers_of_model(model: &Model) -> Readers {
-    match &model.pretrained {
+    match model.pretrained() {
         Some(weights) => readers_of_inputs(model_dirs(&weights.model.files)),
-        None => Readers::from_dir(model.checkpoint.path()),
+        None => Readers::from_dir(model.path()),
     }
 }
 
@@ -152,25 +127,6 @@ pub(super) fn check_tokens_are_provable(genesis: &Genesis, loader: &Loader) -> R
         return Err(Error::invalid("data", reason));
     }
     Ok(())
-}
-
-/// What the model may have read: the texts of its initial model's `files`, and each shared dataset.
-pub(crate) fn training_texts(
-    genesis: &Genesis,
-    history: &History,
-    files: &[Attachment],
-) -> Result<TrainingTexts, Error> {
-    let mut texts = TrainingTexts::from_attachments(files)?;
-    let mut dirs = Vec::from_iter(history.bundles()?.into_iter().map(|id| history.bundle_dir(id)));
-    dirs.sort();
-    for dir in dirs.iter().chain(&genesis.data.dir) {
-        // Other bundles hold the initial model, and the weights do not depend on a damaged one.
-        let Ok(manifest) = Manifest::load(dir) else { continue };
-        let mut lists = data::InputLists::default();
-        _ = lists.add_from(dir, &manifest.recipe);
-        texts.add(data::DatasetIdentity::new(&manifest), &lists);
-    }
-    Ok(texts)
 }
 
 /// Checks what depends on all datasets of a mixture together.

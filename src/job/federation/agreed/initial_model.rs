@@ -2,26 +2,26 @@
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::files::{self, StagedDir};
+use neuroshard_base::files::StagedDir;
 use neuroshard_data::Dataset;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::{
-    Bundle, History, InitialWeights, OuterModel, WEIGHTS_FILE, write_initial_weights,
-};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_diloco::history::{Bundle, History, WEIGHTS_FILE, write_initial_weights};
 use neuroshard_protocol::BlobRef;
 use neuroshard_train::checkpoint::Attachment;
 use neuroshard_train::export::{BaseModelName, KeptFile, SOURCE_ADAPTER};
-use neuroshard_train::model::{self, Dims, MergeLoss, TokenSet};
-use neuroshard_train::train::provenance::{Lineage, TrainingTexts};
+use neuroshard_train::model::{Dims, MergeLoss, TokenSet};
+use neuroshard_train::train::provenance::Lineage;
+use neuroshard_train::train::weights::StoredWeights;
 use neuroshard_train::train::{self, PrivacyStatement};
 
-use super::datasets::with_local_data;
 use crate::job::federation::error::FederationError;
 use crate::job::inherit::warn_of_short_context;
 use crate::job::lora_tokens::TokenSearch;
 use crate::job::model::TextKind;
-use crate::job::{Error, MemberWeights, Model, ModelOptions, TOKENIZER_FILE, attachments};
+use crate::job::model::member::{AgreedModel, with_local_data};
+use crate::job::{
+    Error, MemberWeights, Model, ModelOptions, TOKENIZER_FILE, attachments, tokenizer_file,
+};
 
 /// Anything that [`Model::open`] takes, or a snapshot of another federation.
 pub struct InitialModel {
@@ -34,12 +34,9 @@ pub struct InitialModel {
 
 enum Source {
     Model(Box<Model>),
-    /// With the files that came with that federation's initial model.
-    Snapshot(Box<OuterModel>, Vec<Attachment>, Option<FrozenWeights>),
+    /// Its files are those that came with that federation's initial model.
+    Snapshot(Box<AgreedModel>),
 }
-
-/// The base model of a LoRA federation, and that federation's profile.
-pub struct FrozenWeights(pub InitialWeights, pub Precision);
 
 impl InitialModel {
     pub fn open(path: &Path, member_weights: MemberWeights) -> Result<Self, Error> {
@@ -56,33 +53,28 @@ impl InitialModel {
 
     fn from_model(model: Model) -> Result<Self, Error> {
         let dims = model.dims().without_lora();
-        let Model { checkpoint: saved, config, .. } = &model;
-        if config.privacy.is_on() || PrivacyStatement::is_in(saved.manifest()) {
-            return Err(Error::private_parent(saved.path()));
+        let files = model.weights();
+        if model.config.privacy.is_on() || files.has_attachment(PrivacyStatement::FILE) {
+            return Err(Error::private_parent(model.path()));
         }
         model.check_has_tokenizer()?;
-        let tokenizer = match &model.pretrained {
+        let tokenizer = match model.pretrained() {
             Some(weights) => {
                 weights.warn_of_unused_files()?;
-                saved.manifest().file(TOKENIZER_FILE).map(|_| weights.model.tokenizer_path())
+                files.has_attachment(TOKENIZER_FILE).then(|| weights.model.tokenizer_path())
             }
-            None => tokenizer_in(saved.path()),
+            None if model.rounds().is_some() => Some(tokenizer_file(model.path())?),
+            None => tokenizer_in(model.path()),
         };
         Ok(Self { tokenizer, dims, source: Source::Model(Box::new(model)) })
     }
 
-    /// The outer `weights` of a federation, with its model's other `files` and its `dataset`.
-    pub fn from_snapshot(
-        weights: OuterModel,
-        frozen: Option<FrozenWeights>,
-        files: Vec<Attachment>,
-        dataset: Option<PathBuf>,
-    ) -> Self {
-        let tokenizer = dataset.as_deref().and_then(tokenizer_in);
+    /// The `snapshot` of a federation, whose `dataset` has the tokenizer.
+    pub fn from_snapshot(snapshot: AgreedModel, dataset: Option<&Path>) -> Self {
         Self {
-            tokenizer,
-            dims: weights.dims().without_lora(),
-            source: Source::Snapshot(weights.into(), files, frozen),
+            tokenizer: dataset.and_then(tokenizer_in),
+            dims: snapshot.dims().without_lora(),
+            source: Source::Snapshot(Box::new(snapshot)),
         }
     }
 
@@ -153,16 +145,12 @@ impl InitialModel {
             train::warn_of_adapter_stop_tokens(original, kept.clone());
             kept.extend(self.name_as_base());
         }
-        let had_adapter = match &self.source {
-            Source::Model(model) => model.dims().lora.is_some(),
-            Source::Snapshot(_, _, frozen) => frozen.is_some(),
-        };
-        if had_adapter {
+        if self.weights().dims().lora.is_some() {
             Lineage { has_merged_adapter: true, ..Lineage::from_attachments(&kept)? }
                 .attach(&mut kept);
         }
         if let Some(model) = self.model() {
-            if Lineage::from_checkpoint(&model.checkpoint)?.has_private_work {
+            if model.lineage()?.has_private_work {
                 Lineage { has_private_work: true, ..Lineage::from_attachments(&kept)? }
                     .attach(&mut kept);
             }
@@ -181,7 +169,7 @@ impl InitialModel {
     /// not learn the founder's paths, so a directory has only its last component.
     fn name_as_base(&self) -> Option<Attachment> {
         let model = self.model()?;
-        let weights = model.pretrained.as_ref().filter(|_| model.dims().lora.is_none())?;
+        let weights = model.pretrained().filter(|_| model.dims().lora.is_none())?;
         let revision = weights.model.files.base.name_as_base().revision;
         let name = BaseModelName { base_model_name_or_path: Some(model.name()), revision };
         Some(Attachment {
@@ -204,53 +192,27 @@ impl InitialModel {
     }
 
     pub fn files(&self) -> Result<Vec<Attachment>, Error> {
+        let mut files = self.weights().attachments()?;
+        self.weights().texts()?.attach(&mut files);
+        Ok(files)
+    }
+
+    fn weights(&self) -> &dyn StoredWeights {
         match &self.source {
-            Source::Model(model) => {
-                let mut files = model.checkpoint.attachments()?;
-                TrainingTexts::from_checkpoint(&model.checkpoint)?.attach(&mut files);
-                Ok(files)
-            }
-            Source::Snapshot(_, files, _) => Ok(files.clone()),
+            Source::Model(model) => model.weights(),
+            Source::Snapshot(snapshot) => &**snapshot,
         }
     }
 
     fn read(&self, name: &str, values: &mut [f32], loss: &mut MergeLoss) -> Result<(), Error> {
-        match &self.source {
-            Source::Model(model) => Ok(model.weights().fill_merged(name, values, loss)?),
-            Source::Snapshot(outer, _, None) => {
-                values.copy_from_slice(outer_tensor(outer, name));
-                Ok(())
-            }
-            Source::Snapshot(outer, _, Some(FrozenWeights(base, precision))) => {
-                base.read(name, 0, values)?;
-                let read = |factor: &str, values: &mut [f32]| {
-                    values.copy_from_slice(outer_tensor(outer, factor));
-                    Ok::<_, train::Error>(())
-                };
-                Ok(model::merge_adapter(outer.dims(), *precision, name, values, loss, read)?)
-            }
-        }
+        let precision = match &self.source {
+            Source::Model(model) => model.precision(),
+            Source::Snapshot(snapshot) => snapshot.plan().precision,
+        };
+        Ok(self.weights().read_merged(precision, name, values, loss)?)
     }
-}
-
-/// The trainable weight `name` of a whole outer state.
-fn outer_tensor<'a>(outer: &'a OuterModel, name: &str) -> &'a [f32] {
-    let found = outer.partition().layout.tensors().iter().find(|tensor| tensor.name == name);
-    let Some(tensor) = found else { unreachable!("the model has {name}") };
-    &outer.slice().weights[tensor.range.clone()]
 }
 
 fn tokenizer_in(dir: &Path) -> Option<PathBuf> {
     Some(dir.join(TOKENIZER_FILE)).filter(|path| path.is_file())
-}
-
-/// The files that came with the initial model, for a checkpoint of its successor.
-pub(crate) fn model_files(genesis: &Genesis, history: &History) -> Result<Vec<Attachment>, Error> {
-    let Some(id) = genesis.federation.model_files else { return Ok(Vec::new()) };
-    let read = |name: &String| {
-        let bytes = files::read(&history.bundle_dir(id).join(name))?.unwrap_or_default();
-        Ok(Attachment { name: name.clone(), bytes })
-    };
-    let bundle = history.open_bundle(id)?;
-    bundle.files().iter().filter(|file| !file.is_bulk()).map(|file| read(&file.name)).collect()
 }

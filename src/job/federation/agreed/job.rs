@@ -8,12 +8,13 @@ use neuroshard_data::{Dataset, Loader, Manifest, WeightedDir};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_protocol::DataSource;
+use neuroshard_train::model;
 use neuroshard_train::train::{Plan, PrivateTraining};
-use neuroshard_train::{model, train};
 
 use super::datasets::check_tokens_are_provable;
 use crate::config::RunConfig;
 use crate::job::federation::error::FederationError;
+use crate::job::model::member::federation_settings;
 use crate::job::{Error, check_vocab, plan_for};
 
 /// What the members of a federation train, on one dataset.
@@ -119,11 +120,6 @@ impl FederatedJob {
         Ok(Self { config, plan, dataset, loader, private: None })
     }
 
-    /// Where its datasets are.
-    pub fn data(&self) -> &neuroshard_data::Config {
-        &self.config.data
-    }
-
     /// The plan of the inner training, for the initial model.
     pub fn plan(&self) -> &Plan {
         &self.plan
@@ -146,20 +142,6 @@ impl FederatedJob {
             config.model = model::Config { recompute, ..genesis.model_at(size)? };
         }
         Ok(config)
-    }
-}
-
-/// The settings of a federation as the config of a run in `dir`.
-pub fn federation_settings(genesis: &Genesis, dir: &Path) -> RunConfig {
-    RunConfig {
-        run: train::Run { dir: dir.to_owned(), seed: genesis.federation.seed, parent: None },
-        model: genesis.model.clone(),
-        data: genesis.data.clone(),
-        numerics: genesis.numerics.clone(),
-        parallel: genesis.parallel.clone(),
-        train: genesis.train.clone(),
-        optim: genesis.optim.clone(),
-        ..RunConfig::default()
     }
 }
 

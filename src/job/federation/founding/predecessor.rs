@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
-use neuroshard_diloco::history::{OuterSetup, verify_blob};
+use neuroshard_diloco::history::verify_blob;
 use neuroshard_node::node::MemberList;
 use neuroshard_protocol::{Amount, ByzantineFraction, DataSource, Ledger, Member, RestorePoint};
 use neuroshard_train::optim::{self, Schedule};
@@ -13,8 +13,8 @@ use neuroshard_train::train::provenance::{InheritedConviction, Lineage};
 
 use super::inheritance::{balance_differences, grant_differences, largest_balances};
 use crate::job::federation::agreed::{
-    FrozenWeights, InitialModel, inherited_convictions, last_clean_rounds, model_files,
-    node_history, read_model_history, with_local_data,
+    AgreedModel, InitialModel, inherited_convictions, last_clean_rounds, model_files, node_history,
+    read_model_history, with_local_data,
 };
 use crate::job::federation::governance::{LedgerView, Names};
 use crate::job::federation::node_dir::NodeDir;
@@ -236,11 +236,6 @@ impl Predecessor {
             };
             verify_blob(&history.snapshot_path(round), point.snapshot.blob).map_err(missing)?;
         }
-        let plan = self.genesis.member_plan(0)?;
-        let setup = OuterSetup::new(&self.genesis, &plan)?;
-        let weights = history.load(&setup, round..round)?;
-        let frozen = plan.dims.lora.map(|_| history.frozen_weights(&setup)).transpose()?;
-        let frozen = frozen.map(|base| FrozenWeights(base, plan.precision));
         let mut files = model_files(&self.genesis, &history)?;
         crate::job::federation::agreed::training_texts(&self.genesis, &history, &files)?
             .attach(&mut files);
@@ -248,7 +243,8 @@ impl Predecessor {
             let lineage = Lineage::from_attachments(&files)?;
             lineage.with_convictions(self.convictions.iter().copied()).attach(&mut files);
         }
-        Ok(InitialModel::from_snapshot(weights, frozen, files, self.dataset_dir()?))
+        let snapshot = AgreedModel::from_snapshot(&self.genesis, &history, round, files)?;
+        Ok(InitialModel::from_snapshot(snapshot, self.dataset_dir()?.as_deref()))
     }
 
     /// The genesis dataset or, if an amendment has dropped that, the one with the most weight.

@@ -21,9 +21,7 @@ use neuroshard_train::train::provenance::ChainSummary;
 
 use super::content::{PAGE_FILE, weights_page};
 use crate::job::Error;
-use crate::job::federation::agreed::{
-    ModelWork, StreamedModel, last_clean_snapshot, newest_mixture,
-};
+use crate::job::federation::agreed::{AgreedModel, ModelWork, last_clean_snapshot, newest_mixture};
 use crate::job::federation::publishing::{make_public, retain};
 
 /// A version of the weights that is on the site.
@@ -137,16 +135,17 @@ fn lifetime(bytes: u64) -> Duration {
 impl WeightsExport {
     /// Replaces the previous version with a new one.
     pub fn run(&self, stop: &StopSignal) -> Result<(), Error> {
-        let model = StreamedModel::open(&self.genesis, &self.history, self.rounds.clone())?;
+        let mixture = newest_mixture(&self.history)?;
+        let rounds = self.rounds.clone();
+        let model =
+            AgreedModel::after_rounds(&self.genesis, &self.history, rounds, mixture.as_ref())?;
         let suffix = version_suffix(&self.genesis);
         files::remove_unfinished(&self.dir, "")?;
         retain(&self.dir, |name| !is_obsolete(name, &suffix, self.current.as_deref()))?;
         self.check_disk(&model)?;
         let draft = self.dir.join(DRAFT);
-        let mixture = newest_mixture(&self.history)?;
-        let manifest =
-            model.manifest(self.rounds.end, mixture.as_ref(), self.summarize_chain(stop))?;
-        model.export(&draft, manifest, mixture.as_ref(), stop)?;
+        let manifest = model.site_manifest(self.summarize_chain(stop))?;
+        model.export_for_site(&draft, manifest, stop)?;
         let page =
             weights_page(&self.genesis.federation.name, self.rounds.end, &list_files(&draft)?);
         files::write_new(&draft.join(PAGE_FILE), &[page.render().as_bytes()])?;
@@ -173,9 +172,10 @@ impl WeightsExport {
     }
 
     /// The site must not take the space that the node needs for its next snapshots.
-    fn check_disk(&self, model: &StreamedModel<'_>) -> Result<(), Error> {
+    fn check_disk(&self, model: &AgreedModel) -> Result<(), Error> {
         let disk = |dir: &Path| files::metadata(dir).ok().map(|found| found.dev());
-        let mut needed = model.export_bytes().saturating_add(SPARE_BYTES);
+        let weight_bytes = model.plan().dims.without_lora().parameters().saturating_mul(4);
+        let mut needed = weight_bytes.saturating_add(SPARE_BYTES);
         if disk(&self.dir) == disk(self.history.dir()) {
             needed = needed.saturating_add(model.snapshot_bytes().saturating_mul(2));
         }

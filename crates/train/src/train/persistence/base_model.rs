@@ -52,11 +52,6 @@ impl BaseModel {
         Ok(Some(Self { saved, dims: *dims }))
     }
 
-    /// Its sizes, with the adapter.
-    pub fn dims(&self) -> &Dims {
-        &self.dims
-    }
-
     /// Whether the adapter's run has changed its RoPE or `norm_eps`, which PEFT cannot record.
     ///
     /// # Errors

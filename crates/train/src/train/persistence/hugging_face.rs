@@ -1,138 +1,44 @@
-//! Hugging Face exports of checkpoints: on demand, or periodically during a run.
+//! The periodic exports of a run.
 //!
 //! A run exports its complete checkpoints in a background thread of rank 0, while training
 //! continues.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
-use neuroshard_base::files::Storage;
 use neuroshard_base::{error_chain, files};
+use neuroshard_data::Dataset;
 use neuroshard_kernels::ops::Precision;
 
-use super::base_model::BaseModel;
-use super::resume::{expected_weights, saved_dims};
-use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
-use crate::export;
-use crate::export::{
-    BaseModelName, Contents, ExportDtype, ExportSummary, HfConfig, KeptFile, TextFiles, Weight,
-};
-use crate::model::Dims;
+use crate::checkpoint::SavedCheckpoint;
 use crate::train::observer::{Observer, TrainEvent};
-use crate::train::private::SECRET_NAME_FILE;
-use crate::train::provenance::{
-    CARD_FILE, ExportFormat, ExportManifest, Lineage, ModelOrigin, TrainingTexts, publish,
-};
+use crate::train::provenance::{ExportFormat, ExportManifest};
 use crate::train::settings::setup::RunSetup;
 use crate::train::signals::StopSignal;
-use crate::train::{Config, Error, Profile, context_length};
+use crate::train::weights::{self, CheckpointWeights, StoredWeights};
+use crate::train::{Config, Error, Profile};
 
 /// What an export needs besides the checkpoint.
-#[derive(Clone, Debug)]
-pub struct ExportOptions {
-    /// The tokenizer files.
-    pub text: TextFiles,
-    /// The number format of the weights.
-    pub dtype: ExportDtype,
-    /// The profile whose rounding the weights get first. `F32` leaves the master weights.
-    pub precision: Precision,
-    /// The maximum bytes of tensors per file.
-    pub max_file_bytes: u64,
-    /// Cancels the export with an error.
-    pub stop: StopSignal,
+#[derive(Clone)]
+struct ExportOptions {
+    /// It has the tokenizer.
+    dataset: Arc<Dataset>,
+    precision: Precision,
+    stop: StopSignal,
 }
 
-/// Exports the model of `saved` to the staged Hugging Face directory `out`.
-/// Auxiliary files of a Hugging Face model are written again. `read` supplies the
-/// weights, with any adapter merged.
-pub fn export_checkpoint(
-    saved: &SavedCheckpoint,
-    dims: Dims,
-    options: &ExportOptions,
-    read: export::WeightSource<'_>,
-    out: &Path,
-) -> Result<ExportSummary, Error> {
-    let kept = kept_files(saved, export::TOKENIZER_FILE)?;
-    let text = &options.text;
-    let contents = Contents {
-        model: &HfConfig {
-            dims,
-            positions: context_length(saved)?,
-            eos_token: (!text.tokenizer.is_empty()).then_some(text.eos_token),
-        },
-        tokenizer: &text.tokenizer,
-        eos_text: text.eos_text.as_deref(),
-        bos: text.bos.as_ref(),
-        kept: &kept,
-        dtype: options.dtype,
-        max_file_bytes: options.max_file_bytes,
-    };
-    let mut fill = |weight: &Weight, values: &mut [f32]| {
-        if options.stop.is_requested() {
-            return Err("the run was asked to stop".into());
-        }
-        read(weight, values)?;
-        export::round_as_computed(options.precision, &dims, &weight.name, values);
-        Ok(())
-    };
-    Ok(export::write(out, &contents, &mut fill)?)
-}
-
-/// Exports the LoRA adapter of `saved` to the staged PEFT directory `out`, with
-/// the tokenizer and the chat template that it was trained with.
-pub fn export_adapter<E: From<Error> + From<export::Error>>(
-    saved: &SavedCheckpoint,
-    dims: &Dims,
-    base: &BaseModelName,
-    weights: &export::AdapterWeights<'_, E>,
-    out: &Path,
-) -> Result<ExportSummary, E> {
-    // With a config, transformers would look for the base model's weights in `out`.
-    let files = kept_files(saved, export::CONFIG_FILE)?;
-    export::write_adapter(out, dims, base, &files, weights)
-}
-
-/// Exports a checkpoint of a run: its adapter if it has one, and otherwise its model.
-fn export_saved(saved: &SavedCheckpoint, options: &ExportOptions, out: &Path) -> Result<(), Error> {
-    let dims = saved_dims(saved)?;
-    saved.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
-    let read = |name: &str, values: &mut [f32]| {
-        saved.read_tensor(TensorGroup::Weights, name, values).map_err(Error::from)
-    };
-    let mut fill = |weight: &Weight, values: &mut [f32]| Ok(read(&weight.name, values)?);
-    let base = BaseModel::open(&Storage::Shared, &BaseModel::path_for(saved.path()), &dims)?;
-    let manifest = ExportManifest::new(
-        if base.is_some() { ExportFormat::Adapter } else { ExportFormat::default() },
-        if options.precision == Precision::F32 { Profile::F32 } else { Profile::Grid },
-        ModelOrigin::from_checkpoint(saved, None)?,
-        Lineage::from_checkpoint(saved)?,
-    )
-    .with_texts(TrainingTexts::from_checkpoint(saved)?);
-    publish(out, manifest, saved.attachment(CARD_FILE)?.as_deref(), |path| match base {
-        Some(base) => {
-            let weights = export::AdapterWeights {
-                adapter: &read,
-                base: &|name, values| base.read(name, values),
-                saved: base.saved_modules()?,
-            };
-            export_adapter(saved, &dims, &base.name_for(saved)?.without_path(), &weights, path)
-        }
-        None => export_checkpoint(saved, dims, options, &mut fill, path),
-    })?;
-    Ok(())
-}
-
-/// The attachments of `saved` that an export writes, without the one named `omitted`.
-fn kept_files(saved: &SavedCheckpoint, omitted: &str) -> Result<Vec<KeptFile>, Error> {
-    let mut kept = Vec::new();
-    for Attachment { name, bytes } in saved.attachments()? {
-        match KeptFile::from_checkpoint(&name, bytes) {
-            _ if name == omitted || name == SECRET_NAME_FILE => {}
-            Some(file) => kept.push(file),
-            None => tracing::warn!("not exported: {name:?} (code, weights, or of unknown kind)"),
-        }
+impl ExportOptions {
+    /// Exports a checkpoint of the run: its adapter if it has one, and otherwise its model.
+    fn export(self, saved: SavedCheckpoint, out: &Path) -> Result<(), weights::Error> {
+        let Self { dataset, precision, stop } = self;
+        let model = CheckpointWeights::new(saved)?;
+        let format = model.dims().lora.map_or(ExportFormat::default(), |_| ExportFormat::Adapter);
+        let profile = if precision == Precision::F32 { Profile::F32 } else { Profile::Grid };
+        let mut exporter = weights::Exporter::new(&model, Some(dataset.tokenizer()), precision);
+        exporter.stop = stop;
+        exporter.write(out, ExportManifest::for_model(&model, format, profile)?).map(drop)
     }
-    Ok(kept)
 }
 
 /// Writes the exports of a run, one at a time. No method blocks.
@@ -143,7 +49,7 @@ pub(crate) struct Exporter {
     last: u64,
     keep: usize,
     options: ExportOptions,
-    running: Option<(u64, JoinHandle<Result<PathBuf, Error>>)>,
+    running: Option<(u64, JoinHandle<Result<PathBuf, weights::Error>>)>,
     /// The next one. Its files stay readable, even if the checkpoint is removed.
     waiting: Option<(u64, SavedCheckpoint)>,
 }
@@ -159,14 +65,11 @@ impl Exporter {
         if export_every == 0 || !setup.mesh.is_rank_zero() {
             return Ok(None);
         }
-        let text = TextFiles::from_tokenizer(setup.loader.dataset().tokenizer());
         let dir = setup.dir.exports();
         remove_drafts(&dir)?;
-        let dtype = ExportDtype::F32;
-        let max_file_bytes = export::DEFAULT_FILE_BYTES;
-        let precision = setup.plan.precision;
+        let dataset = setup.loader.dataset().clone();
         let options =
-            ExportOptions { text, dtype, precision, max_file_bytes, stop: setup.stop.clone() };
+            ExportOptions { dataset, precision: setup.plan.precision, stop: setup.stop.clone() };
         let every = export_every;
         let last = stop_after;
         let keep = keep_exports;
@@ -212,14 +115,15 @@ impl Exporter {
             let out = self.path(step);
             let keep = self.keep;
             let job = move || {
-                export_saved(&saved, &options, &out)?;
+                options.export(saved, &out)?;
                 remove_old(&dir, keep)?;
                 Ok(out)
             };
             match Builder::new().name("export".into()).spawn(job) {
                 Ok(thread) => self.running = Some((step, thread)),
                 Err(e) => {
-                    report(observer, step, Err(Error::file("start a thread for", &self.dir)(e)))
+                    let error = Error::file("start a thread for", &self.dir)(e);
+                    report(observer, step, Err(error.into()));
                 }
             }
         }
@@ -239,7 +143,7 @@ impl Exporter {
 }
 
 /// Reports the outcome. Training does not depend on exports, so a failure is a warning.
-fn report(observer: &mut dyn Observer, step: u64, outcome: Result<PathBuf, Error>) {
+fn report(observer: &mut dyn Observer, step: u64, outcome: Result<PathBuf, weights::Error>) {
     match outcome {
         Ok(path) => observer.observe(&TrainEvent::Exported { step, path: &path }),
         Err(error) => {

@@ -52,6 +52,20 @@ impl Lineage {
         Ok(lineage)
     }
 
+    /// Like [`Self::from_checkpoint`], for the `files` of a model that no run has trained.
+    ///
+    /// # Errors
+    /// If a file is damaged, or from a newer release.
+    pub fn from_model_files(files: &[Attachment]) -> Result<Self, Error> {
+        let find = |name: &str| files.iter().find(|file| file.name == name);
+        let privacy = find(PrivacyStatement::FILE).map(Attachment::parse_json).transpose()?;
+        let mut lineage = Self { privacy: privacy.map(round_up), ..Self::from_attachments(files)? };
+        let origin: Option<FederationOrigin> =
+            find(FederationOrigin::FILE).map(Attachment::parse_json).transpose()?;
+        lineage.has_private_work |= origin.is_some_and(|origin| origin.has_private_work());
+        Ok(lineage)
+    }
+
     /// That in the files of a federation's model, which has no privacy guarantee.
     ///
     /// # Errors

@@ -72,13 +72,13 @@ impl<'a> ServingPool<'a> {
         let tokens = PIPELINE_LANES * CONTEXTS_PER_LANE * context.next_multiple_of(CACHE_BLOCK);
         let costs = ServingCosts::new(&dims, precision, tokens);
         costs.check_leader(pool.local.offer.budget.bytes)?;
-        let read = |name: &str, shape: &[usize]| model.weights().read(name, shape);
+        let read = |name: &str, shape: &[usize]| model.loader().read(name, shape);
         let packed = PackedModel::with_pipeline(kernels, dims, precision, context, &read)?;
         let pipeline = packed.pipeline().cloned().unwrap_or_default();
         let cache_bytes = KvCache::size_bytes(&packed, tokens);
         let served = model.served(packed, context)?;
         let checkpoint = pin_checkpoint(model, &pool.dir.join(PINNED))?;
-        let original = if model.is_hugging_face() { &checkpoint } else { model.checkpoint.path() };
+        let original = model.checkpoint().map_or(checkpoint.as_path(), |saved| saved.path());
         let base = BaseModel::path_for(original);
         let mut readable = checkpoint_files(&checkpoint)?;
         if model.dims().lora.is_some() {
@@ -188,17 +188,17 @@ impl<'a> ServingPool<'a> {
 /// Hard-links a checkpoint's files into `pinned`, because spares need them after a running trainer
 /// has pruned it. Returns the directory to serve.
 fn pin_checkpoint(model: &Model, pinned: &Path) -> Result<PathBuf, Error> {
-    if let Some(weights) = &model.pretrained {
+    let Some(saved) = model.checkpoint() else {
         // The machines verify what they read against the hashes of a checkpoint.
         files::remove_dir(pinned)?;
-        return weights.write_run(pinned);
-    }
-    let checkpoint = model.checkpoint.path();
+        return model.to_checkpoint(pinned);
+    };
+    let checkpoint = saved.path();
     // Once pinned, the target of a symlink would pass for a regular file.
     FileAccess { readable: checkpoint_files(checkpoint)?, checkpoints: None }.check_links()?;
     files::remove_dir(pinned)?;
     files::create_dir(pinned, 0o700)?;
-    for (name, file) in model.checkpoint.model_files() {
+    for (name, file) in saved.model_files() {
         if let Err(why) = file.hard_link(&pinned.join(name)) {
             tracing::warn!(
                 "cannot link {} into the pool's --dir ({why}); it must stay while the pool serves",

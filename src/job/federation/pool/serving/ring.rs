@@ -13,10 +13,11 @@ use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_train::collective::Communicator;
 use neuroshard_train::model::{self, DecodingPipeline, DecodingStage, StageBatch, StageRing};
-use neuroshard_train::train::{BaseModel, StopSignal, saved_dims};
+use neuroshard_train::train::StopSignal;
+use neuroshard_train::train::weights::{CheckpointWeights, StoredWeights};
 
 use super::ServingTask;
-use crate::job::model::SavedWeights;
+use crate::job::model::WeightLoader;
 use crate::job::{Error, ModelError};
 
 /// This machine's stage, which outlasts a formation so that its layers are downloaded only once.
@@ -52,12 +53,12 @@ impl HeldStage {
         task: &ServingTask,
         world: &dyn Communicator,
     ) -> Result<(), ModelError> {
-        let saved =
-            &SavedCheckpoint::open_in(&world.storage(), &task.checkpoint, &[TensorGroup::Weights])?;
+        let storage = world.storage();
+        let saved = SavedCheckpoint::open_in(&storage, &task.checkpoint, &[TensorGroup::Weights])?;
+        let weights = CheckpointWeights::with_base_in(saved, &storage, &task.base)?;
         let kernels = self.kernels.as_ref();
-        let dims = saved_dims(saved)?;
+        let dims = *weights.dims();
         let precision = Precision::Grid;
-        let base = BaseModel::open(&world.storage(), &task.base, &dims)?;
         let id = (task.model, task.context);
         let stage = match self.stage.take().filter(|(held, _)| *held == id) {
             Some((_, stage)) => stage,
@@ -65,9 +66,8 @@ impl HeldStage {
         };
         let (_, stage) = self.stage.insert((id, stage));
         let layers = task.layers.get(world.rank()).cloned().unwrap_or_default();
-        let weights =
-            SavedWeights { saved, base: base.as_ref(), pretrained: None, kernels, precision };
-        stage.load(kernels, layers, &|name, shape| weights.read(name, shape))
+        let loader = WeightLoader { weights: &weights, kernels, precision };
+        stage.load(kernels, layers, &|name, shape| loader.read(name, shape))
     }
 
     fn forward(&mut self, batch: &mut StageBatch) -> Result<(), ModelError> {

@@ -18,10 +18,9 @@ use neuroshard_train::train::provenance::{
     AgreedSnapshot, ChainSummary, ConvictedWork, DatasetShare,
 };
 
-use super::model::RoundMixture;
+use super::history::RoundMixture;
 use super::signed::CHAIN_FILE;
-use crate::job::Error;
-use crate::job::federation::error::{ChainError, FederationError};
+use crate::job::{ChainError, Error, FederationError};
 
 /// What a chain says about the rounds before `end`.
 #[derive(Default)]

@@ -6,7 +6,7 @@ use neuroshard_node::node::ChainFile;
 use neuroshard_protocol::consensus::verify_certificate;
 use neuroshard_protocol::{Block, CertifiedLedger, Ledger, LedgerEvent, Seat};
 
-use crate::job::federation::error::ChainError;
+use crate::job::ChainError;
 
 /// Checks every certificate and applies every block. `visit` gets each block with its events and
 /// the ledger after it. Returns the last ledger. A first ledger above height 0 is verified as in

@@ -12,15 +12,14 @@ use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files::{self, ScratchDir};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{
-    self, History, OuterModel, OuterSetup, OuterSource, SignedRounds, verify_blob,
+    self, History, OuterReader, OuterSetup, OuterSource, SignedRounds, verify_blob,
 };
 use neuroshard_node::node::{self, ChainFile, ChainFileError, NodeStatus, SPOOL};
 use neuroshard_protocol::{BlobRef, ClosedRound, Ledger, LedgerEvent, ModelHistory, SnapshotRef};
 
 use super::chain::verify_chain;
 use super::clean::last_clean_rounds;
-use crate::job::federation::error::{ChainError, FederationError};
-use crate::job::{Error, MemberWeights};
+use crate::job::{ChainError, Error, FederationError, MemberWeights};
 
 /// The name of the chain in an archive.
 pub const CHAIN_FILE: &str = "chain";
@@ -49,7 +48,7 @@ pub(crate) fn is_archive(dir: &Path) -> bool {
 pub(super) struct LoadedModel {
     /// The view of the history that leads to it.
     pub history: History,
-    pub outer: OuterModel,
+    pub outer: OuterReader,
     pub known: ModelHistory,
 }
 
@@ -93,11 +92,11 @@ impl ModelLoader<'_> {
         // Of a volunteer's earlier states, its node has compared only the snapshots.
         let rounds = history.rounds()?;
         let has_round = |round| has_updates && rounds.binary_search(&round).is_ok();
-        let outer = match self.choose(&known, end, &history.snapshots()?, has_round)? {
-            Some(clean) => history.load(setup, clean)?,
-            None => history.load_newest(setup)?,
+        let mut outer = match self.choose(&known, end, &history.snapshots()?, has_round)? {
+            Some(clean) => OuterReader::new(setup, &history, clean.start, clean.end)?,
+            None => history.open_newest(setup)?,
         };
-        signed.map_or(Ok(()), |signed| signed.check_state(&outer, weights))?;
+        signed.map_or(Ok(()), |signed| signed.check_state(&mut outer, weights))?;
         Ok(LoadedModel { history, outer, known })
     }
 
@@ -197,7 +196,7 @@ impl SignedHistory {
         genesis: &Genesis,
         weights: MemberWeights,
     ) -> Result<Option<Self>, Error> {
-        let scratch = ScratchDir::create_in(dir).or_else(|_| ScratchDir::create())?;
+        let scratch = ScratchDir::create().or_else(|_| ScratchDir::create_in(dir))?;
         let path = scratch.path().join(CHAIN_FILE);
         let why = match node::export_stored_chain(dir, &genesis.to_toml(), &path) {
             Ok(false) | Err(node::Error::NotStarted) => return Ok(None),
@@ -317,19 +316,19 @@ impl SignedHistory {
             let weights = genesis.federation.initial_weights.filter(|_| is_initial);
             weights.or(genesis.frozen_weights()).map_or(Ok(()), |id| history.verify_bundle(id))
         };
-        let outer = history.load_from_any(setup, &rounds, end, check)?;
+        let outer = history.open_from_any(setup, &rounds, end, check)?;
         Ok(LoadedModel { history, outer, known })
     }
 
     /// Compares a volunteer's weights with the agreed ones. Nobody signs its files.
-    fn check_state(&self, model: &OuterModel, weights: MemberWeights) -> Result<(), Error> {
+    fn check_state(&self, model: &mut OuterReader, weights: MemberWeights) -> Result<(), Error> {
         let round = model.next();
         let named = || self.closed.get(&round)?.outer_state();
         let in_snapshot = || Some(self.snapshots.get(&round)?.state);
         let agreed: Option<Hash> =
             self.ledger.agreed_state(round).or_else(named).or_else(in_snapshot);
         match agreed {
-            Some(agreed) if agreed != model.hash() => {
+            Some(agreed) if agreed != model.hash()? => {
                 Err(history::Error::NotAgreed { round }.into())
             }
             None if round > 0 => {
