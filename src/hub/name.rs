@@ -48,12 +48,13 @@ impl HubName {
         })
     }
 
-    /// `path` as a name on the Hub. If its first component is a directory here, as in `runs/typo`,
-    /// it is a path instead, unless it has a revision.
+    /// `path` as a name on the Hub. If its first component is a directory here, or is `runs`,
+    /// where new runs go, it is a path instead, unless it has a revision.
     pub fn from_path(path: &Path) -> Option<Self> {
         let text = path.to_str()?;
         let (owner, _) = text.split_once('/')?;
-        Self::parse(text).filter(|_| text.contains('@') || !Path::new(owner).is_dir())
+        let is_local = owner == "runs" || Path::new(owner).is_dir();
+        Self::parse(text).filter(|_| text.contains('@') || !is_local)
     }
 
     /// The commit, if the revision is one.

@@ -56,8 +56,9 @@ impl FakeHub {
 fn weights_are_not_requested_unless_they_can_be_used() {
     let _transcript = Transcript::start();
     let hub = FakeHub::start();
-    fs::create_dir(hub.temp.path().join("runs")).unwrap();
     hub.run("chat runs/typo a").refused(1);
+    fs::create_dir(hub.temp.path().join("models")).unwrap();
+    hub.run("export models/typo out").exited(1);
     assert_eq!(hub.count(""), 0);
     hub.run("chat lab/typo a").refused(1);
     hub.run("plan chats --from lab/tiny --lora 2").ok();
