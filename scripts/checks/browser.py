@@ -2,6 +2,8 @@
 
     browser.py show SHOTS PAGE...          each file or URL at two widths, in light and dark
     browser.py refresh FIRST SECOND FINAL  three versions of a live page, from a server and from a file
+    browser.py verdicts PAGE VERDICT...    what each page answers to "Is it learning?", on a phone
+    browser.py resume STOPPED FINISHED     the page of a stopped run, which is replaced while it is open
     browser.py outage URL PID              a node's page, while that node is killed
 
 It prints each problem, and exits with code 1 if there is one. `show` saves screenshots in the directory SHOTS, named
@@ -162,6 +164,29 @@ def show(browser, shots, *pages):
         browser.problems[known:] = [f"{name}: {it}" for it in browser.problems[known:]]
 
 
+VERDICT = "document.querySelector('.verdict').innerText"
+
+
+def verdicts(browser, *pairs):
+    browser.emulate("phone", "light")
+    width, height = SCREENS["phone"]
+    for page, expected in zip(pairs[::2], pairs[1::2]):
+        browser.open(page)
+        found = browser.evaluate(f"({LAYOUT_PROBLEMS})({width}, {height}, false)")
+        if not (shown := browser.evaluate(VERDICT)).startswith(expected):
+            found.append(f"the verdict is {shown!r}, not {expected!r}")
+        if browser.evaluate("document.querySelector('.verdict').matches('.good')") != expected.startswith("Yes"):
+            found.append("the verdict has the wrong color")
+        browser.problems += [f"{pathlib.Path(page).stem}: {it}" for it in found]
+
+
+def resume(browser, stopped, finished):
+    browser.open(stopped)
+    browser.wait("it has stopped", f"{VERDICT}.includes('stopped') && {IS_QUIET}")
+    os.replace(finished, stopped)
+    browser.wait("it shows the resumed run", f"{VERDICT}.startsWith('Yes')")
+
+
 class Site(http.server.BaseHTTPRequestHandler):
     """Serves `server.file`, with the clock `server.time`."""
 
@@ -257,7 +282,7 @@ def outage(browser, url, pid):
 
 
 def main():
-    commands = {"show": show, "refresh": refresh, "outage": outage}
+    commands = {"show": show, "verdicts": verdicts, "resume": resume, "refresh": refresh, "outage": outage}
     if len(sys.argv) < 4 or sys.argv[1] not in commands:
         sys.exit(__doc__)
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:

@@ -19,9 +19,9 @@ use super::output::Stdout;
 use super::terminal::{ScreenLine, count, stop_cause};
 use crate::config::preset_name;
 use crate::job::{
-    Explanation, Job, JobOutcome, PeakMemory, RunEnding, free_name, is_stories, resume_command,
+    Explanation, Job, JobOutcome, PeakMemory, RunEnding, RunStatus, is_stories, resume_command,
 };
-use crate::report::{self, live_page_path};
+use crate::report::{self, Advice, Judgment, Suggestion, TrainingRun, live_page_path};
 
 /// Says what a job is about to train, and on what.
 pub fn opening(job: &Job) -> Result<Vec<ScreenLine>, Failure> {
@@ -266,11 +266,12 @@ pub fn print_ending(
     out: &mut Stdout,
 ) -> Result<(), Failure> {
     let step = outcome.step;
+    let run = TrainingRun::read(dir, String::new(), RunStatus::read(dir).ok().as_ref()).ok();
     let mut lines = vec![ScreenLine::Blank];
     if let Some(text) = outcome.sample.as_deref().filter(|text| !text.is_empty()) {
         lines.extend([sample_after(step, text), ScreenLine::Blank]);
     }
-    if let Some(rows) = report::growth_chart(dir) {
+    if let Some(rows) = run.as_ref().and_then(report::growth_chart) {
         lines.extend(rows.into_iter().map(ScreenLine::Field).chain([ScreenLine::Blank]));
     }
     let time = format_duration(time.as_secs_f64().round());
@@ -296,12 +297,25 @@ pub fn print_ending(
     lines.extend(outcome.checkpoint.as_ref().map(|path| result("checkpoint", path.display())));
     lines.push(result("state hash", outcome.state_hash));
     lines.push(result("page", live_page_path(dir).display()));
-    let setback = report::setback(dir);
-    if let Some(text) = &setback {
-        lines.extend([ScreenLine::Blank, ScreenLine::warning(text)]);
-    }
+    // The run has ended well even if its files cannot be read now.
+    let advice = run.as_ref().map(TrainingRun::advice).unwrap_or_else(|| {
+        let resume = resume_command(dir, false).filter(|_| !outcome.is_finished());
+        Advice { train: resume.map(|command| ("continue", command)), ..Advice::default() }
+    });
+    lines.extend(run.iter().flat_map(|run| verdict_lines(run.judgment(), &advice)));
     out.show(&lines)?;
-    next_commands(out, &next_steps(outcome, dir, setback.is_none()))
+    next_commands(out, &next_steps(outcome, dir, advice))
+}
+
+/// A bad verdict stands out as a warning.
+fn verdict_lines(judgment: Judgment, advice: &Advice) -> Vec<ScreenLine> {
+    let Judgment { verdict, evidence } = judgment;
+    let text = format!("{evidence} {}", advice.text);
+    let text = text.trim_end();
+    match verdict.is_bad() {
+        true => vec![result("verdict", verdict), ScreenLine::Blank, ScreenLine::warning(text)],
+        false => vec![result("verdict", format_args!("{verdict}. {text}"))],
+    }
 }
 
 /// The last held-out loss with the sample that it is from, and the loss on each dataset.
@@ -317,7 +331,7 @@ fn heldout_lines(outcome: &JobOutcome) -> Result<Vec<ScreenLine>, Failure> {
             1 => "on the only held-out sequence".to_owned(),
             all => format!("over all {all} sequences"),
         };
-        let text = format!("{}; {coverage}", loss_with_bits(eval.loss, bits));
+        let text = format!("{}; {coverage}", loss_with_bits(eval.loss, eval.loss_se, bits));
         lines.push(result("held-out loss", text));
     } else if let Some(why) = outcome.dataset.why_no_heldout(outcome.plan.train.seq_len) {
         lines.push(result("held-out loss", format!("none: {why}")));
@@ -328,12 +342,17 @@ fn heldout_lines(outcome: &JobOutcome) -> Result<Vec<ScreenLine>, Failure> {
 
 /// The loss on a dataset of a mixture, or on a validation set.
 pub fn source_loss(record: &SourceEvalRecord) -> String {
-    format!("{}: {}", record.source, loss_with_bits(record.loss, record.bits_per_byte))
+    format!(
+        "{}: {}",
+        record.source,
+        loss_with_bits(record.loss, record.loss_se, record.bits_per_byte)
+    )
 }
 
-fn loss_with_bits(loss: f64, bits_per_byte: Option<f64>) -> String {
+fn loss_with_bits(loss: f64, standard_error: Option<f64>, bits_per_byte: Option<f64>) -> String {
+    let error = standard_error.map(|error| format!(" ± {error:.4}")).unwrap_or_default();
     let bits = bits_per_byte.map(|bits| format!(", {bits:.4} bits per byte"));
-    format!("{loss:.4}{}", bits.unwrap_or_default())
+    format!("{loss:.4}{error}{}", bits.unwrap_or_default())
 }
 
 fn peak_memory(peaks: &[PeakMemory]) -> String {
@@ -344,29 +363,18 @@ fn peak_memory(peaks: &[PeakMemory]) -> String {
     Vec::from_iter(peaks.iter().enumerate().map(describe)).join(", ")
 }
 
-/// What to do with a run that has ended. Only a `promising` one is worth more training.
-fn next_steps(outcome: &JobOutcome, dir: &Path, promising: bool) -> Vec<(&'static str, String)> {
-    let plan = &outcome.plan;
-    let run = dir.display().to_string();
+/// What to do with a run that has ended.
+fn next_steps(outcome: &JobOutcome, dir: &Path, advice: Advice) -> Vec<Suggestion> {
     if !outcome.is_finished() {
-        return Vec::from_iter(resume_command(dir, false).map(|it| ("continue", it)));
+        return Vec::from_iter(advice.command().cloned());
     }
-    let mut commands = vec![
-        ("try the model", command_line(["chat", &run])),
-        ("see how it went", command_line(["status", &run, "--out", "report.html"])),
-    ];
-    if !plan.privacy.is_on() {
+    let run = dir.display().to_string();
+    let mut commands = Vec::from_iter(advice.chat);
+    commands.push(("see how it went", command_line(["status", &run, "--out", "report.html"])));
+    if !outcome.plan.privacy.is_on() {
         commands.push(("check the work", command_line(["audit", &run])));
     }
-    if promising && outcome.step < plan.train.steps {
-        commands.extend(resume_command(dir, true).map(|it| ("keep training", it)));
-    } else if promising && !plan.privacy.is_on() {
-        // A private run has spent its privacy budget by now.
-        let new = free_name(dir);
-        let steps = plan.own_steps().to_string();
-        let branch = ["train", "--from", &run, "--out", &new, "--steps", &steps];
-        commands.push(("keep training", command_line(branch)));
-    }
+    commands.extend(advice.train);
     commands
 }
 

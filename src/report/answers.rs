@@ -1,73 +1,45 @@
-//! The three answers for one run, and for a comparison of runs.
+//! The three answers for one run, and for a comparison of runs. They only word its judgment.
 
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_page::{Answer, Series, Severity, format_count, format_loss};
+use neuroshard_page::{Answer, Fact, Severity, format_count, format_loss};
 
-use super::diagnosis::{Finding, OVERFITTING, WORSE_THAN_PARENT};
+use super::advice::Advice;
+use super::diagnosis::Finding;
+use super::judgment::{Judgment, Verdict};
+use super::results::{ResultsTable, list};
 use super::training::TrainingRun;
-use crate::job::{RunState, RunStatus, command_line, resume_command};
+use crate::job::command_line;
 
-/// What is known about a run apart from its metrics and its settings.
-#[derive(Debug, Default)]
-pub(super) struct RunCondition {
-    /// `None` if the directory is too incomplete to tell.
-    pub state: Option<RunState>,
-    pub parameters: Option<u64>,
-    /// Whether it is known to have no checkpoint.
-    pub lacks_checkpoint: bool,
-    /// The error that ended training.
-    pub failure: Option<String>,
-    /// The hardware faults that this process has recovered from. No file records them.
-    pub faults: Vec<String>,
-}
-
-impl RunCondition {
-    pub fn read(run: &TrainingRun) -> Self {
-        let Ok(status) = RunStatus::read(&run.dir) else { return Self::default() };
-        let parameters = Some(status.dims.parameters());
-        let lacks_checkpoint = status.checkpoints.is_empty();
-        Self { state: Some(status.state), parameters, lacks_checkpoint, ..Self::default() }
-    }
-}
-
-/// Answers "Is it learning?". Also returns both losses, starting with the one that it judged.
-pub(super) fn learning(run: &TrainingRun, findings: &[Finding]) -> (Answer, [Series; 2]) {
-    let [mut training, held_out] = run.losses();
-    if run.is_member {
-        // A node does not know the loss of every round.
-        training.points = training.points.iter().copied().filter(|it| it.y.is_finite()).collect();
-    }
-    let by_training = Answer::learning(&training);
-    if !run.shows_losses() {
-        let verdict = "Its losses are private".into();
-        let detail = "They have no noise, so only the terminal shows them.".into();
-        return (Answer { verdict, detail, ..by_training }, [training, held_out]);
-    }
-    let mut answer = Answer::learning(&held_out);
-    if let Some(eval) = run.steps.evals.last().filter(|eval| eval.step < run.step()) {
-        answer.detail += &format!(" It was last measured after step {}.", format_count(eval.step));
-    }
-    for (headline, verdict) in [
-        (WORSE_THAN_PARENT, "No: it has become worse"),
-        (OVERFITTING, "No longer: it is overfitting"),
-    ] {
-        if let Some(finding) = findings.iter().find(|finding| finding.headline == headline) {
-            answer.verdict = verdict.into();
-            answer.detail = finding.text.clone();
-            answer.severity = Severity::Warning;
+/// Answers "Is it learning?".
+pub(super) fn learning(run: &TrainingRun, judgment: &Judgment) -> Answer {
+    let verdict = match judgment.verdict {
+        Verdict::Learning => {
+            let loss = run.steps.evals.last().map_or(f64::NAN, |eval| eval.loss);
+            &format!("Yes: held-out loss {}", format_loss(loss))
         }
+        Verdict::Overfitting => "No longer: it is overfitting",
+        Verdict::Diverged => "No: it has diverged",
+        Verdict::Stalled => "No: it has stalled",
+        Verdict::Failed => "No: it has failed",
+        Verdict::Stopped => "Not now: it has stopped",
+        Verdict::TooEarly => "Too early to tell",
+        Verdict::Unmeasured => "It is unmeasured",
+    };
+    answer(LEARNING, verdict, &judgment.evidence, severity(judgment.verdict))
+}
+
+fn severity(verdict: Verdict) -> Severity {
+    match verdict {
+        Verdict::Learning => Severity::Good,
+        Verdict::Stopped | Verdict::TooEarly | Verdict::Unmeasured => Severity::Waiting,
+        Verdict::Overfitting | Verdict::Stalled => Severity::Warning,
+        Verdict::Diverged | Verdict::Failed => Severity::Critical,
     }
-    // Evaluations are rare, so the steps may show a trend or a divergence first.
-    let is_undecided = answer.severity == Severity::Waiting && held_out.points.len() < FEW_LOSSES;
-    if is_undecided || by_training.severity == Severity::Critical {
-        return (by_training, [training, held_out]);
-    }
-    (answer, [held_out, training])
 }
 
 /// Answers "Can I trust it?". A run leaves no record of audits, so this never claims one.
-pub(super) fn trust(run: &TrainingRun, condition: &RunCondition) -> Answer {
+pub(super) fn trust(run: &TrainingRun) -> Answer {
     let mut detail = match run.number("parallel.compare_every") {
         Some(0) => "Spot checks of the hardware are off.".to_owned(),
         Some(1) => "Training computes every step twice to catch faulty hardware.".to_owned(),
@@ -80,7 +52,7 @@ pub(super) fn trust(run: &TrainingRun, condition: &RunCondition) -> Answer {
     let has_receipts = has_receipts(run);
     let mut verdict = if has_receipts { "You can audit it" } else { "It cannot be audited" };
     let mut severity = Severity::Waiting;
-    if let Some(fault) = condition.faults.last() {
+    if let Some(fault) = run.condition.faults.last() {
         verdict = "A hardware fault was caught";
         detail = format!("Training was rolled back because of a {fault}.");
         severity = Severity::Warning;
@@ -90,8 +62,8 @@ pub(super) fn trust(run: &TrainingRun, condition: &RunCondition) -> Answer {
     } else {
         " It has no receipts, so others must take its result on trust."
     };
-    let command = has_receipts.then(|| command_line(["audit", &run.dir.to_string_lossy()]));
-    Answer { question: TRUST.into(), verdict: verdict.into(), detail, severity, command }
+    let command = has_receipts.then(|| command_for("audit", run));
+    Answer { command, ..answer(TRUST, verdict, &detail, severity) }
 }
 
 fn has_receipts(run: &TrainingRun) -> bool {
@@ -99,120 +71,97 @@ fn has_receipts(run: &TrainingRun) -> bool {
 }
 
 /// Answers "Must I do anything?". The page lists all `findings` further down.
-pub(super) fn action(run: &TrainingRun, condition: &RunCondition, findings: &[Finding]) -> Answer {
-    let dir = &*run.dir.to_string_lossy();
-    let chat = Some(command_line(["chat", dir]));
-    if let Some(failure) = &condition.failure {
-        let status = Some(command_line(["status", dir]));
-        return act("Yes: training failed", failure, Severity::Critical, status);
+pub(super) fn action(run: &TrainingRun, advice: &Advice, findings: &[Finding]) -> Answer {
+    let command = advice.command().map(|(_, command)| command.clone());
+    if !advice.headline.is_empty() {
+        return Answer {
+            command,
+            ..answer(ACTION, advice.headline, &advice.text, Severity::Warning)
+        };
     }
-    if let Some(finding) = findings.iter().find(|finding| finding.is_setback()) {
-        let command = chat.filter(|_| condition.state == Some(RunState::Finished));
-        return act(finding.headline, &finding.text, Severity::Warning, command);
-    }
-    if is_getting_worse(run, findings) {
-        return act("Yes: check its settings", WORSE, Severity::Warning, None);
-    }
-    match (&condition.state, findings.first()) {
-        (Some(RunState::Stopped), _) if condition.lacks_checkpoint => {
-            let detail = "It stopped before its first checkpoint, so it cannot be resumed.";
-            act("Start it again", detail, Severity::Warning, None)
+    let command = command.filter(|_| run.is_finished());
+    match findings.first() {
+        Some(it) => Answer { command, ..answer(ACTION, it.headline, &it.text, Severity::Warning) },
+        None if run.is_finished() => {
+            let invitation = if command.is_some() { "Try the model:" } else { "" };
+            let detail = format!("{} {invitation}", advice.text);
+            Answer {
+                command,
+                ..answer(ACTION, "No: it has finished", detail.trim(), Severity::Good)
+            }
         }
-        (Some(RunState::Stopped), _) => {
-            let stop_after = run.number("train.stop_after");
-            let is_paused = stop_after.is_some_and(|it| (1..=run.step()).contains(&it));
-            let Some(resume) = resume_command(&run.dir, is_paused) else {
-                let detail = "Its pool waits for machines, or the pool's leader has stopped.";
-                let status = Some(command_line(["status", dir]));
-                return act("Check its pool", detail, Severity::Warning, status);
-            };
-            let detail = "It stopped before its last step, and nothing is training it.";
-            act("Resume it", detail, Severity::Warning, Some(resume))
+        None if run.condition.is_running() => {
+            answer(ACTION, "No", "It is training, and its curves show no problem.", Severity::Good)
         }
-        (state, Some(finding)) => {
-            let command = chat.filter(|_| *state == Some(RunState::Finished));
-            act(finding.headline, &finding.text, Severity::Warning, command)
-        }
-        (Some(RunState::Finished), None) => {
-            act("No: it has finished", "Try the model:", Severity::Good, chat)
-        }
-        (Some(RunState::Running(_)), None) => {
-            act("No", "It is training, and its curves show no problem.", Severity::Good, None)
-        }
-        (None, None) => {
+        None => {
             let detail = "Its files do not say whether it is still training.";
-            act("Check its state", detail, Severity::Waiting, Some(command_line(["status", dir])))
+            let command = Some(command_for("status", run));
+            Answer { command, ..answer(ACTION, "Check its state", detail, Severity::Waiting) }
         }
     }
 }
 
-/// Why more of the same training would do harm, as [`action`] says it.
-pub(super) fn setback(run: &TrainingRun) -> Option<String> {
-    let findings = run.diagnosis();
-    match findings.iter().find(|finding| finding.is_setback()) {
-        Some(finding) => Some(finding.text.clone()),
-        None => is_getting_worse(run, &findings).then(|| WORSE.to_owned()),
+/// The verdict on a run that needs attention, with its evidence and its advice.
+pub(super) fn trouble(run: &TrainingRun) -> Option<Fact> {
+    let Judgment { verdict, evidence } = run.judgment();
+    if !verdict.is_bad() && verdict != Verdict::Stopped {
+        return None;
     }
+    let advice = Advice::new(run, verdict);
+    let detail = format!("{evidence} {}", advice.text);
+    let fact = Fact::new(&run.name, verdict).detail(detail.trim_end());
+    let command = advice.command().map(|(_, command)| command.clone());
+    Some(Fact { command, ..fact.with_severity(severity(verdict).max(Severity::Warning)) })
 }
 
-/// Whether its loss is not finite, or is higher than at its start.
-fn is_getting_worse(run: &TrainingRun, findings: &[Finding]) -> bool {
-    let (answer, [judged, _]) = learning(run, findings);
-    let ends = judged.points.first().zip(judged.points.last());
-    let has_risen = ends.is_some_and(|(first, last)| last.y > first.y);
-    answer.severity == Severity::Critical || (answer.severity == Severity::Warning && has_risen)
-}
-
-fn act(verdict: &str, detail: &str, severity: Severity, command: Option<String>) -> Answer {
-    let question = "Must I do anything?".into();
-    Answer { question, verdict: verdict.into(), detail: detail.into(), severity, command }
-}
-
-/// The answers for several runs, whose curves of this `kind` are `losses`, the lowest first.
-pub(super) fn of_comparison(runs: &[TrainingRun], losses: &[Series], kind: &str) -> Vec<Answer> {
-    let findings: Vec<_> = runs.iter().map(TrainingRun::diagnosis).collect();
-    let judged = runs.iter().zip(&findings).map(|(run, findings)| learning(run, findings).0);
-    let improving = judged.filter(|answer| answer.severity == Severity::Good).count();
-    let best = losses.iter().find_map(|series| Some((&series.name, series.points.last()?.y)));
-    let lowest = best.filter(|(_, loss)| loss.is_finite()).map(|(name, loss)| {
-        format!(
-            "The lowest {kind} is {}, of {name}. Losses are only comparable on the same data.",
-            format_loss(loss)
-        )
-    });
-    let learning = Answer {
-        question: "Is it learning?".into(),
-        verdict: format!("{} improving", share(improving, runs.len())),
-        detail: lowest.unwrap_or_else(|| "No run has a finite loss.".into()),
-        severity: if improving == runs.len() { Severity::Good } else { Severity::Waiting },
-        command: None,
-    };
-    let troubled = runs.iter().zip(&findings);
-    let troubled = troubled.filter(|(run, it)| !it.is_empty() || is_getting_worse(run, it)).count();
-    let action = if troubled == 0 {
-        let detail = "A single run's page also says whether it has finished.";
-        act("No warnings", detail, Severity::Good, None)
+/// The answers for several `runs`, which have these `results` and `warnings`.
+pub(super) fn of_comparison(
+    runs: &[&TrainingRun],
+    results: &ResultsTable,
+    warnings: &[Fact],
+) -> Vec<Answer> {
+    let verdicts = runs.iter().map(|run| run.judgment().verdict);
+    let learning = verdicts.filter(|verdict| *verdict == Verdict::Learning).count();
+    let best = results.conclusions().next();
+    let learning = answer(
+        LEARNING,
+        &format!("{} learning", share(learning, runs.len())),
+        best.as_deref().unwrap_or("No two finished runs have a score on the same text."),
+        if learning == runs.len() { Severity::Good } else { Severity::Waiting },
+    );
+    // The warnings of a run are next to each other, and the worst is first.
+    let troubled = Vec::from_iter(warnings.chunk_by(|a, b| a.name == b.name).map(|all| &all[0]));
+    let action = if troubled.is_empty() {
+        answer(ACTION, "No warnings", "No run shows a problem.", Severity::Good)
     } else {
-        let detail = format!("The curves of {} show a problem.", share(troubled, runs.len()));
-        act("Read the warnings", &detail, Severity::Warning, None)
+        let names = Vec::from_iter(troubled.iter().map(|fact| fact.name.as_str()));
+        let detail =
+            format!("The warnings below say what to do about {}.", list(&names, MAX_NAMES));
+        let verdict = format!("Look at {}", share(names.len(), runs.len()));
+        answer(ACTION, &verdict, &detail, Severity::Warning)
     };
     vec![learning, trust_of_comparison(runs), action]
 }
 
-fn trust_of_comparison(runs: &[TrainingRun]) -> Answer {
+fn trust_of_comparison(runs: &[&TrainingRun]) -> Answer {
     let auditable: Vec<_> = runs.iter().filter(|run| has_receipts(run)).collect();
     let mut detail =
         "The curves are what each run has logged. Only an audit proves them.".to_owned();
     if runs.iter().any(|run| run.is_member) {
         detail += " A member's own page shows the audits of its federation.";
     }
-    Answer {
-        question: TRUST.into(),
-        verdict: format!("{} with receipts", share(auditable.len(), runs.len())),
-        detail,
-        severity: Severity::Waiting,
-        command: auditable.first().map(|run| command_line(["audit", &run.dir.to_string_lossy()])),
-    }
+    let verdict = format!("{} with receipts", share(auditable.len(), runs.len()));
+    let command = auditable.first().map(|run| command_for("audit", run));
+    Answer { command, ..answer(TRUST, &verdict, &detail, Severity::Waiting) }
+}
+
+fn answer(question: &str, verdict: &str, detail: &str, severity: Severity) -> Answer {
+    let [question, verdict, detail] = [question, verdict, detail].map(str::to_owned);
+    Answer { question, verdict, detail, severity, command: None }
+}
+
+pub(super) fn command_for(command: &str, run: &TrainingRun) -> String {
+    command_line([command, &run.dir.to_string_lossy()])
 }
 
 /// Such as "2 of 3 runs".
@@ -221,7 +170,7 @@ fn share(count: usize, total: usize) -> String {
     format!("{} of {} {noun}", format_count(count as u64), format_count(total as u64))
 }
 
-const WORSE: &str = "Its loss has grown instead of falling. Train again with a lower --lr.";
+const LEARNING: &str = "Is it learning?";
 const TRUST: &str = "Can I trust it?";
-/// With fewer evaluations than this, a held-out loss that has not moved says little.
-const FEW_LOSSES: usize = 10;
+const ACTION: &str = "Must I do anything?";
+const MAX_NAMES: usize = 5;

@@ -8,9 +8,20 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 
-/// Appends the runs in `path`: itself, or those in its subdirectories, sorted by name. Fails if
-/// there is none.
-pub(super) fn find_runs(path: &Path, found: &mut Vec<PathBuf>) -> Result<(), Diagnostic> {
+use super::settings::path_ending;
+
+/// The directories of the runs and members in `paths`, each once. Fails if a path has none.
+pub fn find_runs(paths: &[PathBuf]) -> Result<Vec<PathBuf>, Diagnostic> {
+    let mut found = Vec::new();
+    for path in paths {
+        add_runs(path, &mut found)?;
+    }
+    without_repeats(&mut found);
+    Ok(found)
+}
+
+/// Appends the runs in `path`: itself, or those in its subdirectories, sorted by name.
+fn add_runs(path: &Path, found: &mut Vec<PathBuf>) -> Result<(), Diagnostic> {
     let before = found.len();
     fs::metadata(path).map_err(files::Error::new("read", path))?;
     search(path, MAX_DEPTH, found)?;
@@ -48,19 +59,20 @@ fn search(path: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<(), Dia
 }
 
 /// Removes duplicates, however their paths were spelled.
-pub(super) fn without_repeats(dirs: &mut Vec<PathBuf>) {
+fn without_repeats(dirs: &mut Vec<PathBuf>) {
     let mut seen = BTreeSet::new();
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     dirs.retain(|dir| seen.insert(real(dir)));
 }
 
 /// Names each run by the shortest suffix of its path that is unique.
-pub(super) fn names(dirs: &[PathBuf]) -> Vec<String> {
+pub fn run_names(dirs: &[PathBuf]) -> Vec<String> {
     let real = |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| path.clone());
     let paths: Vec<PathBuf> = dirs.iter().map(real).collect();
     let mut parts = vec![1; paths.len()];
     loop {
-        let names: Vec<_> = paths.iter().zip(&parts).map(|(path, n)| ending(path, *n)).collect();
+        let names: Vec<_> =
+            paths.iter().zip(&parts).map(|(path, n)| path_ending(path, *n)).collect();
         let mut count = BTreeMap::new();
         for name in names.iter() {
             *count.entry(name.as_str()).or_insert(0) += 1;
@@ -78,11 +90,16 @@ pub(super) fn names(dirs: &[PathBuf]) -> Vec<String> {
     }
 }
 
-/// The last `count` parts of a path.
-fn ending(path: &Path, count: usize) -> String {
-    let parts = path.components().filter(|part| matches!(part, Component::Normal(_)));
-    let parts: Vec<_> = parts.map(|part| part.as_os_str().to_string_lossy()).collect();
-    parts[parts.len().saturating_sub(count)..].join("/")
+/// `path` as seen from the current directory, if they are in the same tree below the root.
+pub(super) fn relative_to_here(path: &Path) -> PathBuf {
+    let here = std::env::current_dir().unwrap_or_default();
+    let common = path.components().zip(here.components()).take_while(|(a, b)| a == b).count();
+    if common < 2 || path.is_relative() {
+        return path.to_owned();
+    }
+    let up = here.components().skip(common).map(|_| Component::ParentDir);
+    let relative = PathBuf::from_iter(up.chain(path.components().skip(common)));
+    if relative.as_os_str().is_empty() { ".".into() } else { relative }
 }
 
 const MAX_DEPTH: usize = 4;
@@ -102,14 +119,14 @@ mod tests {
             fs::write(dir.path().join(run).join("metrics.jsonl"), "").unwrap();
         }
         let mut found = Vec::new();
-        find_runs(dir.path(), &mut found).unwrap();
+        add_runs(dir.path(), &mut found).unwrap();
         let at = |name: &str| dir.path().join(name);
         assert_eq!(found, [at("a"), at("b/run")]);
         fs::create_dir(at("empty")).unwrap();
-        let refused = find_runs(&at("empty"), &mut found).unwrap_err().to_string();
+        let refused = add_runs(&at("empty"), &mut found).unwrap_err().to_string();
         assert!(refused.contains("has no run"), "{refused}");
         assert!(
-            find_runs(&at("missing"), &mut found).unwrap_err().to_string().contains("cannot read")
+            add_runs(&at("missing"), &mut found).unwrap_err().to_string().contains("cannot read")
         );
     }
 
@@ -122,7 +139,7 @@ mod tests {
         }
         let mut dirs = vec![at("x/run"), at("y/run"), at("y/../x/run"), at("y/other")];
         without_repeats(&mut dirs);
-        assert_eq!(names(&dirs), ["x/run", "y/run", "other"]);
-        assert!(names(&[]).is_empty());
+        assert_eq!(run_names(&dirs), ["x/run", "y/run", "other"]);
+        assert!(run_names(&[]).is_empty());
     }
 }

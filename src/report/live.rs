@@ -9,13 +9,15 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::json_lines::LineCursor;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::{error_chain, files};
 use neuroshard_page::{Fact, Page, Refresh};
+use neuroshard_train::checkpoint::list_steps;
 use neuroshard_train::train::TrainEvent;
 
-use super::answers::RunCondition;
+use super::condition::RunCondition;
 use super::steps::Steps;
 use super::training::TrainingRun;
 use super::{find, page};
@@ -42,7 +44,7 @@ pub struct LivePage {
 #[derive(Debug)]
 enum Notice {
     Fault(String),
-    Ended { state: RunState, failure: Option<String> },
+    Ended { state: RunState, failure: Option<Diagnostic> },
 }
 
 impl LivePage {
@@ -52,8 +54,9 @@ impl LivePage {
             // A pool starts a new job whenever its machines change.
             JobEvent::Started(job) if self.running.is_none() => {
                 self.last_step = job.config().train.steps;
-                let parameters = job.plan().dims.parameters();
-                self.idle = Some(PageWriter::new(&job.config().run.dir, parameters));
+                let state = RunState::Running(format!("process {}", std::process::id()));
+                let condition = RunCondition::new(job.config(), &job.plan().dims, state);
+                self.idle = Some(PageWriter::new(&job.config().run.dir, condition));
             }
             // Before these, the directory may still be refused, or belong to another process.
             JobEvent::Train(TrainEvent::Step(_) | TrainEvent::Evaluated(_)) => self.start(),
@@ -67,13 +70,13 @@ impl LivePage {
         }
     }
 
-    /// Writes the last page, which no longer refreshes itself. `Ok(None)` is a run that was stopped
-    /// without an outcome.
+    /// Writes the last page of this process. `Ok(None)` is a run that was stopped without an
+    /// outcome.
     pub fn finish(self, result: Result<Option<&JobOutcome>, &job::Error>) {
         let Some((notices, thread)) = self.running else { return };
         let is_finished = matches!(result, Ok(Some(outcome)) if outcome.step >= self.last_step);
         let state = if is_finished { RunState::Finished } else { RunState::Stopped };
-        let failure = result.err().map(ToString::to_string);
+        let failure = result.err().map(Diagnose::diagnose);
         _ = notices.send(Notice::Ended { state, failure });
         // The file system may be down, which must not keep the process alive.
         let deadline = Instant::now() + MAX_FINAL_WAIT;
@@ -96,18 +99,18 @@ impl LivePage {
 struct PageWriter {
     run: TrainingRun,
     cursor: LineCursor,
-    condition: RunCondition,
+    /// The latest evaluation whose scores were read, and when it is worth reading them again.
+    scored: (Option<u64>, Instant),
     has_warned: bool,
 }
 
 impl PageWriter {
-    fn new(dir: &Path, parameters: u64) -> Self {
-        let name = find::names(&[dir.to_owned()]).concat();
-        let state = Some(RunState::Running(format!("process {}", std::process::id())));
+    fn new(dir: &Path, condition: RunCondition) -> Self {
+        let name = find::run_names(&[dir.to_owned()]).concat();
         Self {
-            run: TrainingRun::new(dir, name, Steps::default()),
+            run: TrainingRun::new(dir, name, condition),
             cursor: LineCursor::default(),
-            condition: RunCondition { state, parameters: Some(parameters), ..Default::default() },
+            scored: (None, Instant::now()),
             has_warned: false,
         }
     }
@@ -117,10 +120,13 @@ impl PageWriter {
         loop {
             let pause = self.write();
             match notices.recv_timeout(pause) {
-                Ok(Notice::Fault(fault)) => self.condition.faults.push(fault),
+                Ok(Notice::Fault(fault)) => self.run.condition.faults.push(fault),
                 Ok(Notice::Ended { state, failure }) => {
-                    self.condition.state = Some(state);
-                    self.condition.failure = failure;
+                    let checkpoints = list_steps(&RunDir::new(&self.run.dir).checkpoints());
+                    self.run.condition.lacks_checkpoint = checkpoints.is_ok_and(|it| it.is_empty());
+                    self.run.condition.state = Some(state);
+                    self.run.condition.failure = failure;
+                    self.scored = (None, Instant::now());
                     self.write();
                     return;
                 }
@@ -139,20 +145,28 @@ impl PageWriter {
         self.cursor.read_new(path, |record| self.run.steps.push(self.run.privacy.redact(record)))
     }
 
+    /// Reads the scores after an evaluation. That reads whole files, so a long run does it rarely.
+    fn read_new_scores(&mut self) {
+        let step = self.run.steps.evals.last().map(|eval| eval.step);
+        let begun = Instant::now();
+        if (step != self.scored.0 || step.is_none()) && begun >= self.scored.1 {
+            self.run.read_scores();
+            self.scored = (step, begun + PAUSE_FACTOR * begun.elapsed());
+        }
+    }
+
     /// Writes the page, and returns how long to wait before the next one.
     fn write(&mut self) -> Duration {
         let metrics = RunDir::new(&self.run.dir).metrics();
         let read = self.read_new_metrics(&metrics);
         let grown_to = self.run.steps.curves.growths.last().map(|point| point.y as u64);
-        if grown_to > self.condition.parameters {
-            self.condition.parameters = grown_to;
+        if grown_to > self.run.condition.parameters {
+            self.run.condition.parameters = grown_to;
             self.run.read_settings();
         }
+        self.read_new_scores();
         let begun = Instant::now();
-        let mut page = page::of_run(&self.run, &self.condition, &self.run.name);
-        if matches!(self.condition.state, Some(RunState::Running(_))) {
-            page = Page { refresh: refresh(&self.run.dir), ..page };
-        }
+        let page = Page { refresh: refresh(&self.run), ..page::of_run(&self.run, &self.run.name) };
         let html = page.render();
         let pause = (PAUSE_FACTOR * begun.elapsed()).clamp(MIN_PAUSE, MAX_PAUSE);
         let path = live_page_path(&self.run.dir);
@@ -177,11 +191,16 @@ fn replace_once(path: &Path, html: &str) -> Result<(), files::Error> {
     published.inspect_err(|_| _ = std::fs::remove_file(&draft))
 }
 
-fn refresh(dir: &Path) -> Refresh {
+/// A page that is open must follow a run that resumes, so only that of a finished run is final.
+fn refresh(run: &TrainingRun) -> Refresh {
+    if run.is_finished() {
+        return Refresh::Never;
+    }
     let if_stale = Fact::new("run", "Training may have been killed.")
         .detail("Check whether it is still running:")
-        .fix_with(&command_line(["status", &dir.to_string_lossy()]));
-    Refresh::Every { period: MIN_PAUSE, stale_after: 3 * MAX_PAUSE, if_stale }
+        .fix_with(&command_line(["status", &run.dir.to_string_lossy()]));
+    let stale_after = if run.condition.is_running() { 3 * MAX_PAUSE } else { Duration::MAX };
+    Refresh::Every { period: MIN_PAUSE, stale_after, if_stale }
 }
 
 /// The thread rests this many times as long as a page took, and so uses 0.2% of one core.
@@ -197,6 +216,10 @@ mod tests {
 
     use super::*;
 
+    fn running() -> RunCondition {
+        RunCondition { state: Some(RunState::Running("a test".into())), ..RunCondition::default() }
+    }
+
     fn lines(steps: RangeInclusive<u64>, loss: f64) -> String {
         let line = |step: u64| {
             let skipped = step % 1000 == 2;
@@ -209,7 +232,7 @@ mod tests {
     fn the_log_is_followed_in_bounded_memory_and_through_a_rollback() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("metrics.jsonl");
-        let mut writer = PageWriter::new(dir.path(), 1000);
+        let mut writer = PageWriter::new(dir.path(), running());
         let mut read = |text: String| {
             fs::write(&path, text).unwrap();
             writer.read_new_metrics(&path).unwrap();
@@ -225,14 +248,14 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_live_until_the_run_ends_and_replaces_a_planted_link() {
+    fn a_page_is_live_until_the_run_finishes_and_replaces_a_planted_link() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         fs::write(dir.join("metrics.jsonl"), lines(1..=10, 5.0)).unwrap();
         fs::write(dir.join("victim"), "untouched").unwrap();
         std::os::unix::fs::symlink("victim", live_page_path(dir)).unwrap();
         let html = || fs::read_to_string(live_page_path(dir)).unwrap();
-        let mut writer = PageWriter::new(dir, 1000);
+        let mut writer = PageWriter::new(dir, running());
         writer.write();
         assert!(html().contains("data-period-ms"));
         assert_eq!(fs::read_to_string(dir.join("victim")).unwrap(), "untouched");
@@ -242,7 +265,11 @@ mod tests {
         let failure = Some("the disk is full".into());
         notices.send(Notice::Ended { state: RunState::Stopped, failure }).unwrap();
         writer.run(&receiver);
-        assert!(!html().contains("<script"));
         assert!(html().contains("rank 1 miscomputed") && html().contains("the disk is full"));
+        assert!(html().contains("data-period-ms") && !html().contains("data-stale-ms=\"90000\""));
+
+        notices.send(Notice::Ended { state: RunState::Finished, failure: None }).unwrap();
+        PageWriter::new(dir, running()).run(&receiver);
+        assert!(!html().contains("<script"));
     }
 }

@@ -1,65 +1,79 @@
-//! The web page of a run, or of several runs side by side.
+//! How runs are doing: the judgment of one, the table of results of several, and their pages.
 //!
-//! It is made from files: run directories of `neuroshard train` (`metrics.jsonl`, `config.toml`),
-//! those of federation members, or directories of these. Missing or unreadable files become
-//! warnings on the page, and the rest is still shown.
+//! All of it is made from files: run directories of `neuroshard train`, those of federation
+//! members, or directories of these. Missing or unreadable files become warnings on the page, and
+//! the rest is still shown.
 
+mod advice;
 mod answers;
+mod charts;
+mod condition;
+mod cost_table;
 mod diagnosis;
-mod difference;
 mod find;
+mod judgment;
 mod live;
 mod page;
-mod run_table;
+mod results;
+mod settings;
 mod steps;
 mod text_chart;
+mod texts;
 mod training;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use answers::RunCondition;
+pub use advice::{Advice, Suggestion};
+pub use find::{find_runs, run_names};
+pub use judgment::{Judgment, Verdict};
 pub use live::{LivePage, live_page_path};
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::metrics::RunDir;
 use neuroshard_page::Page;
-use training::TrainingRun;
+pub use results::{ResultRow, ResultsTable};
+pub use settings::FlatSettings;
+pub use training::TrainingRun;
+
+use crate::job::RunStatus;
+
+/// Reads all runs in `paths`, for a page or a file.
+pub fn read_runs(paths: &[PathBuf]) -> Result<Vec<TrainingRun>, Diagnostic> {
+    let dirs = find_runs(paths)?;
+    let read = |(dir, name): (&PathBuf, String)| {
+        // Their commands are shown to other people too.
+        let dir = &find::relative_to_here(dir);
+        let status = (!RunDir::new(dir).is_member()).then(|| RunStatus::read(dir).ok()).flatten();
+        TrainingRun::read(dir, name, status.as_ref())
+    };
+    dirs.iter().zip(run_names(&dirs)).map(read).collect()
+}
+
+/// The page of one run, or the one that compares several.
+pub fn page(runs: &[TrainingRun], title: &str) -> Page {
+    match runs {
+        [run] if !run.is_member => page::of_run(run, title),
+        runs => page::of_comparison(runs, title),
+    }
+}
 
 /// The page for all runs in `paths`, with this `title`.
 pub fn read_page(paths: &[PathBuf], title: &str) -> Result<Page, Diagnostic> {
-    Ok(match &read_runs(paths)?[..] {
-        [run] if !run.is_member => page::of_run(run, &RunCondition::read(run), title),
-        runs => page::of_comparison(runs, title),
-    })
+    Ok(page(&read_runs(paths)?, title))
 }
 
-/// Diagnoses problems of the training runs in `paths`, each with its cause and remedy.
-pub fn diagnose(paths: &[PathBuf]) -> Result<Vec<String>, Diagnostic> {
+/// The problems of `runs`, each after the name of its run, and with its remedy.
+pub fn problems(runs: &[TrainingRun]) -> Vec<String> {
     let mut all = Vec::new();
-    for run in read_runs(paths)? {
-        all.extend(run.diagnosis().iter().map(|finding| format!("{}: {}", run.name, finding.text)));
+    for run in runs {
+        let trouble = answers::trouble(run).map(|it| format!("{}. {}", it.value, it.detail));
+        let texts = trouble.into_iter().chain(run.warnings());
+        all.extend(texts.map(|text| format!("{}: {text}", run.name)));
     }
-    Ok(all)
+    all
 }
 
-/// Why more of the same training would harm the run in `dir`, in the words of its page: it
-/// overfits, diverges, or is worse than its parent. `None` also if its metrics cannot be read.
-pub fn setback(dir: &Path) -> Option<String> {
-    answers::setback(&TrainingRun::read(dir, String::new()).ok()?)
-}
-
-/// The loss curve of the run in `dir` as rows of text, if it has grown its model.
-pub fn growth_chart(dir: &Path) -> Option<Vec<String>> {
-    let run = TrainingRun::read(dir, String::new()).ok()?;
-    let growths = run.growths();
+/// The loss curve of `run` as rows of text, if it has grown its model.
+pub fn growth_chart(run: &TrainingRun) -> Option<Vec<String>> {
+    let growths = charts::growths(run);
     (!growths.is_empty()).then(|| text_chart::draw(&run.steps.curves.loss, &growths))
-}
-
-/// Reads the training runs in `paths`.
-fn read_runs(paths: &[PathBuf]) -> Result<Vec<TrainingRun>, Diagnostic> {
-    let mut dirs = Vec::new();
-    for path in paths {
-        find::find_runs(path, &mut dirs)?;
-    }
-    find::without_repeats(&mut dirs);
-    let names = find::names(&dirs);
-    dirs.iter().zip(names).map(|(dir, name)| TrainingRun::read(dir, name)).collect()
 }

@@ -21,6 +21,8 @@ pub(super) struct Steps {
     pub evals: Downsampled<EvalRecord>,
     pub curves: Curves,
     pub totals: StepTotals,
+    /// The tokens that its parent has trained on.
+    pub inherited_tokens: u64,
     /// Problems found while reading.
     pub warnings: Vec<String>,
 }
@@ -33,6 +35,8 @@ pub(super) struct Curves {
     pub held_out_loss: Points,
     /// For each dataset of a mixture and each validation set.
     pub source_losses: BTreeMap<String, Points>,
+    /// `acc_norm` for each multiple-choice task.
+    pub accuracies: BTreeMap<String, Points>,
     pub lr: Points,
     pub grad_norm: Points,
     pub tokens_per_s: Points,
@@ -119,19 +123,29 @@ impl Steps {
                 let point = [self.tokens_at(eval.step), eval.loss];
                 self.curves.source_losses.entry(eval.source).or_default().add(point);
             }
-            MetricsRecord::TaskEval(_) | MetricsRecord::Norms(_) | MetricsRecord::Unknown => {}
+            MetricsRecord::TaskEval(eval) => {
+                let point = [self.tokens_at(eval.step), eval.acc_norm];
+                self.curves.accuracies.entry(eval.source).or_default().add(point);
+            }
+            MetricsRecord::Norms(_) | MetricsRecord::Unknown => {}
         }
     }
 
     /// Returns the tokens before the `first` step, which the run's parent has trained on, and moves
-    /// the parent's held-out loss there.
+    /// the parent's scores there.
     fn start_at(&mut self, first: &StepRecord) -> u64 {
         if first.step <= 1 {
             return 0;
         }
         let own = (first.tokens_per_s * first.seconds()).round() as u64;
         let inherited = first.tokens.saturating_sub(own);
-        self.curves = Curves::default();
+        self.inherited_tokens = inherited;
+        let Curves { source_losses, accuracies, .. } = std::mem::take(&mut self.curves);
+        let moved = |(text, points): (String, Points)| {
+            (text, points.iter().map(|point| [inherited as f64, point.y]).collect())
+        };
+        self.curves.source_losses = source_losses.into_iter().map(moved).collect();
+        self.curves.accuracies = accuracies.into_iter().map(moved).collect();
         if let Some(eval) = self.evals.last() {
             self.curves.held_out_loss.add([inherited as f64, eval.loss]);
         }

@@ -1,200 +1,208 @@
-//! A run directory, and the charts of its metrics.
+//! A run directory, as far as its verdict, its results and its page need it.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::bounded_toml;
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::files::check_link;
-use neuroshard_base::metrics::RunDir;
-use neuroshard_base::units::format_si;
-use neuroshard_page::{Axis, Chart, Points, Scale, Series};
+use neuroshard_base::files::{self, check_link};
+use neuroshard_base::metrics::{Difference, RunDir, TextScore, read_scores};
 use neuroshard_train::train::{Disclosure, PrivacyConfig};
 use toml::Table;
 
-use super::diagnosis::Finding;
-use super::difference::FlatSettings;
-use super::steps::{Curves, Steps};
-use super::{diagnosis, difference};
+use super::advice::Advice;
+use super::condition::RunCondition;
+use super::diagnosis;
+use super::judgment::Judgment;
+use super::settings::{self, FlatSettings};
+use super::steps::Steps;
+use super::texts::RunTexts;
+use crate::job::{RunState, RunStatus};
 
-/// A run directory.
+/// What a run has logged, with its settings and its state.
 #[derive(Debug, Default)]
-pub(super) struct TrainingRun {
-    pub dir: PathBuf,
-    /// Its name on the page.
-    pub name: String,
-    pub steps: Steps,
+pub struct TrainingRun {
+    pub(super) dir: PathBuf,
+    /// Its name in tables and on pages.
+    pub(super) name: String,
+    pub(super) steps: Steps,
+    pub(super) condition: RunCondition,
+    /// Its first and its latest score on each text.
+    pub(super) scores: BTreeMap<Option<String>, [TextScore; 2]>,
+    pub(super) texts: RunTexts,
+    /// The model that it began with, unless its weights were random.
+    pub(super) parent: Option<String>,
     /// The device it ran on.
-    pub device: String,
+    pub(super) device: Option<String>,
     /// Whether it is a federation member's directory, whose steps are rounds.
-    pub is_member: bool,
-    /// The name of its settings file.
-    pub file: String,
-    /// The text of that file.
-    pub text: Option<String>,
-    /// The settings in it.
-    pub settings: FlatSettings,
+    pub(super) is_member: bool,
+    /// The name and the hash of its settings file, unless they are private.
+    pub(super) settings_file: Option<String>,
+    pub(super) settings: FlatSettings,
     /// Off for a member, whose metrics are about the public text.
-    pub privacy: PrivacyConfig,
-    /// Why they could not be read.
+    pub(super) privacy: PrivacyConfig,
+    /// Why its settings could not be read.
     settings_problem: Option<String>,
 }
 
 impl TrainingRun {
-    /// A run whose settings have not been read yet; `name` is its display name.
-    pub fn new(dir: &Path, name: String, steps: Steps) -> Self {
-        Self { dir: dir.to_owned(), name, steps, ..Self::default() }
+    /// A run of which nothing has been read yet.
+    pub(super) fn new(dir: &Path, name: String, condition: RunCondition) -> Self {
+        Self { dir: dir.to_owned(), name, condition, ..Self::default() }
     }
 
-    /// Reads the whole directory.
-    pub fn read(dir: &Path, name: String) -> Result<Self, Diagnostic> {
-        let mut run = Self::new(dir, name, Steps::default());
+    /// Reads the run in `dir`, whose `status` is known unless its settings are unreadable.
+    ///
+    /// # Errors
+    /// If it has metrics that cannot be read.
+    pub fn read(dir: &Path, name: String, status: Option<&RunStatus>) -> Result<Self, Diagnostic> {
+        let mut run =
+            Self::new(dir, name, status.map(RunCondition::from_status).unwrap_or_default());
         run.read_settings();
-        run.steps = Steps::read(&RunDir::new(dir).metrics(), run.privacy)?;
+        let metrics = RunDir::new(dir).metrics();
+        if files::exists(&metrics) || status.is_none() {
+            run.steps = Steps::read(&metrics, run.privacy)?;
+            run.read_scores();
+        }
+        // The results of a sweep are often kept without its checkpoints.
+        let RunCondition { state, lacks_checkpoint, failure, .. } = &run.condition;
+        let is_undecided =
+            state.is_none() || *state == Some(RunState::Stopped) && *lacks_checkpoint;
+        let has_logged_all =
+            run.number("train.steps").is_some_and(|it| (1..=run.step()).contains(&it));
+        if is_undecided && has_logged_all && failure.is_none() && !run.is_member {
+            run.condition.state = Some(RunState::Finished);
+        }
         Ok(run)
     }
 
+    /// How it is doing.
+    pub fn judgment(&self) -> Judgment {
+        Judgment::new(self)
+    }
+
+    /// What to do about it.
+    pub fn advice(&self) -> Advice {
+        Advice::new(self, self.judgment().verdict)
+    }
+
+    /// Its problems that do not decide the verdict, each with its remedy.
+    pub fn warnings(&self) -> Vec<String> {
+        diagnosis::diagnose(self, self.judgment().verdict).into_iter().map(|it| it.text).collect()
+    }
+
+    /// `running`, `stopped`, `failed` or `finished`. `None` if its files do not tell.
+    pub fn state(&self) -> Option<&'static str> {
+        Some(match self.condition.state.as_ref()? {
+            RunState::Running(_) => "running",
+            RunState::Stopped if self.condition.failure.is_some() => "failed",
+            RunState::Stopped => "stopped",
+            RunState::Finished => "finished",
+        })
+    }
+
+    /// Its name in tables and on pages.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Its settings, with names in place of paths, and without anything about a private text.
+    pub fn settings(&self) -> &FlatSettings {
+        &self.settings
+    }
+
     /// Reads the settings and the device.
-    pub fn read_settings(&mut self) {
+    pub(super) fn read_settings(&mut self) {
         let dir = RunDir::new(&self.dir);
-        self.device = device(&dir);
+        self.device = dir.read_device().map(|record| record.device).filter(|it| !it.is_empty());
         self.is_member = dir.is_member();
         let path = if self.is_member { dir.genesis() } else { dir.config() };
-        self.file = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let file = path.file_name().unwrap_or_default().to_string_lossy();
         let text = check_link(&path).and_then(|()| crate::config::read_text(&path));
         let table = text.as_ref().map_err(ToString::to_string);
         let table = table
             .and_then(|t| bounded_toml::from_str::<Table>(t).map_err(|e| e.message().to_owned()));
-        self.settings = table.as_ref().map(difference::flatten).unwrap_or_default();
-        let privacy = table.as_ref().ok().and_then(|it| it.get("privacy")?.clone().try_into().ok());
+        self.settings_problem = table.as_ref().err().map(|why| format!("{file}: {why}"));
+        let table = table.unwrap_or_default();
+        self.settings = settings::flatten(&table);
+        self.parent = table.get("run").and_then(|it| it.get("parent")?.as_str().map(str::to_owned));
+        let privacy = table.get("privacy").and_then(|it| it.clone().try_into().ok());
         self.privacy = privacy.filter(|_| !self.is_member).unwrap_or_default();
-        self.settings_problem = table.err().map(|why| format!("{}: {why}", self.file));
-        self.text = text.ok();
         if !self.privacy.may_depend_on_text(Disclosure::Provenance) {
-            self.text = None;
             self.settings.retain(|key, _| !ABOUT_TEXT.iter().any(|start| key.starts_with(start)));
+            return;
+        }
+        let describe = |text: String| format!("{file}, BLAKE3 {}", blake3::hash(text.as_bytes()));
+        self.settings_file = text.ok().map(describe);
+        if let Some(data) = table.get("data").and_then(toml::Value::as_table) {
+            self.texts = RunTexts::read(&self.dir, data);
+            self.texts.name_in(&mut self.settings);
         }
     }
 
+    /// Reads the scores, with the result of each sequence.
+    pub(super) fn read_scores(&mut self) {
+        self.scores.clear();
+        let mut all = read_scores(&RunDir::new(&self.dir));
+        // An earlier release has logged the loss on a private text.
+        all.retain(|score| score.text.is_some() || self.shows_losses());
+        for score in all {
+            let ends = self.scores.entry(score.text.clone());
+            let ends = ends.or_insert_with(|| [score.clone(), TextScore::default()]);
+            ends[1] = score;
+        }
+    }
+
+    /// Its latest score on `text` minus its parent's, if it has evaluated both.
+    pub(super) fn difference_to_parent(&self, text: Option<&str>) -> Option<Difference> {
+        let [first, last] = self.scores.get(&text.map(str::to_owned))?;
+        let is_parents = first.step == self.first_step() && last.step > first.step;
+        last.compare(first).filter(|_| is_parents && !self.is_member)
+    }
+
     /// What could not be read.
-    pub fn file_problems(&self) -> impl Iterator<Item = &String> {
+    pub(super) fn file_problems(&self) -> impl Iterator<Item = &String> {
         self.steps.warnings.iter().chain(&self.settings_problem)
     }
 
     /// The value of a setting that is a count.
-    pub fn number(&self, key: &str) -> Option<u64> {
-        self.settings.get(key)?.parse().ok()
+    pub(super) fn number(&self, key: &str) -> Option<u64> {
+        self.settings.get(key)?.as_u64()
     }
 
-    /// The last step that it has logged.
-    pub fn step(&self) -> u64 {
-        self.steps.steps.last().map_or(0, |(last, _)| last.step)
+    /// The value of a setting that is any number.
+    pub(super) fn real(&self, key: &str) -> Option<f64> {
+        self.settings.get(key)?.as_f64()
     }
 
-    /// The training loss and the held-out loss, over tokens.
-    pub fn losses(&self) -> [Series; 2] {
-        let curves = &self.steps.curves;
-        [
-            Series { name: "training loss".into(), points: if_logged(&curves.loss) },
-            Series { name: "held-out loss".into(), points: self.held_out_loss() },
-        ]
+    /// The steps that were done before its first.
+    pub(super) fn first_step(&self) -> u64 {
+        self.steps.steps.first().map_or(self.step(), |(first, _)| first.step.saturating_sub(1))
     }
 
-    /// Whether its page may show losses.
-    pub fn shows_losses(&self) -> bool {
+    /// The last step that it has taken.
+    pub(super) fn step(&self) -> u64 {
+        self.steps.steps.last().map_or(0, |(last, _)| last.step).max(self.condition.step)
+    }
+
+    /// The tokens up to that step, with those of its parent.
+    pub(super) fn tokens(&self) -> Option<u64> {
+        self.steps.steps.last().map(|(last, _)| last.tokens).filter(|tokens| *tokens > 0)
+    }
+
+    /// How often it has read its text at most, if that is known.
+    pub(super) fn epochs(&self) -> Option<f64> {
+        self.texts.epochs(self.tokens()?)
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.condition.state == Some(RunState::Finished)
+    }
+
+    /// Whether its losses may be shown.
+    pub(super) fn shows_losses(&self) -> bool {
         self.privacy.may_depend_on_text(Disclosure::Losses)
     }
-
-    fn held_out_loss(&self) -> Points {
-        if self.shows_losses() {
-            self.steps.curves.held_out_loss.clone()
-        } else {
-            Points::default()
-        }
-    }
-
-    /// Describes each growth of its model, with the tokens until then.
-    pub fn growths(&self) -> Vec<(String, f64)> {
-        let describe = |parameters| format!("grown to {} parameters", format_si(parameters, ""));
-        self.steps.curves.growths.iter().map(|point| (describe(point.y), point.x)).collect()
-    }
-
-    /// Suspected problems.
-    pub fn diagnosis(&self) -> Vec<Finding> {
-        // The remedies are settings of a run, which a member cannot change.
-        if self.is_member {
-            Vec::new()
-        } else {
-            diagnosis::diagnose(&self.dir, &self.steps, &self.settings)
-        }
-    }
-}
-
-/// The run's device, if its directory has a record of it.
-fn device(dir: &RunDir) -> String {
-    let device = dir.read_device().map(|record| record.device);
-    device.filter(|words| !words.is_empty()).unwrap_or_else(|| difference::NONE.to_owned())
-}
-
-/// Returns a chart for every metric that at least one run has logged.
-pub(super) fn charts(runs: &[TrainingRun]) -> Vec<Chart> {
-    let chart = |title: &str, y: &Axis, series| Chart {
-        title: title.to_owned(),
-        x: Axis::new("tokens", Scale::Linear),
-        y: y.clone(),
-        series,
-        ..Chart::default()
-    };
-    let of = |curve: fn(&Curves) -> &Points| -> Vec<_> {
-        let points = |run: &TrainingRun| if_logged(curve(&run.steps.curves));
-        runs.iter().map(|run| Series { name: run.name.clone(), points: points(run) }).collect()
-    };
-    let linear = |label: &str| Axis::new(label, Scale::Linear);
-    let loss = Axis::new("loss (nats)", Scale::LogIfPositive);
-    let norm = Axis::new("norm before clipping", Scale::Auto);
-    let mut charts = vec![
-        chart("Training loss over tokens", &loss, of(|it| &it.loss)),
-        Chart {
-            x: linear("seconds of training"),
-            ..chart("Training loss over time", &loss, of(|it| &it.loss_over_time))
-        },
-        chart("Held-out loss over tokens", &loss, of(|it| &it.held_out_loss)),
-        chart("Loss per dataset", &loss, runs.iter().flat_map(source_losses).collect()),
-        chart("Learning rate", &linear("learning rate"), of(|it| &it.lr)),
-        chart("Gradient norm", &norm, of(|it| &it.grad_norm)),
-        chart("Speed", &linear("tokens per second"), of(|it| &it.tokens_per_s)),
-        chart(
-            "Model FLOP utilization",
-            &linear("% of the device's peak"),
-            of(|it| &it.mfu_percent),
-        ),
-        chart("Memory", &linear("memory").with_unit("B"), of(|it| &it.memory_bytes)),
-    ];
-    charts.retain(|chart| chart.series.iter().any(|s| !s.points.is_empty()));
-    charts
-}
-
-/// A chart of those `lines` that have points.
-pub(super) fn loss_over_tokens(title: &str, mut lines: Vec<Series>) -> Chart {
-    lines.retain(|line| !line.points.is_empty());
-    Chart {
-        title: title.to_owned(),
-        x: Axis::new("tokens", Scale::Linear),
-        y: Axis::new(&format!("{} (nats per token)", title.to_lowercase()), Scale::LogIfPositive),
-        series: lines,
-        ..Chart::default()
-    }
-}
-
-/// The `points` of a metric, or none if the run has never logged a value for it.
-fn if_logged(points: &Points) -> Points {
-    if points.iter().all(|point| point.y.is_nan()) { Points::default() } else { points.clone() }
-}
-
-fn source_losses(run: &TrainingRun) -> impl Iterator<Item = Series> {
-    run.steps.curves.source_losses.iter().map(|(source, points)| Series {
-        name: format!("{}, {source}", run.name),
-        points: points.clone(),
-    })
 }
 
 /// How the keys begin whose values name the text, or follow from its size.

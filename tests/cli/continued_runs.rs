@@ -3,6 +3,10 @@
 use std::fs;
 use std::path::Path;
 
+use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::metrics::RunDir;
+use serde_json::Value;
+
 use crate::chat_data::in_letters;
 use crate::process::{Ran, metrics};
 use crate::starts::run_in;
@@ -29,6 +33,15 @@ fn heldout_losses(run: &Path) -> Vec<f64> {
     evals.map(|line| line["loss"].as_f64().unwrap()).collect()
 }
 
+fn status_json(dir: &Path, name: &str) -> Value {
+    serde_json::from_str(&run(dir, &format!("status {name} --json")).ok().stdout).unwrap()
+}
+
+/// Runs the command that `status` advises.
+fn follow(dir: &Path, status: &Value) {
+    run(dir, status["command"].as_str().unwrap().split_once(' ').unwrap().1).ok();
+}
+
 /// Checks that the ending of `train`, `status` and the page of `name` all have the `warning`.
 #[track_caller]
 fn assert_setback(dir: &Path, name: &str, trained: Ran, warning: &str) {
@@ -44,7 +57,7 @@ fn assert_setback(dir: &Path, name: &str, trained: Ran, warning: &str) {
 fn a_run_that_overfits_says_so_and_advises_no_more_training() {
     let temp = with_text();
     let line = format!("train text.txt --out run --steps 800 --set train.stop_after=600 {TINY}");
-    assert_setback(temp.path(), "run", run(temp.path(), &line), "overfitting. Add more text");
+    assert_setback(temp.path(), "run", run(temp.path(), &line), "by heart");
 }
 
 #[test]
@@ -52,15 +65,53 @@ fn a_short_run_that_diverges_advises_no_more_training() {
     let temp = with_text();
     let line = format!("train text.txt --out run --steps 30 --lr 3 {TINY}");
     assert_setback(temp.path(), "run", run(temp.path(), &line), "with a lower --lr");
+
+    // The advice helps.
+    let status = status_json(temp.path(), "run");
+    assert_eq!(status["verdict"], "diverged");
+    follow(temp.path(), &status);
+    assert_eq!(status_json(temp.path(), "run-2")["verdict"], "learning");
+}
+
+#[test]
+fn a_failure_and_its_remedy_outlast_the_process() {
+    let temp = with_text();
+    let dir = temp.path();
+    run(dir, &format!("train text.txt --out run --steps 30 --lr 1e30 {TINY}")).exited(1);
+    let status = status_json(dir, "run");
+    assert_eq!([&status["state"], &status["verdict"]], ["failed", "failed"]);
+    run(dir, "status run --out page.html").ok();
+    let pages = ["page.html", "run/index.html"].map(|it| fs::read_to_string(dir.join(it)).unwrap());
+    for text in pages.into_iter().chain([run(dir, "status run").ok().stdout]) {
+        assert!(text.contains("not finite") && text.contains("with a lower --lr"), "{text}");
+        assert!(!text.contains(" s left") && !text.contains("--resume"), "{text}");
+    }
+    follow(dir, &status);
+    assert_eq!(status_json(dir, "run-2")["verdict"], "learning");
+}
+
+#[test]
+fn a_run_without_a_checkpoint_is_started_again_and_forgets_its_failure() {
+    let temp = with_text();
+    let dir = temp.path();
+    run(dir, &format!("train text.txt --out run --steps 4 {TINY}")).ok();
+    // As if it had lost its disk before the last step.
+    fs::remove_dir_all(dir.join("run/checkpoints")).unwrap();
+    let failure = Diagnostic::new("the disk is gone").with_remedy("mount it");
+    RunDir::new(&dir.join("run")).write_failure(failure).unwrap();
+    let status = status_json(dir, "run");
+    assert!(status["advice"].as_str().unwrap().contains("mount it"), "{status}");
+    follow(dir, &status);
+    assert_eq!(status_json(dir, "run")["state"], "finished");
+    assert!(!dir.join("run/failure.json").exists());
 }
 
 #[test]
 fn a_continued_run_is_judged_against_its_parent() {
     let temp = with_text();
     let dir = temp.path();
-    let parent =
-        run(dir, &format!("train text.txt --out parent --steps 100 --lr 0.01 {TINY}")).ok();
-    assert!(parent.stdout.contains("keep training"), "{}", parent.stdout);
+    run(dir, &format!("train text.txt --out parent --steps 100 --lr 0.01 {TINY}")).ok();
+    assert_eq!(status_json(dir, "parent")["verdict"], "learning");
     let child =
         run(dir, "train --from parent --out child --steps 500 --lr 0.01 --set train.eval_every=0");
     let inherited = *heldout_losses(&dir.join("parent")).last().unwrap();
@@ -71,6 +122,13 @@ fn a_continued_run_is_judged_against_its_parent() {
     let passes = format!("reads the training data {} times", (100 + 500) * 8 / sequences);
     assert!(child.stdout.contains(&passes), "{}", child.stdout);
     assert_setback(dir, "child", child, "for the model that this run started from");
+    let status = status_json(dir, "child");
+    let command = status["command"].as_str().unwrap();
+    assert!(command.ends_with(" chat parent/checkpoints/00000100"), "{command}");
+    assert!(status["results"][0]["parent_difference"].as_f64().unwrap() > 0.0, "{status}");
+    run(dir, "status child --out page.html").ok();
+    let page = fs::read_to_string(dir.join("page.html")).unwrap();
+    assert!(!page.contains(dir.to_str().unwrap()), "{page}");
 }
 
 #[test]
@@ -83,6 +141,7 @@ fn a_continued_run_is_not_credited_with_the_tokens_of_its_parent() {
     fs::write(temp.path().join("metrics.jsonl"), String::from_iter((101..=110).map(step))).unwrap();
     let page = neuroshard::report::read_page(&[temp.path().to_owned()], "title").unwrap().render();
     assert!(page.contains(">777</td>"), "{page}");
+    assert!(page.contains("after the 77.7 k that were inherited"), "{page}");
 }
 
 #[test]

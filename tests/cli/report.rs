@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use neuroshard::report;
+use neuroshard_page::{PageBlock, escape_html};
 
 use crate::page_fixtures;
 use crate::transcript::{self, Transcript};
@@ -71,10 +72,12 @@ fn diagnosis(
         }
     }
     fs::write(run.join("metrics.jsonl"), lines).unwrap();
-    let all = report::diagnose(std::slice::from_ref(&run)).unwrap();
-    let html = page(&[run]);
-    let is_shown = |what: &String| html.contains(&what["run: ".len()..].replace('"', "&quot;"));
-    assert!(all.iter().all(is_shown), "{all:?}");
+    let runs = report::read_runs(&[run]).unwrap();
+    let all = report::problems(&runs);
+    let html = report::page(&runs, "title").render();
+    let mut texts = runs[0].warnings();
+    texts.extend([runs[0].judgment().evidence, runs[0].advice().text]);
+    assert!(texts.iter().all(|text| html.contains(&escape_html(text))), "{texts:?}");
     let is_overfitting = all.iter().any(|what| what.contains("overfitting"));
     assert_eq!(html.contains("No longer: it is overfitting"), is_overfitting);
     all.join("\n")
@@ -92,13 +95,13 @@ fn anomalies_in_a_curve_are_reported_with_a_reason() {
     assert_eq!(diagnosis("", usual, |done| jittery[(10.0 * done).round() as usize - 1]), "");
     // A loss that is flat while the learning rate warms up is no reason to worry.
     assert_eq!(diagnosis("", |done| (8.0, 1e-9 * done, ""), |_| 8.0), "");
-    let diverged = |done: f64| (falling(done) + 9.0 * (done - 0.5).max(0.0), 1e-3, "");
-    let rate = "[optim]\nlr = 0.5";
+    let diverged = |done: f64| falling(done) + 5.0 * (done - 0.5).max(0.0);
+    let rate = |lr: &str| format!("[train]\nsteps = 200\n[optim]\nlr = {lr}\nmin_lr = 0.0");
     let _transcript = Transcript::start();
     for found in [
-        diagnosis(rate, diverged, falling),
+        diagnosis(&rate("0.5"), |done| (diverged(done), 1e-3, ""), diverged),
         diagnosis("", usual, |done| 3.0 + (done - 0.5).abs()),
-        diagnosis(rate, |_| (8.0, 1e-9, ""), |_| 8.0),
+        diagnosis(&rate("1e-9"), |_| (8.0, 1e-9, ""), |_| 8.0),
         diagnosis("", |done| (falling(done.min(0.4)), decayed(done), ""), |_| 3.0),
         diagnosis("[train]\nsteps = 200", |done| (falling(done), 1e-3, ""), falling),
         diagnosis("", |done| (falling(done), decayed(done), "\"exchange_ms\":4.0,"), falling),
@@ -143,11 +146,11 @@ fn losses_can_be_written_as_a_standalone_chart() {
 }
 
 #[test]
-fn tables_start_with_the_losses_and_list_shared_settings() {
+fn the_table_of_old_runs_has_the_settings_that_differ_and_no_standard_error() {
     let dir = tempfile::tempdir().unwrap();
     for (name, seq_len, rate) in [("a", 16, 1), ("b", 16, 2)] {
         training(dir.path(), name, 20);
-        let settings = format!("[train]\nseq_len = {seq_len}\n[optim]\nlr = {rate}\n");
+        let settings = format!("[train]\nsteps = 20\nseq_len = {seq_len}\n[optim]\nlr = {rate}\n");
         fs::write(dir.path().join(name).join("config.toml"), settings).unwrap();
         let metrics = dir.path().join(name).join("metrics.jsonl");
         let lines = fs::read_to_string(&metrics).unwrap();
@@ -157,11 +160,11 @@ fn tables_start_with_the_losses_and_list_shared_settings() {
         fs::write(metrics, lines).unwrap();
     }
     let html = page(&[dir.path().to_owned()]);
-    let head = "<th>run</th><th>held-out loss</th><th>bits per byte</th><th>training loss</th>\
-                <th>optim.<wbr>lr</th><th>steps</th>";
+    let head = "<th>model</th><th>text</th><th>optim.<wbr>lr</th><th>state</th><th>verdict</th>\
+                <th>step</th><th>loss</th><th>bits per byte</th><th>against the best</th></tr>";
     let html = html.replace(" class=\"n\"", "");
     assert!(html.contains(head), "{}", &html[html.find("<thead>").unwrap()..][..600]);
-    assert!(html.contains("Held-out losses are means over 4 sequences of 16 tokens."));
+    assert!(html.contains("Its difference to b has no standard error."));
     assert!(html.contains(">120 MB</td>") && html.contains("<b>120 MB</b>"));
 }
 
@@ -264,7 +267,7 @@ fn a_run_keeps_a_page_that_says_what_to_do_next() {
     }
     neuroshard(&["train", "--resume", run.to_str().unwrap(), "--set", "train.stop_after=0"]);
     for html in [index(), page(std::slice::from_ref(&run))] {
-        for words in ["No: it has finished", " chat ", "Step 60 of 60", "Yes: loss"] {
+        for words in ["No: it has finished", " chat ", "Step 60 of 60", "Yes: held-out loss"] {
             assert!(html.contains(words) && !html.contains("<script"), "no {words}");
         }
     }
@@ -280,8 +283,108 @@ fn a_diverged_run_is_not_told_to_resume() {
     let metrics = [(1, 6.0), (2, 90.0), (3, 13_347.0)].map(step).concat();
     fs::write(diverged.join("metrics.jsonl"), metrics).unwrap();
     let alone = page(std::slice::from_ref(&diverged));
-    assert!(alone.contains("lower --lr") && !alone.contains("Resume it"));
-    assert!(page(&[good, diverged]).contains("1 of 2 runs show a problem"));
+    assert!(alone.contains("Lower the learning rate") && !alone.contains("--resume"));
+    assert_eq!(page(&[good, diverged]).matches("--resume").count(), 1);
+}
+
+/// A finished run of 150 steps with the learning `rate`, whose training loss goes from 6.9 to
+/// `training`, and which has evenly spaced evaluations with the losses `held_out`.
+fn finished(dir: &Path, name: &str, rate: f64, training: f64, held_out: &[f64]) -> PathBuf {
+    let run = dir.join(name);
+    fs::create_dir_all(&run).unwrap();
+    let settings = format!("[train]\nsteps = 150\n[optim]\nlr = {rate:?}\nmin_lr = 0.0\n");
+    fs::write(run.join("config.toml"), settings).unwrap();
+    let mut lines = String::new();
+    let every = 150 / held_out.len();
+    for step in 1..=150 {
+        let loss = training + (6.9 - training) * (1.0 - (step - 1) as f64 / 149.0).powi(2);
+        let numbers = format!("\"step\":{step},\"tokens\":{}", 4096 * step);
+        _ = writeln!(lines, "{{\"kind\":\"step\",{numbers},\"loss\":{loss},\"lr\":0.0}}");
+        if step % every == 0 {
+            let loss = held_out[step / every - 1];
+            let numbers = format!("\"step\":{step},\"loss\":{loss},\"eval_tokens\":64");
+            _ = writeln!(lines, "{{\"kind\":\"eval\",{numbers}}}");
+        }
+    }
+    fs::write(run.join("metrics.jsonl"), lines).unwrap();
+    run
+}
+
+/// The last training loss, the held-out losses, and the verdict on them.
+const VERDICTS: [(f64, &[f64], &str); 13] = [
+    (4.2, &[4.4], "Yes"),
+    (4.2, &[4.9, 4.4], "Yes"),
+    (4.2, &[5.2, 4.6, 4.4], "Yes"),
+    (3.03, &[4.44], "No longer: it is overfitting"),
+    (3.03, &[4.37, 4.44], "No longer: it is overfitting"),
+    (3.03, &[4.40, 4.37, 4.44], "No longer: it is overfitting"),
+    // It ends above its start, which no lower rate would mend.
+    (1.1, &[5.9, 7.3], "No longer: it is overfitting"),
+    (7.1, &[7.14], "No: it has diverged"),
+    (7.1, &[15.5, 7.14], "No: it has diverged"),
+    (6.1, &[15.5, 9.4, 6.15], "No: it has diverged"),
+    (6.85, &[6.86], "No: it has stalled"),
+    (6.85, &[6.88, 6.86], "No: it has stalled"),
+    (6.85, &[6.89, 6.87, 6.86], "No: it has stalled"),
+];
+
+/// Saves the page of each of the [`VERDICTS`] in `dir`.
+fn verdict_pages(dir: &Path) -> impl Iterator<Item = (PathBuf, &'static str)> {
+    VERDICTS.into_iter().enumerate().map(move |(index, (training, held_out, verdict))| {
+        let run = finished(dir, &format!("verdict-{index}"), 0.01, training, held_out);
+        let path = run.with_extension("html");
+        fs::write(&path, page(&[run])).unwrap();
+        (path, verdict)
+    })
+}
+
+#[test]
+fn verdicts_hold_with_one_two_and_three_evaluations() {
+    let dir = tempfile::tempdir().unwrap();
+    for (path, verdict) in verdict_pages(dir.path()) {
+        let html = fs::read_to_string(&path).unwrap();
+        let shown = html.split_once("class=\"verdict ").unwrap().1.split_once('>').unwrap().1;
+        assert!(shown.starts_with(verdict), "{path:?}: {}", &shown[..200]);
+        let is_advised = html.contains("Lower the learning rate");
+        assert_eq!(is_advised, verdict.contains("diverged"), "{path:?}");
+    }
+}
+
+#[test]
+fn a_sweep_is_ranked_by_the_held_out_loss_of_its_finished_runs() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    finished(dir, "by-heart", 0.03, 1.5, &[4.88]);
+    finished(dir, "good", 0.01, 4.2, &[4.41]);
+    finished(dir, "slow", 1e-6, 6.85, &[6.86]);
+    finished(dir, "wild", 3.0, 7.1, &[7.14]);
+    let unfinished = finished(dir, "unfinished", 0.02, 4.0, &[4.1]).join("config.toml");
+    let settings = fs::read_to_string(&unfinished).unwrap();
+    fs::write(unfinished, settings.replace("150", "300")).unwrap();
+    let page = report::read_page(&[dir.to_owned()], "sweep").unwrap();
+    assert!(page.answers[0].detail.contains("good has the lowest loss, 4.4100"), "{page:?}");
+    assert_eq!(page.answers[2].verdict, "Look at 4 of 5 runs");
+    let [results, warnings] = &page.sections[..] else { panic!("{page:?}") };
+    let PageBlock::Facts(facts) = &warnings.blocks[0] else { panic!("{warnings:?}") };
+    let verdicts = Vec::from_iter(facts.iter().map(|it| format!("{} {}", it.name, it.value)));
+    assert_eq!(
+        verdicts,
+        ["by-heart overfitting", "slow stalled", "unfinished stopped", "wild diverged"]
+    );
+
+    let Some(PageBlock::Charts(sweep)) = results.blocks.last() else { panic!("{results:?}") };
+    let points = Vec::from_iter(sweep[0].series[0].points.iter().map(|it| [it.x, it.y]));
+    assert_eq!(sweep[0].x.label, "optim.lr");
+    assert_eq!(points, [[1e-6, 6.86], [0.01, 4.41], [0.03, 4.88], [3.0, 7.14]]);
+
+    // A line's place in its chart decides its color.
+    let Some(PageBlock::Charts(charts)) = page.details[0].blocks.last() else { panic!() };
+    for chart in charts.iter().chain([&page.loss]) {
+        let names = chart.series.iter().map(|line| line.name.split(':').next().unwrap());
+        assert_eq!(Vec::from_iter(names), ["good", "by-heart", "slow", "wild", "unfinished"]);
+    }
+    let svg = page.render_svg();
+    assert!(svg.contains("good: lr=0.01") && svg.contains("viewBox=\"0 0 440 "), "{svg}");
 }
 
 /// Trains a tiny model for 60 steps.
@@ -334,10 +437,17 @@ fn a_browser_shows_and_refreshes_each_kind_of_page() {
         fs::write(&path, html).unwrap();
         path
     };
-    let runs = [1, 2].map(|seed| dir.path().join(format!("seed-{seed}")));
-    train(&runs[0], &["--set", "run.seed=1"]);
-    train(&runs[1], &["--set", "run.seed=2"]);
-    let plain = fs::read_to_string(report::live_page_path(&runs[0])).unwrap();
+    let runs = ["fast", "slow"].map(|name| dir.path().join(name));
+    let index = || fs::read_to_string(report::live_page_path(&runs[0])).unwrap();
+    train(&runs[0], &["--lr", "0.01", "--set", "train.stop_after=30"]);
+    let stopped = save("stopped", index());
+    neuroshard(&["train", "--resume", runs[0].to_str().unwrap(), "--set", "train.stop_after=0"]);
+    train(&runs[1], &["--lr", "0.003"]);
+    let plain = index();
+    assert_eq!(browser("resume", &[stopped, save("resumed", index())]), Ok(()));
+    let verdicts = verdict_pages(dir.path()).flat_map(|(path, verdict)| [path, verdict.into()]);
+    assert_eq!(browser("verdicts", &Vec::from_iter(verdicts)), Ok(()));
+
     let shots = std::env::var_os("NEUROSHARD_SHOTS").map_or(dir.path().to_owned(), PathBuf::from);
     let mut paths = vec![shots, save("plain", plain), save("comparison", page(&runs))];
     paths.extend(page_fixtures::all().iter().map(|(name, page)| save(name, page.render())));

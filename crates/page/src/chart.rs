@@ -7,7 +7,8 @@ use crate::Points;
 pub struct Chart {
     /// Its heading.
     pub title: String,
-    /// The horizontal axis. It is always linear, and starts at zero.
+    /// The horizontal axis. It is time, and so linear from zero, unless it has
+    /// [`Scale::LogIfPositive`]. Then it is a setting, and spans only its values.
     pub x: Axis,
     /// The vertical axis.
     pub y: Axis,
@@ -17,6 +18,13 @@ pub struct Chart {
     pub vertical_lines: Vec<(String, f64)>,
     /// How to read the chart. Only a page shows it, below the chart.
     pub note: String,
+}
+
+impl Chart {
+    /// Whether its x is a setting, so that the last point of a line is no more recent than others.
+    pub(crate) fn is_over_a_setting(&self) -> bool {
+        self.x.scale == Scale::LogIfPositive
+    }
 }
 
 /// A line of a chart.

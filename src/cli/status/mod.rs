@@ -5,29 +5,32 @@ mod model;
 mod report;
 mod run;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 pub(super) use model::describe_dims;
 use neuroshard_data::{DOCUMENT_START, MASKED, Manifest, check_proof, token_id};
 use serde_json::{Value, json};
 
+use self::run::ReadRun;
 use super::next::next_commands;
 use super::output::Stdout;
 use super::volunteer_dir::{self, path_or_volunteer};
 use super::{CommandStatus, Failure, federation, keep_verdict};
-use crate::job::{PathKind, RunStatus, pool_directory, read_inclusion_proof};
+use crate::job::{PathKind, pool_directory, read_inclusion_proof};
+use crate::report::{ResultsTable, run_names};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Args {
     /// A run, checkpoint, model (also by its name on the Hub), dataset, member's directory, pool,
     /// genesis file or invitation, or a directory of those. Default: the current directory, and
-    /// `volunteer`, which names your volunteer's.
+    /// `volunteer`, which names your volunteer's. Several runs get one table of results.
     #[arg(value_name = "PATH", value_parser = path_or_volunteer())]
     paths: Vec<PathBuf>,
-    /// Save a web page instead, or an SVG picture of the loss. A member or a demo gets its
-    /// federation's page, and several runs are compared. It replaces only such a file.
-    #[arg(long, value_name = "FILE.html|FILE.svg")]
+    /// Save a web page instead, an SVG picture of the loss, or the table of results. A member or a
+    /// demo gets its federation's page. It replaces only such a file.
+    #[arg(long, value_name = "FILE.html|FILE.svg|FILE.csv")]
     out: Option<PathBuf>,
     /// Print JSON: an object with the key `kind`, or an array of those for several paths.
     #[arg(long)]
@@ -39,6 +42,7 @@ Examples:
   neuroshard status runs/book
   neuroshard status
   neuroshard status runs --out report.html
+  neuroshard status runs --out table.csv
 
 Exit codes:
   0  shown; a member is healthy, also while it catches up or waits for trainers
@@ -75,14 +79,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let paths = if args.paths.is_empty() { &here } else { &args.paths[..] };
         return report::write(paths, file, args.json, out);
     }
+    let is_run = |path: &PathBuf| PathKind::detect(path).is_ok_and(|kind| kind == PathKind::Run);
+    if args.paths.len() > 1 && args.paths.iter().all(is_run) {
+        return compare(&args.paths, args.json, out).map(|()| CommandStatus::Done);
+    }
     let mut views = args.paths.iter().map(|path| read(path)).collect::<Result<Vec<_>, _>>()?;
     if views.is_empty() {
-        let here = Path::new(".");
-        views.push(labelled(
-            listing::view(here, volunteer_dir::default_dir()),
-            here,
-            PathKind::Runs,
-        ));
+        let view = listing::current_view(volunteer_dir::default_dir());
+        views.push(labelled(view, Path::new("."), PathKind::Runs));
     }
     let mut statuses = views.iter().map(|view| view.status);
     let status = statuses.find(|it| *it != CommandStatus::Done).unwrap_or(CommandStatus::Done);
@@ -92,6 +96,27 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         _ => print_all(views, out),
     };
     keep_verdict(printed, status)
+}
+
+/// Prints one table for the runs in `dirs`. In JSON, each of them has its own rows of it.
+fn compare(dirs: &[PathBuf], is_json: bool, out: &mut Stdout) -> Result<(), Failure> {
+    let names = run_names(dirs);
+    let read = dirs.iter().zip(names).map(|(dir, name)| ReadRun::read(dir, name));
+    let runs = read.collect::<Result<Vec<_>, _>>()?;
+    let mut seen = BTreeSet::new();
+    let distinct = runs.iter().map(|it| &it.run).filter(|run| seen.insert(run.name()));
+    let table = ResultsTable::from_runs(distinct);
+    if !is_json {
+        return listing::print(&runs, &table, &[], out);
+    }
+    let results = table.to_json();
+    let mut all = Vec::new();
+    for run in &runs {
+        let mut json = run.to_full_json(&results, pool_view(&run.dir)?.as_ref());
+        label(&mut json, &run.dir, PathKind::Run);
+        all.push(json);
+    }
+    out.json(&all.into())
 }
 
 fn print_all(views: Vec<StatusView>, out: &mut Stdout) -> Result<(), Failure> {
@@ -106,13 +131,22 @@ fn print_all(views: Vec<StatusView>, out: &mut Stdout) -> Result<(), Failure> {
 
 fn read(path: &Path) -> Result<StatusView, Failure> {
     let kind = PathKind::resolve(path)?;
+    if [PathKind::Runs, PathKind::Demo, PathKind::Directory].contains(&kind) {
+        let contents = listing::contents(path);
+        if !contents.is_empty() {
+            let kind = if kind == PathKind::Demo { kind } else { PathKind::Runs };
+            return Ok(labelled(listing::view(contents), path, kind));
+        }
+    }
     let view = match kind {
-        PathKind::Run => run::view(path, RunStatus::read(path)?, pool_view(path)?),
+        PathKind::Run => {
+            let name = run_names(&[path.to_owned()]).concat();
+            run::view(ReadRun::read(path, name)?, pool_view(path)?)
+        }
         PathKind::Checkpoint => model::checkpoint_view(path)?,
         PathKind::HuggingFaceModel | PathKind::Adapter => model::hugging_face_view(path)?,
         PathKind::Dataset => dataset_view(path)?,
         PathKind::InclusionProof => inclusion_proof_view(path)?,
-        PathKind::Runs | PathKind::Demo => listing::view(path, None),
         PathKind::Member
         | PathKind::Archive
         | PathKind::Pool
@@ -130,9 +164,13 @@ fn read(path: &Path) -> Result<StatusView, Failure> {
 }
 
 fn labelled(mut view: StatusView, path: &Path, kind: PathKind) -> StatusView {
-    view.json["kind"] = json!(kind);
-    view.json["path"] = json!(path.to_string_lossy());
+    label(&mut view.json, path, kind);
     view
+}
+
+fn label(json: &mut Value, path: &Path, kind: PathKind) {
+    json["kind"] = json!(kind);
+    json["path"] = json!(path.to_string_lossy());
 }
 
 /// The pool that trains for the run or the member in `dir`, if there is one.

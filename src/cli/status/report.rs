@@ -1,4 +1,4 @@
-//! `neuroshard status --out`: saves the page of runs or of a member, as HTML or as an SVG picture.
+//! `neuroshard status --out`: saves a page as HTML or as an SVG picture, or the results as CSV.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use crate::cli::next::next_commands;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, federation};
 use crate::job::PathKind;
-use crate::report;
+use crate::report::{self, ResultsTable};
 
 pub fn write(
     dirs: &[PathBuf],
@@ -29,29 +29,32 @@ pub fn write(
         }
     }
     let name = file.display();
-    let member_page = match dirs {
-        [dir] => federation::status::page(dir, PathKind::detect(dir)?)?,
-        _ => None,
-    };
-    let render = match file.extension().and_then(|extension| extension.to_str()) {
+    let render: Option<fn(&Page) -> String> = match file.extension().and_then(|it| it.to_str()) {
         _ if file.is_dir() => {
             let example = quote(file.join("report.html"));
             return Err(
                 format!("--out: {name} is a directory; name a file, such as {example}").into()
             );
         }
-        Some("html") => Page::render,
-        Some("svg") => Page::render_svg,
-        _ => return Err(format!("--out: {name} must end in .html or .svg").into()),
+        Some("html") => Some(Page::render),
+        Some("svg") => Some(Page::render_svg),
+        Some("csv") => None,
+        _ => return Err(format!("--out: {name} must end in .html, .svg or .csv").into()),
     };
-    let staged = StagedFile::replacing(file, is_page)?;
-    let text = match &member_page {
-        Some(page) => render(page),
-        None => render(&report::read_page(dirs, &title(dirs))?),
+    let member_page = match dirs {
+        [dir] if render.is_some() => federation::status::page(dir, PathKind::detect(dir)?)?,
+        _ => None,
+    };
+    let is_own = if render.is_some() { is_page } else { ResultsTable::is_csv };
+    let staged = StagedFile::replacing(file, is_own)?;
+    // A member's node may not have logged a round yet.
+    let runs = if member_page.is_some() { Vec::new() } else { report::read_runs(dirs)? };
+    let text = match render {
+        Some(render) => render(&member_page.unwrap_or_else(|| report::page(&runs, &title(dirs)))),
+        None => ResultsTable::from_runs(&runs).to_csv(),
     };
     staged.write(text.as_bytes())?;
-    // A member gets no diagnosis, and may not have logged a round yet.
-    let findings = if member_page.is_some() { Vec::new() } else { report::diagnose(dirs)? };
+    let findings = report::problems(&runs);
     if is_json {
         out.json(&json!({ "kind": "report", "path": name.to_string(), "warnings": findings }))?;
         return Ok(CommandStatus::Done);

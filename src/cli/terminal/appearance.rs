@@ -107,7 +107,8 @@ pub(super) fn width(text: &str) -> usize {
 }
 
 const DEFAULT_COLUMNS: usize = 80;
-const ASCII_SYMBOLS: [(char, &str); 9] = [
+const ASCII_SYMBOLS: [(char, &str); 10] = [
+    ('±', "+-"),
     ('✓', "+"),
     ('✗', "x"),
     ('→', "->"),

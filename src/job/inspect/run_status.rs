@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_base::json_lines::JsonLines;
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, RunDir, StepRecord};
@@ -25,6 +26,8 @@ pub struct RunStatus {
     pub dims: Dims,
     /// Whether it is training.
     pub state: RunState,
+    /// The error that has stopped it, with its remedy.
+    pub failure: Option<Diagnostic>,
     /// The last step that it has taken, counting those of the run that it started from.
     pub step: u64,
     /// Its first step, if it has taken one.
@@ -82,6 +85,7 @@ impl RunStatus {
         Ok(Self {
             dims: config.model.dims()?,
             config,
+            failure: (state == RunState::Stopped).then(|| run.read_failure()).flatten(),
             state,
             step: last_step.map(|last| last.step).max(saved_step).unwrap_or(0),
             first_step: ends.first,
@@ -93,10 +97,15 @@ impl RunStatus {
         })
     }
 
-    /// How long its remaining steps will take at its recent speed.
+    /// How long its remaining steps will take at its recent speed, up to a `train.stop_after` that
+    /// is still ahead. `None` if it has failed.
     pub fn seconds_left(&self) -> Option<f64> {
-        let steps = self.config.train.steps.saturating_sub(self.step);
-        self.seconds_per_step.map(|seconds| seconds * steps as f64)
+        let train = &self.config.train;
+        let is_ahead = train.stop_after > self.step
+            || train.stop_after > 0 && matches!(self.state, RunState::Running(_));
+        let end = if is_ahead { train.stop_after.min(train.steps) } else { train.steps };
+        let steps = end.saturating_sub(self.step);
+        self.seconds_per_step.filter(|_| self.failure.is_none()).map(|each| each * steps as f64)
     }
 
     /// Its newest checkpoint whose files are complete. Their bytes have not been hashed.

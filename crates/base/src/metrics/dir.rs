@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::diagnostic::Diagnostic;
 use crate::files;
 use crate::format::Format;
 
@@ -135,6 +136,19 @@ impl RunDir {
     pub fn read_device(&self) -> Option<DeviceRecord> {
         DEVICE_FORMAT.read(&self.device()).ok()?
     }
+
+    /// Records the error that has ended the run.
+    pub fn write_failure(&self, failure: Diagnostic) -> Result<(), Diagnostic> {
+        FAILURE_FORMAT.write(&self.failure(), &FailureRecord { failure: failure.bounded() })
+    }
+
+    /// That error, if the run has a readable record of one.
+    pub fn read_failure(&self) -> Option<Diagnostic> {
+        let path = self.failure();
+        files::check_link(&path).ok()?;
+        let bytes = files::read_regular(&path, MAX_FAILURE_BYTES).ok()?;
+        FAILURE_FORMAT.parse::<FailureRecord>(&bytes).ok().map(|record| record.failure.bounded())
+    }
 }
 
 /// The names in a directory, without hidden ones. None if there is no directory.
@@ -144,6 +158,14 @@ fn visible_names(dir: &Path) -> impl Iterator<Item = String> {
 }
 
 const DEVICE_FORMAT: Format = Format::json(1, &[]).beside_program_version();
+
+const FAILURE_FORMAT: Format = Format::json(1, &[]);
+const MAX_FAILURE_BYTES: u64 = 1 << 20;
+
+#[derive(Serialize, Deserialize)]
+struct FailureRecord {
+    failure: Diagnostic,
+}
 
 /// The rendezvous file through which ranks find each other.
 const RENDEZVOUS: &str = "rendezvous";

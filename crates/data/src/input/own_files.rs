@@ -79,7 +79,7 @@ pub(super) fn secret_in(path: &Path, start: &[u8]) -> Option<&'static str> {
 /// the manifest beside an exported GGUF file.
 pub(super) fn is_report(path: &Path, start: &[u8]) -> bool {
     let name = path.to_string_lossy();
-    start.starts_with(REPORT_START.as_bytes())
+    [REPORT_START, RESULTS_START].iter().any(|it| start.starts_with(it.as_bytes()))
         || [".gguf.README.md", ".gguf.provenance.json", ".gguf.inputs.jsonl"]
             .iter()
             .any(|it| name.ends_with(it))
@@ -107,6 +107,7 @@ const LAYOUTS: [(&[&str], &str); 11] = [
 ];
 const REPORT_START: &str = "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\n\
     <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src";
+const RESULTS_START: &str = "model,text,state,verdict,step,";
 /// A version follows it.
 const KEY_PREFIX: &str = "neuroshard key ";
 const PRIVACY_SECRET_BYTES: usize = 32;

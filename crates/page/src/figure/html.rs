@@ -58,7 +58,11 @@ pub(crate) fn write_chart(out: &mut String, chart: &Chart) {
         figure.draw_ticks(),
         figure.x_label
     );
-    write_legend(out, &curves.legend(|name, last| format!("{name} <b>{last}</b>")));
+    let describe = |name, last| match chart.is_over_a_setting() {
+        true => name,
+        false => format!("{name} <b>{last}</b>"),
+    };
+    write_legend(out, &curves.legend(describe));
     _ = write!(out, "<p class=\"note\">{}</p></figure>", text::line(&chart.note, MEDIUM));
 }
 

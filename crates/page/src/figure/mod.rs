@@ -53,10 +53,13 @@ impl<'a> Figure<'a> {
                 let rounds = overview.count as f64 * overview.rounds_each as f64;
                 (Extent::linear(0.0, rounds), "round")
             }
+            None if chart.is_over_a_setting() => {
+                (Extent::around(xs, chart.x.scale), chart.x.label.as_str())
+            }
             None => (Extent::from_zero(xs), chart.x.label.as_str()),
         };
         let curves = Curves::new(chart, x);
-        let x_label = text::line(x_label, SHORT);
+        let x_label = text::line(x_label, SHORT) + if x.is_log() { ", log scale" } else { "" };
         (curves.is_some() || grid.is_some()).then_some(Self { x, x_label, curves, grid })
     }
 

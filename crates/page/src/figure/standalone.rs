@@ -11,23 +11,39 @@ use crate::{FraudBanner, Page, theme};
 impl Page {
     /// Renders the title, the latest conviction, the loss curve and the picture as an SVG file.
     pub fn render_svg(&self) -> String {
-        let mut canvas = Canvas { body: String::new(), y: 34, left: LEFT, plot_width: PLOT_WIDTH };
-        let title = text::line(&self.title, LINE_CHARS / 2);
+        // A phone shrinks a file to its own width, so a chart on its own is hardly wider.
+        let is_narrow = self.picture.is_none() && self.frauds.is_empty();
+        let width = if is_narrow { NARROW_WIDTH } else { WIDTH };
+        let mut canvas =
+            Canvas { body: String::new(), y: 34, width, left: LEFT, plot_width: PLOT_WIDTH };
+        let line_chars = LINE_CHARS * width / WIDTH;
+        let title = text::line(&self.title, line_chars / 2);
         canvas.write_line("title", &title);
-        if !self.summary.is_empty() {
-            canvas.write_line("", &text::line(&self.summary, LINE_CHARS));
+        for line in wrap(&self.summary, line_chars).iter().take(MAX_SUMMARY_LINES) {
+            canvas.write_line("", &text::line(line, line_chars));
+        }
+        let mut loss = self.loss.clone();
+        for name in loss.series.iter_mut().map(|series| &mut series.name) {
+            if let Some((end, _)) = name.char_indices().nth(line_chars) {
+                name.replace_range(end.., "…");
+            }
         }
         if let Some(fraud) = self.frauds.last() {
             canvas.write_line("critical strong", &text::line(&fraud.headline, LINE_CHARS));
             canvas.write_evidence(fraud);
         }
-        if let Some(figure) = Figure::new(&self.loss, self.picture.as_ref()) {
-            canvas.write_figure(&figure, &self.loss.y.label);
+        if let Some(figure) = Figure::new(&loss, self.picture.as_ref()) {
+            canvas.write_figure(&figure, &loss.y.label);
+            for line in
+                wrap(&loss.note, line_chars).iter().filter(|_| is_narrow).take(MAX_SUMMARY_LINES)
+            {
+                canvas.write_line("", &text::line(line, line_chars));
+            }
         }
         let Canvas { body, y: height, .. } = canvas;
         format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"figure\" role=\"img\" \
-             viewBox=\"0 0 {WIDTH} {height}\" width=\"{WIDTH}\" height=\"{height}\">\n\
+             viewBox=\"0 0 {width} {height}\" width=\"{width}\" height=\"{height}\">\n\
              <title>{title}</title>\n<style>\n{}</style>\n\
              <rect class=\"paper\" width=\"100%\" height=\"100%\" rx=\"10\"/>\n{body}</svg>\n",
             theme::without_variables(&format!("{STYLE}.paper {{ fill: var(--bg); }}\n"))
@@ -35,10 +51,25 @@ impl Page {
     }
 }
 
+/// Breaks `text` between words into lines of about `max_chars`.
+fn wrap(text: &str, max_chars: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + word.chars().count() < max_chars => {
+                line.extend([" ", word]);
+            }
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines
+}
+
 /// An SVG that is written from top to bottom.
 struct Canvas {
     body: String,
     y: usize,
+    width: usize,
     /// Where the plot and the rows begin.
     left: usize,
     plot_width: usize,
@@ -62,7 +93,7 @@ impl Canvas {
         // Without the names and states of members, the chart has their room.
         if figure.grid.is_none() {
             self.left = LEFT / 2;
-            self.plot_width = WIDTH - 2 * self.left;
+            self.plot_width = self.width - self.left - LAST_LABEL_WIDTH;
             height *= 2;
         }
         if let Some(curves) = &figure.curves {
@@ -114,12 +145,13 @@ impl Canvas {
     }
 
     fn write_legend(&mut self, entries: &[LegendEntry]) {
-        let mut x = self.left;
+        let left = if self.width == WIDTH { self.left } else { MARGIN };
+        let mut x = left;
         for (key, meaning) in entries {
             // An SVG file cannot measure its text.
             let width = 46 + 7 * meaning.chars().count().min(SHORT);
-            if x > self.left && x + width > WIDTH {
-                x = self.left;
+            if x > left && x + width > self.width {
+                x = left;
                 self.y += LINE_HEIGHT;
             }
             self.write_part(x, 16, 16, key);
@@ -149,6 +181,9 @@ impl Canvas {
 }
 
 const WIDTH: usize = 980;
+const NARROW_WIDTH: usize = 440;
+const LAST_LABEL_WIDTH: usize = 56;
+const MAX_SUMMARY_LINES: usize = 3;
 const MARGIN: usize = 20;
 const GAP: usize = 12;
 const LEFT: usize = 180;

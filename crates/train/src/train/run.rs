@@ -20,7 +20,7 @@ use super::optimizer::loss_spike::SpikeDecision;
 use super::passes::evaluate::{Evaluation, evaluate_run};
 use super::persistence::receipts::SegmentReceiptWriter;
 use super::persistence::run_dir::{inherit, keep_parent, load_trainer, open_run_dir};
-use super::persistence::run_log::{open_events, open_log, open_scores};
+use super::persistence::run_log::{open_events, open_log, open_scores, record_failure};
 use super::persistence::save::Saver;
 use super::private::{Disclosure, PrivacyStatement, PrivateTraining, open_private};
 use super::settings::setup::RunSetup;
@@ -62,11 +62,12 @@ pub fn run(mut setup: RunSetup<'_>, observer: &mut dyn Observer) -> Result<RunOu
     let mut recovery = Recovery::default();
     loop {
         let mut run = RunLoop::start(setup.clone(), observer)?;
-        match run.train(&mut recovery) {
+        let recovered = match run.train(&mut recovery) {
             Ok((checkpoint, state_hash)) => return Ok(run.into_outcome(checkpoint, state_hash)),
-            Err(error) if is_recoverable(&error) => run.recover(error, &mut recovery)?,
-            Err(error) => return Err(error),
-        }
+            Err(error) if is_recoverable(&error) => run.recover(error, &mut recovery),
+            Err(error) => Err(error),
+        };
+        recovered.inspect_err(|error| record_failure(&setup, error))?;
         setup.start = StartMode::Resume;
     }
 }

@@ -7,7 +7,7 @@ use neuroshard::job::{
     ExportAudit, ExportAuditOptions, ExportFormat, Job, JobConfig, JobOptions, Model, RunAudit,
     RunAuditOptions, Segments,
 };
-use neuroshard::report::{diagnose, read_page};
+use neuroshard::report::{ResultsTable, page, problems, read_runs};
 use neuroshard_train::train::{
     SegmentReceipt, SegmentReceiptHead, SegmentReceiptLog, hash_settings,
 };
@@ -15,9 +15,11 @@ use neuroshard_train::train::{
 use super::{Outcome, dir_of, ensure};
 
 pub fn report(path: &Path) -> Outcome {
-    let runs = [dir_of(path).to_owned()];
-    read_page(&runs, "run")?.render();
-    Ok(diagnose(&runs).map(drop)?)
+    let runs = read_runs(&[dir_of(path).to_owned()])?;
+    page(&runs, "run").render();
+    ResultsTable::from_runs(&runs).to_csv();
+    problems(&runs);
+    Ok(())
 }
 
 pub fn config(path: &Path) -> Outcome {

@@ -1,5 +1,6 @@
 //! The files that rank 0 writes about a run's steps.
 
+use neuroshard_base::diagnostic::{Blame, Diagnose};
 use neuroshard_base::files;
 use neuroshard_base::metrics::{DeviceRecord, EventFile, StepLog};
 use neuroshard_data::DatasetIdentity;
@@ -14,6 +15,9 @@ pub(crate) fn open_log(setup: &RunSetup<'_>, done: u64) -> Result<Option<StepLog
     setup.dir.write_config(&setup.config)?;
     let dir = &setup.dir;
     files::optional(&dir.device(), || write_device(setup));
+    if files::exists(&dir.failure()) {
+        files::optional(&dir.failure(), || files::remove_file(&dir.failure()));
+    }
     // With it, the run can prepare its dataset again if that is deleted.
     let corpora = setup.loader.corpora();
     if corpora.iter().all(|corpus| corpus.manifest().has_recipe()) {
@@ -32,6 +36,17 @@ pub(crate) fn open_log(setup: &RunSetup<'_>, done: u64) -> Result<Option<StepLog
         tracing::warn!("{} has lost steps {} to {done}", path.display(), logged + 1);
     }
     Ok(log)
+}
+
+/// Keeps the `error` that ends a run until it resumes, on rank 0. A pool goes on without a machine
+/// that has failed, so that is no failure of its run.
+pub(crate) fn record_failure(setup: &RunSetup<'_>, error: &Error) {
+    let failure = error.diagnose();
+    let is_final = !setup.policy.can_replace_machines
+        || matches!(failure.blame(), Blame::Unknown | Blame::Settings);
+    if is_final && setup.mesh.is_rank_zero() {
+        files::optional(&setup.dir.failure(), || setup.dir.write_failure(failure));
+    }
 }
 
 /// Opens `scores.jsonl` truncated to step `done`, on rank 0. A private run keeps no such results.
