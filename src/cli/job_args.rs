@@ -14,7 +14,8 @@ use crate::job::{self, Branch, BranchCommand, JobConfig, Request};
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct JobArgs {
     /// Text to train on: files, directories, a prepared dataset, or OWNER/DATASET[@REVISION] on the
-    /// Hub. Default: built-in stories.
+    /// Hub. For a run on a mixture, give each a weight: novels=0.7 code=0.3. Default: built-in
+    /// stories.
     #[arg(value_name = "DATA")]
     pub data: Vec<PathBuf>,
     #[command(flatten)]
@@ -134,6 +135,7 @@ fn branch_command(config: &JobConfig, branch: &Branch<'_>) -> String {
         words.extend(config.data.iter().map(|path| path.display().to_string()));
         words.extend(text_flags(&config.text));
     }
+    words.extend(config.eval.iter().flat_map(|it| ["--eval".into(), it.display().to_string()]));
     let from = branch.from.display().to_string();
     words.extend(["--out".into(), branch.out.clone(), "--from".into(), from]);
     if let Some(steps) = branch.steps {

@@ -213,7 +213,12 @@ fn with_pinned_names(command: &[String], given: &JobConfig, pinned: &Request) ->
     let mut words = command.to_vec();
     for (word, previous) in words[1..].iter_mut().zip(command) {
         let data = given.data.iter().position(|path| path.as_os_str() == word.as_str());
-        if previous == "--from" {
+        let eval = |name: &str| given.eval.iter().position(|path| path.as_os_str() == name);
+        if let Some(index) = eval(word).filter(|_| previous == "--eval") {
+            *word = pinned.eval[index].display().to_string();
+        } else if let Some(index) = word.strip_prefix("--eval=").and_then(eval) {
+            *word = format!("--eval={}", pinned.eval[index].display());
+        } else if previous == "--from" {
             *word = from.display().to_string();
         } else if word.starts_with("--from=") {
             *word = format!("--from={}", from.display());

@@ -14,6 +14,10 @@ use crate::job::{self, JobConfig, PathKind, ResumeMode, command_line};
 pub struct RunArgs {
     #[command(flatten)]
     pub job: JobArgs,
+    /// Also measure the loss on this text: a file, a directory, a prepared dataset, or
+    /// OWNER/DATASET[:SUBSET[:SPLIT]] on the Hub. Repeatable.
+    #[arg(long, value_name = "TEXT")]
+    pub eval: Vec<PathBuf>,
     /// Directory of the new run. Default: runs/NAME, after the first DATA.
     #[arg(long, value_name = "RUN")]
     pub out: Option<PathBuf>,
@@ -45,7 +49,8 @@ impl RunArgs {
             (None, true) => ResumeMode::IfPresent,
             (None, false) => ResumeMode::Never,
         };
-        let mut config = JobConfig { dir: resumed.or_else(|| self.out.clone()), resume, ..job };
+        let dir = resumed.or_else(|| self.out.clone());
+        let mut config = JobConfig { dir, eval: self.eval.clone(), resume, ..job };
         // Of several processes, only rank 0 needs the text, and it checks that once they have met.
         if collective::launched_processes() == 1 {
             config.data.iter().try_for_each(|path| job::check_data(path))?;

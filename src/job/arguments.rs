@@ -19,8 +19,14 @@ pub struct JobConfig {
     /// The text to train on, in place of the setting `data.dir`: one prepared dataset, or files and
     /// directories, which are prepared on first use and kept in `.datasets` beside the run. The
     /// size of the model and the length of the run are then fitted to it, unless they are given.
-    /// In place of paths, it may be one `OWNER/DATASET[@REVISION]` on the Hugging Face Hub.
+    /// In place of paths, it may be one `OWNER/DATASET[@REVISION]` on the Hugging Face Hub,
+    /// with `:SUBSET` or `:SUBSET:SPLIT` if it has several.
+    ///
+    /// If each ends in `=WEIGHT`, each is a corpus of a mixture: see [`Self::corpus`].
     pub data: Vec<PathBuf>,
+    /// Texts to evaluate on, in place of the setting `data.validation`. Each is a file, a directory
+    /// or a dataset, and is reported under its name. No tokenizer is learned from them.
+    pub eval: Vec<PathBuf>,
     /// The subset and the split, if `data` is a dataset on the Hub.
     pub hub: super::HubSelection,
     /// A config file (TOML). The defaults train a small model on the built-in stories.
@@ -125,6 +131,22 @@ impl JobConfig {
     #[must_use]
     pub fn data(mut self, path: impl Into<PathBuf>) -> Self {
         self.data.push(path.into());
+        self
+    }
+
+    /// Adds a corpus to a mixture, as the argument `PATH=WEIGHT` does. `path` is a file, a directory
+    /// or a dataset, and `weight` its share of the training sequences, relative to the others.
+    #[must_use]
+    pub fn corpus(self, path: impl Into<PathBuf>, weight: f64) -> Self {
+        let mut argument = path.into().into_os_string();
+        argument.push(format!("={weight}"));
+        self.data(argument)
+    }
+
+    /// Adds a text to evaluate on.
+    #[must_use]
+    pub fn eval(mut self, path: impl Into<PathBuf>) -> Self {
+        self.eval.push(path.into());
         self
     }
 

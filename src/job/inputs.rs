@@ -118,6 +118,7 @@ impl JobInputs {
         let dataset_hash = dataset.as_ref().map(|dataset| dataset.hash());
         self.derive(hardware, dataset.as_deref())?;
         self.check_hardware(hardware, dataset.as_deref())?;
+        self.prepare_evaluation_texts(dataset.as_deref())?;
         if let Some(dataset) = &dataset {
             self.check_sequences(&self.plan(hardware, Some(dataset))?, dataset)?;
         }

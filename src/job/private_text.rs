@@ -117,7 +117,7 @@ impl<'a> PrivateText<'a> {
         Ok(if self.has_any(&history.inputs) {
             Some("its tokenizer was learned from the same files, and would spell out their words")
         } else if history.is_incomplete {
-            Some("its tokenizer is from a model that has lost the list of the files that it read")
+            Some("its tokenizer's source lacks or has lost the list of the files that it read")
         } else {
             None
         })
@@ -200,7 +200,8 @@ impl TokenizerHistory {
     fn load(dir: &Path, manifest: &Manifest) -> Result<Self, Error> {
         if learns_tokenizer(&manifest.recipe) {
             let inputs = file_hashes(&InputList::load(dir, &manifest.recipe)?);
-            return Ok(Self { inputs, is_incomplete: false });
+            // Only a run knows the other corpora of its mixture.
+            return Ok(Self { inputs, is_incomplete: manifest.recipe.options.shares_tokenizer });
         }
         Ok(FORMAT.read(&dir.join(HISTORY_FILE))?.unwrap_or_default())
     }
@@ -252,7 +253,8 @@ fn stored_texts(dir: &Path) -> Result<Vec<Attachment>, files::Error> {
 
 /// The smallest vocabulary has only the bytes.
 fn learns_tokenizer(recipe: &Recipe) -> bool {
-    recipe.tokenizer.is_none() && recipe.options.vocab_size != MIN_VOCAB
+    let is_own = recipe.tokenizer.is_none() || recipe.options.shares_tokenizer;
+    is_own && recipe.options.vocab_size != MIN_VOCAB
 }
 
 fn file_hashes(list: &InputList) -> BTreeSet<Hash> {

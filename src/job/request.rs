@@ -3,12 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_train::train::{self, MAX_STEPS};
 
 use super::branch::BranchCommand;
+use super::data::{split_at_number, split_weight};
 use super::{Error, HubSelection, JobConfig, MemberWeights, ResumeMode, TextOptions};
 use crate::config::{RunConfig, Settings};
 use crate::hub::HubName;
@@ -19,6 +21,7 @@ use crate::hub::HubName;
 pub(crate) struct Request {
     pub dir: Option<PathBuf>,
     pub data: Vec<PathBuf>,
+    pub eval: Vec<PathBuf>,
     pub hub: HubSelection,
     pub text: TextOptions,
     pub from: Option<PathBuf>,
@@ -107,11 +110,16 @@ impl Request {
         if let Some((length, key)) = length.zip(rival) {
             return Err(length.invalid(format!("{key} decides the same thing; remove one")));
         }
-        let JobConfig { dir, data, hub, text, from, member_weights, resume, grow, .. } =
+        if !config.eval.is_empty() && settings.command.has("data.validation") {
+            let reason = "data.validation decides the same thing; remove one";
+            return Err(Error::invalid(&named("eval"), reason));
+        }
+        let JobConfig { dir, data, eval, hub, text, from, member_weights, resume, grow, .. } =
             config.clone();
         Ok(Self {
             dir,
             data,
+            eval,
             hub,
             text,
             from,
@@ -146,7 +154,7 @@ impl Request {
 
     /// `runs/NAME`, after the first path of `data`, without its extensions.
     fn dir_named_after_data(&self) -> Option<PathBuf> {
-        let first = self.data.first()?;
+        let (first, _) = split_weight(self.data.first()?);
         if let Some(name) = super::hub_dataset(first) {
             return Some(Path::new("runs").join(Path::new(name.repository()).file_name()?));
         }
@@ -172,11 +180,6 @@ impl Request {
             Some(origin) => Self { from: Some(origin.into()), ..self.clone() },
             None => self.clone(),
         }
-    }
-
-    /// Whether `data` has to be tokenized.
-    pub(super) fn has_raw_text(&self) -> bool {
-        !self.data.iter().all(|path| neuroshard_data::is_prepared(path))
     }
 
     /// Writes the length into the settings of a new run, whose parent has done `first` steps.
@@ -223,18 +226,21 @@ impl Request {
 }
 
 /// Explains a DATA argument that was probably meant as something else.
-pub(crate) fn check_data(path: &Path) -> Result<(), Error> {
+pub(crate) fn check_data(argument: &Path) -> Result<(), Error> {
+    let (path, _) = split_weight(argument);
     if super::hub_dataset(path).is_some() {
         return Ok(());
     }
     let run = RunDir::new(path);
     let text = path.to_string_lossy();
-    let key = text.split_once('=').map(|(key, _)| key);
+    let section = text.split_once('=').and_then(|(key, _)| Some(key.split_once('.')?.0));
     let is_missing = path.try_exists().is_ok_and(|exists| !exists);
     let problem = if is_missing && text.contains("://") {
         "is a URL: download it, or name a dataset on the Hub as OWNER/DATASET".to_owned()
-    } else if is_missing && key.is_some_and(|it| it.contains('.') && !it.contains('/')) {
+    } else if is_missing && section.is_some_and(is_section) {
         format!("looks like a setting: write --set {}", quote(path))
+    } else if is_missing && let Some((name, _)) = split_at_number(path) {
+        format!("does not exist, and neither does {}", quote(name))
     } else if is_missing && path.extension().is_some() {
         "does not exist".to_owned()
     } else if is_missing {
@@ -255,6 +261,22 @@ pub(crate) fn check_data(path: &Path) -> Result<(), Error> {
         return Ok(());
     };
     Err(Diagnostic::new(format!("{} {problem}", quote(path))).into())
+}
+
+/// Explains an evaluation text that is not there.
+pub(super) fn check_evaluation_text(path: &Path) -> Result<(), Error> {
+    let problem = match split_weight(path) {
+        (_, Some(_)) => "has a weight, which only a corpus takes",
+        _ if super::hub_dataset(path).is_some() || files::exists(path) => return check_data(path),
+        _ => "does not exist",
+    };
+    Err(Error::invalid(&named("eval"), format!("{} {problem}", quote(path))))
+}
+
+/// Whether the settings of a run or a federation have a section of this `name`.
+fn is_section(name: &str) -> bool {
+    ["federation", "outer"].contains(&name)
+        || toml::Table::try_from(RunConfig::default()).is_ok_and(|all| all.contains_key(name))
 }
 
 /// `chats` for `chats.jsonl.gz`. A dot before a digit, as in `news-v1.5.txt`, is part of the name.

@@ -4,7 +4,7 @@ use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::metrics::RunDir;
 
 use super::conversion::ParentModel;
-use super::request::check_data;
+use super::request::{check_data, check_evaluation_text};
 use super::{Error, Request, lora};
 
 /// What a request is resolved for: a run, alone or on a pool, or a federation. A forecast has the
@@ -48,6 +48,7 @@ pub(super) trait Target {
 /// come first, since preparing the text can take hours.
 pub(super) fn resolve<T: Target>(request: &Request, mut target: T) -> Result<T::Resolved, Error> {
     request.data.iter().try_for_each(|path| check_data(path))?;
+    request.eval.iter().try_for_each(|path| check_evaluation_text(path))?;
     if let Some(begun) = target.begin(request)? {
         return Ok(begun);
     }

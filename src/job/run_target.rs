@@ -12,6 +12,7 @@ use neuroshard_train::parallel::LAYOUT_KEYS;
 use neuroshard_train::{checkpoint, train};
 
 use super::conversion::ParentModel;
+use super::data::set_datasets;
 use super::inputs::{FirstState, JobInputs, NewRun, newest_checkpoint};
 use super::model::{run_of, similar_run};
 use super::resolve::{Target, resolve};
@@ -56,11 +57,11 @@ impl Target for RunTarget {
     fn prepare_text(
         &mut self,
         request: &Request,
-        _parent: Option<&ParentModel>,
+        parent: Option<&ParentModel>,
     ) -> Result<Request, Error> {
         match self.leaves_text_open(request) {
             true => request.with_located_text(self.preparation),
-            false => request.with_prepared_data(&self.run),
+            false => request.with_prepared_data(&self.run, parent, self.preparation),
         }
     }
 
@@ -131,17 +132,6 @@ impl Request {
         Self { from, ..self.clone() }.run_dir()
     }
 
-    /// This request with the pinned names of its raw text, which a later job will tokenize.
-    fn with_located_text(&self, preparation: PreparationLevel) -> Result<Self, Error> {
-        self.text_options()?;
-        if !preparation.downloads()
-            && let Some(name) = self.pin_hub_dataset()?
-        {
-            return Ok(Self { data: vec![name], ..self.clone() });
-        }
-        Ok(Self { data: self.locate_text()?.pinned_names(), ..self.clone() })
-    }
-
     /// Checks that a new run may use its directory.
     fn check_dir_is_free(&self, run: &RunDir, preparation: PreparationLevel) -> Result<(), Error> {
         let error = match train::check_unused(run) {
@@ -192,17 +182,19 @@ impl Request {
         let has_file = self.settings.path.is_some();
         let inherits =
             |key: &str| !has_file || train::is_part_of_job(key) || LAYOUT_KEYS.contains(&key);
-        let given = GivenSettings::new(&self.resumed_settings(&own)?)?;
-        let over = |own: &RunConfig| given.clone().over(&name, own, inherits)?.into_existing();
-        let mut config = over(&own)?;
+        let mut settings = self.resumed_settings(&own)?;
+        let over =
+            |it: &Settings| GivenSettings::new(it)?.over(&name, &own, inherits)?.into_existing();
+        let mut config = over(&settings)?;
         config.run.parent.clone_from(&own.run.parent);
         let parent = newest.as_ref().and_then(|it| train::Parent::from_settings(&it.plan));
         dir.path().clone_into(&mut config.run.dir);
-        self.find_resumed_data(&mut config)?;
+        self.find_resumed_data(&mut config, &own.data)?;
+        self.find_resumed_evaluation_texts(&mut config, &own.data.validation, preparation)?;
         if config.data.real_share() < 1.0 {
             // The steps for a `train.tokens` depend on the chats, which may only now be back.
-            let own = RunConfig { data: config.data.clone(), ..own };
-            config.train.steps = over(&own)?.train.steps;
+            set_datasets(&mut settings, &config.data);
+            config.train.steps = over(&settings)?.train.steps;
         }
         self.check_same_request(dir, config.run.parent.as_deref(), parent)?;
         // The steps of a smaller model in the same run are its own.

@@ -282,11 +282,11 @@ fn validation_loss_is_rank_independent_and_does_not_affect_training() {
     run_in(dir, &["status", "r", "--out=r/report.html"]).ok();
     let files = fs::read_dir(dir.join("r")).unwrap().flat_map(|it| fs::read(it.unwrap().path()));
     let all = String::from_utf8_lossy(&files.flatten().collect::<Vec<_>>()).into_owned();
-    assert!(all.contains("eval_loss/validation-0-own") && all.contains("r, validation-0-own"));
+    assert!(all.contains("eval_loss/own") && all.contains("r, own"));
 
     crate::starts::prepare(dir, "other", &["un", "deux"]);
     train(dir, &["bad"], &["data.validation=['other']"]).refused(1);
-    train(dir, &["bad"], &["data.validation=['own.txt']"]).refused(1);
+    train(dir, &["bad"], &["data.validation=['missing']"]).refused(1);
 
     write(&dir.join("dev.txt"), "violet");
     let short = ["prepare", "dev.txt", "--out=short"];

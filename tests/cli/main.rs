@@ -19,6 +19,7 @@ mod commands;
 mod config;
 mod continued_runs;
 mod conversation;
+mod corpora;
 #[path = "../support/damage.rs"]
 mod damage;
 mod dataset;

@@ -81,12 +81,12 @@ fn a_mixture_resumes_on_other_ranks_and_reports_each_source() {
     let both = loss(&[]);
     assert!((both["loss"].as_f64().unwrap() - (3.0 * one + two) / 4.0).abs() < 1e-12, "{both}");
     assert_eq!(both["sources"][1]["loss"], two);
-    assert!(whole.stdout.contains(&format!("1-two: {two:.4}")), "{}", whole.stdout);
+    assert!(whole.stdout.contains(&format!("two: {two:.4}")), "{}", whole.stdout);
     let metrics = fs::read_to_string(dir.join("whole/metrics.jsonl")).unwrap();
-    assert!(metrics.contains(r#"{"kind":"source_eval","step":6,"source":"0-one""#), "{metrics}");
+    assert!(metrics.contains(r#"{"kind":"source_eval","step":6,"source":"one""#), "{metrics}");
     let files =
         fs::read_dir(dir.join("whole")).unwrap().flat_map(|it| fs::read(it.unwrap().path()));
-    assert!(files.into_iter().any(|it| String::from_utf8_lossy(&it).contains("eval_loss/1-two")));
+    assert!(files.into_iter().any(|it| String::from_utf8_lossy(&it).contains("eval_loss/two")));
 
     // A mixture of one is that dataset, and a parent's `data.dir` yields to a mixture.
     train(&["plain"], &["data.dir=one"]).ok();

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use neuroshard_data::Manifest;
+use neuroshard_data::{Manifest, WeightedDir};
 use neuroshard_train::defaults::Choice;
 use neuroshard_train::model::{self, Dims, PRESETS};
 use neuroshard_train::train::Disclosure;
@@ -101,6 +101,7 @@ impl Derivation<'_> {
         let in_time = self.affordable_tokens(&self.dims, &text).max(least_tokens(&self.dims));
         let (tokens, reason) = if !self.is_from_scratch() {
             let tokens = self.config.tokens_for_epochs(FINE_TUNING_EPOCHS as f64);
+            let tokens = tokens.filter(|_| self.text.is_some());
             let reason = "Fine-tuning reads the data twice.".to_owned();
             (tokens.unwrap_or(FINE_TUNING_EPOCHS * epoch), reason)
         } else if MAX_EPOCHS * epoch <= in_time {
@@ -110,6 +111,8 @@ impl Derivation<'_> {
             let machine = self.machine();
             (in_time, format!("That is {epochs:.2} epochs; more would take long on {machine}."))
         };
+        let counted = if self.text.is_some() { "" } else { " It counts the scarcest corpus." };
+        let reason = reason + counted;
         let choice = Choice::announced(tokens as f64, reason + " --tokens chooses another budget.");
         self.choices.apply("train.tokens", &mut self.config.train.tokens, choice.some());
     }
@@ -141,7 +144,10 @@ impl Derivation<'_> {
     /// measured with, which also reveal nothing about its text.
     fn fitted_text(&self) -> Option<Manifest> {
         let may_fit = self.config.privacy.may_depend_on_text(Disclosure::Settings);
-        self.text.clone().filter(|_| may_fit && self.context.fit.is_some())
+        if !may_fit || self.context.fit.is_none() {
+            return None;
+        }
+        self.text.clone().or_else(|| scarcest_corpus(&self.config.data.mixture))
     }
 
     /// The tokens that the machine trains a model on in [`TARGET_S`], at its nominal speed.
@@ -169,6 +175,23 @@ impl Derivation<'_> {
     fn cores(&self) -> usize {
         self.context.fit.map_or(1, |fit| fit.cores).max(self.context.hardware.ranks)
     }
+}
+
+/// The corpus that a `mixture` repeats first, as if it had all that the run reads until then.
+fn scarcest_corpus(mixture: &[WeightedDir]) -> Option<Manifest> {
+    let total: u128 = mixture.iter().map(|it| u128::from(it.weight)).sum();
+    let enlarge = |WeightedDir { dir, weight }: &WeightedDir| {
+        let mut text = Manifest::load(dir).ok()?;
+        let scale = |tokens: u64| {
+            let scaled = (u128::from(tokens) * total).checked_div(u128::from(*weight))?;
+            Some(scaled.min(MAX_FITTED_TOKENS) as u64)
+        };
+        let training = text.training_tokens();
+        text.tokens = text.tokens - training + scale(training)?;
+        text.split.padding_tokens = scale(text.split.padding_tokens)?;
+        Some(text)
+    };
+    mixture.iter().filter_map(enlarge).min_by_key(Manifest::training_tokens)
 }
 
 /// With fewer tokens than this, a smaller model would learn more in the same time.
@@ -221,6 +244,8 @@ const CORE_FLOPS_PER_S: f64 = 30e9;
 const MAX_USEFUL_CORES: usize = 32;
 /// An estimate for small models, which use a small part of a GPU's peak.
 const GPU_FLOPS_PER_S: f64 = 20e12;
+/// More than any run reads, and far from an overflow.
+const MAX_FITTED_TOKENS: u128 = 1 << 52;
 const MIN_STEPS: f64 = 100.0;
 const MIN_BATCH_SEQUENCES: usize = 2;
 

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! .datasets/HASH/          a dataset, named after the hash of its recipe
+//! .datasets/tokenizer-*/   the tokenizer that was learned from the corpora of a mixture
 //! .datasets/stories.jsonl  the built-in stories; their datasets are `stories-v4-HASH`
 //! .datasets/.work/HASH/    its lock, and the dataset until it is complete
 //! ```
@@ -12,9 +13,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_data::{
     self as data, CACHE_DIR, Manifest, Options, Preparation, PrepareProgress, PrepareStage, Recipe,
+    SharedTokenizer,
 };
 
 use super::{names, shown_names};
@@ -28,12 +31,47 @@ pub(crate) fn prepare_cached(
     options: &Options,
     beside: &Path,
 ) -> Result<PathBuf, Error> {
+    find_or_prepare(inputs, options, beside, |_| None)
+}
+
+/// The same, unless `find` has another dataset that will do for its recipe.
+pub(super) fn find_or_prepare(
+    inputs: &[PathBuf],
+    options: &Options,
+    beside: &Path,
+    find: impl FnOnce(&Recipe) -> Option<PathBuf>,
+) -> Result<PathBuf, Error> {
     let shown = &shown_names(inputs, options);
     let preparation = show_progress(shown, |show| Preparation::new(inputs, options, show))?;
+    if let Some(dir) = find(preparation.recipe()) {
+        return Ok(dir);
+    }
     let dir = entry(beside, "", preparation.recipe());
     restrict_reused(&preparation, beside);
     fill(&dir, |draft| write(preparation, shown, draft).map(drop))?;
     Ok(dir)
+}
+
+/// The file of a `tokenizer` for the `inputs` of several corpora, in the cache beside the directory
+/// `beside`. It is learned unless the cache has it.
+pub(super) fn learn(
+    tokenizer: SharedTokenizer,
+    inputs: &[PathBuf],
+    beside: &Path,
+) -> Result<PathBuf, Error> {
+    let dir = entry_with_hash(beside, "tokenizer-", tokenizer.hash());
+    let file = dir.join(Manifest::TOKENIZER_FILE);
+    let readers = tokenizer.readers();
+    if !dir.is_symlink() {
+        _ = readers.restrict(&dir);
+    }
+    let write = |draft: &Path| {
+        let learned = show_progress(inputs, |show| tokenizer.learn(show))?;
+        readers.create_dir(draft)?;
+        Ok(files::replace(&draft.join(Manifest::TOKENIZER_FILE), learned.json())?)
+    };
+    fill_unless(&dir, || files::exists(&file), write)?;
+    Ok(file)
 }
 
 /// Closes the cached dataset of `preparation` to those who can no longer read its text. If it is a
@@ -70,9 +108,18 @@ pub(super) fn contains(dataset: &Path) -> bool {
     dataset.parent().is_some_and(|parent| parent.ends_with(CACHE_DIR))
 }
 
+/// Whether `dataset` has been deleted from its cache.
+pub(super) fn is_lost(dataset: &Path) -> bool {
+    contains(dataset) && !data::is_prepared(dataset)
+}
+
 /// The place of the dataset with this `recipe`, in the cache beside the directory `beside`.
 pub(super) fn entry(beside: &Path, prefix: &str, recipe: &Recipe) -> PathBuf {
-    let dir = cache_beside(beside).join(format!("{prefix}{:.32}", recipe.hash().to_string()));
+    entry_with_hash(beside, prefix, recipe.hash())
+}
+
+fn entry_with_hash(beside: &Path, prefix: &str, hash: Hash) -> PathBuf {
+    let dir = cache_beside(beside).join(format!("{prefix}{:.32}", hash.to_string()));
     let is_closed =
         |it: &Path| it.read_dir().is_err_and(|e| e.kind() == ErrorKind::PermissionDenied);
     // A colleague has the same text, and keeps it private.
@@ -100,12 +147,19 @@ pub(super) fn fill(
     dir: &Path,
     write: impl FnOnce(&Path) -> Result<(), Error>,
 ) -> Result<(), Error> {
+    fill_unless(dir, || data::is_prepared(dir), write)
+}
+
+fn fill_unless(
+    dir: &Path,
+    is_done: impl Fn() -> bool,
+    write: impl FnOnce(&Path) -> Result<(), Error>,
+) -> Result<(), Error> {
     let work = checked_work_dir(dir)?;
     let notify = |owner: &str| {
         progress::note(format_args!("waiting for {owner} to prepare the text"));
     };
-    let Some(_lock) = files::lock_unless_done(dir, &work, || data::is_prepared(dir), notify)?
-    else {
+    let Some(_lock) = files::lock_unless_done(dir, &work, is_done, notify)? else {
         return Ok(());
     };
     let draft = work.join("dataset");

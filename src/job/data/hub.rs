@@ -4,10 +4,11 @@
 
 use std::path::PathBuf;
 
-use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::units::format_si;
 use neuroshard_data::{self as data, HubFiles, HubSource, InputEntry, TextOptions};
 
+use super::name::HubText;
 use crate::hub::{DataFile, DatasetSplit, HubDataset, HubName};
 use crate::job::Error;
 
@@ -30,28 +31,59 @@ impl HubSelection {
         };
         Err(Error::invalid(flag, "applies only to a dataset on the Hub, named as OWNER/DATASET"))
     }
+}
 
-    /// Whether `name` with this selection can mean `source`. A branch may have moved since then.
-    pub(super) fn can_mean(&self, name: &HubName, source: &HubSource) -> bool {
+impl HubText {
+    /// Whether it can mean `source`. A branch may have moved since then.
+    pub(super) fn can_mean(&self, source: &HubSource) -> bool {
+        let Self { name, selection } = self;
         name.repository() == source.repository
             && name.commit().is_none_or(|commit| commit.eq_ignore_ascii_case(&source.commit))
-            && self.subset.as_ref().is_none_or(|subset| *subset == source.subset)
-            && self.split.as_ref().is_none_or(|split| *split == source.split)
+            && selection.subset.as_ref().is_none_or(|subset| *subset == source.subset)
+            && selection.split.as_ref().is_none_or(|split| *split == source.split)
+    }
+
+    /// The split that it names, or else the one that suits an evaluation best.
+    pub(super) fn find_evaluation_split(&self) -> Result<(HubDataset, DatasetSplit), Error> {
+        let Self { name, selection } = self;
+        let dataset = HubDataset::open(name)?;
+        let find = |split| dataset.split(selection.subset.as_deref(), split);
+        let split = match selection.split.as_deref() {
+            None => {
+                find(Some("validation")).or_else(|_| find(Some("test"))).or_else(|_| find(None))
+            }
+            named => find(named),
+        };
+        let how = format!("the part of an evaluation text is named as {name}:SUBSET:SPLIT");
+        let split = split.map_err(|error| error.diagnose().context(how))?;
+        Ok((dataset, split))
     }
 }
 
 /// What is taken of a dataset on the Hub. The recipe records it.
 #[derive(Clone, Debug)]
-pub(super) struct HubSample {
+pub(crate) struct HubSample {
     pub source: HubSource,
     /// `None` for all rows of its files.
     pub rows: Option<u64>,
 }
 
-/// Finds the split that `selection` means, and downloads none of its files.
+impl HubSample {
+    /// Takes only as many rows of its files `paths` as have this many `tokens`.
+    pub(super) fn limit_rows(
+        &mut self,
+        paths: &[PathBuf],
+        text: &TextOptions,
+        tokens: u64,
+    ) -> Result<(), Error> {
+        self.rows = data::rows_for_text(paths, text, tokens.saturating_mul(TEXT_BYTES_PER_TOKEN))?;
+        Ok(())
+    }
+}
+
+/// Finds the split that a corpus means, and downloads none of its files.
 pub(super) fn find_split(
-    name: &HubName,
-    selection: &HubSelection,
+    HubText { name, selection }: &HubText,
     tokens: Option<u64>,
 ) -> Result<(HubDataset, DatasetSplit), Error> {
     let dataset = HubDataset::open(name)?;
@@ -64,14 +96,45 @@ pub(super) fn find_split(
 
 /// Downloads a split, or with a budget of `tokens` as much of it as that needs.
 pub(super) fn download_sample(
-    name: &HubName,
-    selection: &HubSelection,
+    corpus: &HubText,
     text: &TextOptions,
     tokens: Option<u64>,
 ) -> Result<(HubSample, Vec<PathBuf>), Error> {
-    let (dataset, mut split) = find_split(name, selection, tokens)?;
+    let name = &corpus.name;
+    let (dataset, split) = find_split(corpus, tokens)?;
     let all_files = split.files.len();
     let tokens = tokens.map(|tokens| tokens.max(MIN_TOKENS));
+    let check = |path| data::check_inputs(&[path], text).map_err(Error::from);
+    let (mut sample, paths) = download_first_files(name, &dataset, split, tokens, check)?;
+    if let Some(tokens) = tokens {
+        sample.limit_rows(&paths, text, tokens)?;
+    }
+    if sample.rows.is_none() && paths.len() < all_files {
+        tracing::warn!(
+            "the first {} of the {all_files} files of {name} have less text than their sizes \
+             suggest, so the run may repeat it; `prepare` with more --tokens takes more files",
+            paths.len()
+        );
+    }
+    Ok((sample, paths))
+}
+
+/// Downloads as many files of an evaluation text as have this many `tokens`, and reads none.
+pub(super) fn download_evaluation_sample(
+    text: &HubText,
+    tokens: u64,
+) -> Result<(HubSample, Vec<PathBuf>), Error> {
+    let (dataset, split) = text.find_evaluation_split()?;
+    download_first_files(&text.name, &dataset, split, Some(tokens), |_| Ok(()))
+}
+
+fn download_first_files(
+    name: &HubName,
+    dataset: &HubDataset,
+    mut split: DatasetSplit,
+    tokens: Option<u64>,
+    check_first: impl FnOnce(PathBuf) -> Result<(), Error>,
+) -> Result<(HubSample, Vec<PathBuf>), Error> {
     if let Some(tokens) = tokens {
         split.files.truncate(files_for(&split.files, tokens));
     }
@@ -83,20 +146,8 @@ pub(super) fn download_sample(
         split: split.name,
         files: HubFiles::new(&files),
     };
-    let check = |path| data::check_inputs(&[path], text).map_err(Error::from);
-    let paths = dataset.download(&files, split.field.as_deref(), check)?;
-    let rows = match tokens {
-        Some(it) => data::rows_for_text(&paths, text, it.saturating_mul(TEXT_BYTES_PER_TOKEN))?,
-        None => None,
-    };
-    if rows.is_none() && paths.len() < all_files {
-        tracing::warn!(
-            "the first {} of the {all_files} files of {name} have less text than their sizes \
-             suggest, so the run may repeat it; `prepare` with more --tokens takes more files",
-            paths.len()
-        );
-    }
-    Ok((HubSample { source, rows }, paths))
+    let paths = dataset.download(&files, split.field.as_deref(), check_first)?;
+    Ok((HubSample { source, rows: None }, paths))
 }
 
 /// Downloads the files that a recipe has recorded, unless the cache has them.
@@ -115,7 +166,7 @@ pub(super) fn download_recorded(
 }
 
 /// `OWNER/DATASET@COMMIT`.
-pub(super) fn pinned_name(source: &HubSource) -> String {
+fn pinned_name(source: &HubSource) -> String {
     format!("{}@{}", source.repository, source.commit)
 }
 

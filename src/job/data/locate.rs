@@ -3,109 +3,130 @@
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::files;
 use neuroshard_data::{self as data, Options, TextOptions};
 
-use super::check_text_options;
-use super::hub::{HubSample, HubSelection, download_sample, find_split, pinned_name};
-use crate::hub::{self, HubName};
-use crate::job::request::Length;
-use crate::job::{Error, Request};
+use super::hub::{HubSample, HubSelection, download_evaluation_sample, download_sample};
+use super::name::{HubText, at_commit, prepared_dir};
+use crate::job::Error;
 
 /// Text that is on this machine.
 #[derive(Clone, Debug)]
 pub(crate) struct LocatedText {
     /// Files and directories, or one prepared dataset. Empty if no text is named.
     pub paths: Vec<PathBuf>,
+    /// How its records are read.
+    pub text: TextOptions,
     /// Where the files came from, if from the Hub.
-    sample: Option<HubSample>,
-}
-
-impl Request {
-    /// Finds `data`, checks its format, and downloads what it needs from the Hub. After that,
-    /// its [`LocatedText::pinned_names`] need neither a network nor write access to the cache.
-    pub(crate) fn locate_text(&self) -> Result<LocatedText, Error> {
-        if !self.data.is_empty() {
-            self.check_data_is_named_once()?;
-        }
-        if self.data.is_empty() || self.prepared_dataset().is_some() {
-            check_text_options(&self.text, self.prepared_dataset())?;
-        }
-        let found = LocatedText::find(&self.data, &self.hub, &self.text, self.token_budget())?;
-        if found.sample.is_none() && !self.data.is_empty() && self.prepared_dataset().is_none() {
-            data::check_inputs(&found.paths, &self.text)?;
-        }
-        Ok(found)
-    }
-
-    /// The pinned name of `data`, if that is a dataset on the Hub. It checks the subset and the
-    /// split, and downloads only the list of files.
-    pub(crate) fn pin_hub_dataset(&self) -> Result<Option<PathBuf>, Error> {
-        let Some(name) = only_hub_dataset(&self.data)? else { return Ok(None) };
-        let (dataset, _) = find_split(&name, &self.hub, self.token_budget())?;
-        Ok(Some(name.at_commit(dataset.commit()).to_string().into()))
-    }
-
-    /// The tokens that a run or a federation is asked to train on, if that is known.
-    fn token_budget(&self) -> Option<u64> {
-        let settings = self.settings.merged();
-        let set = settings.get::<f64>("train.tokens").or(settings.get("federation.tokens"));
-        match self.length {
-            Some(Length::Tokens(tokens)) => Some(tokens),
-            Some(Length::Steps(_)) => None,
-            Some(Length::Epochs(_)) | None => set.map(|tokens| tokens as u64),
-        }
-    }
+    pub sample: Option<HubSample>,
 }
 
 impl LocatedText {
-    /// Finds paths, or one `OWNER/DATASET[@REVISION]`, which a budget of `tokens` samples.
+    /// Finds paths, or one dataset on the Hub, which a budget of `tokens` samples.
     pub fn find(
         names: &[PathBuf],
         selection: &HubSelection,
         text: &TextOptions,
         tokens: Option<u64>,
     ) -> Result<Self, Error> {
-        if let Some(name) = only_hub_dataset(names)? {
-            let (sample, paths) = download_sample(&name, selection, text, tokens)?;
-            return Ok(Self { paths, sample: Some(sample) });
-        }
-        selection.check_is_unused()?;
-        Ok(Self { paths: names.to_vec(), sample: None })
+        let Some(on_hub) = HubText::find(names, selection)? else {
+            selection.check_is_unused()?;
+            return Ok(Self::from_paths(names.to_vec(), text));
+        };
+        let (sample, paths) = download_sample(&on_hub, text, tokens)?;
+        Ok(Self { sample: Some(sample), ..Self::from_paths(paths, text) })
     }
 
-    /// Names for the same text that do not depend on what happens on the Hub later.
-    pub fn pinned_names(&self) -> Vec<PathBuf> {
-        match &self.sample {
-            Some(sample) => vec![pinned_name(&sample.source).into()],
-            None => self.paths.clone(),
+    /// The same for one of several corpora, which need not have use for the `selection`. It also
+    /// checks the format of raw files.
+    pub(super) fn find_checked(
+        names: &[PathBuf],
+        selection: &HubSelection,
+        text: &TextOptions,
+        tokens: Option<u64>,
+    ) -> Result<Self, Error> {
+        if HubText::find(names, selection)?.is_some() {
+            return Self::find(names, selection, text, tokens);
         }
+        if prepared_dir(names).is_none() {
+            data::check_inputs(names, text)?;
+        }
+        Ok(Self::from_paths(names.to_vec(), text))
     }
 
-    /// `options`, with what the origin of the text adds to them.
+    /// Finds the evaluation text `name`, whatever its records hold. Of a dataset on the Hub, it
+    /// downloads the first files of the split in its name, or else of `split`, or else of the first
+    /// of `validation`, `test` and `train` that it has.
+    pub fn find_for_evaluation(name: &Path, split: Option<&str>) -> Result<Self, Error> {
+        let default = HubSelection { subset: None, split: split.map(str::to_owned) };
+        let text = &TextOptions::default();
+        let Some(on_hub) = HubText::parse(name, &default) else {
+            return Ok(Self::from_paths(vec![name.to_owned()], text));
+        };
+        let (sample, paths) = download_evaluation_sample(&on_hub, EVALUATION_TOKENS)?;
+        Ok(Self { sample: Some(sample), ..Self::from_paths(paths, text) })
+    }
+
+    /// Checks that such a text is plain text or chats, with the columns of `named` if it has those.
+    /// It keeps its duplicates, as for `eval`.
+    pub(super) fn for_evaluation(mut self, named: &TextOptions) -> Result<Self, Error> {
+        let check = |text: &TextOptions| Ok(data::check_inputs(&self.paths, text)?);
+        let ((), text) = with_named_or_usual_columns(named, check)?;
+        self.text = TextOptions { keep_duplicates: true, ..text };
+        if let Some(sample) = &mut self.sample {
+            sample.limit_rows(&self.paths, &self.text, EVALUATION_TOKENS)?;
+        }
+        Ok(self)
+    }
+
+    pub(super) fn from_paths(paths: Vec<PathBuf>, text: &TextOptions) -> Self {
+        Self { paths, text: text.clone(), sample: None }
+    }
+
+    /// The `argument` that named it, in a form that does not depend on what happens on the Hub
+    /// later. That needs neither a network nor write access to the cache.
+    pub fn pin(&self, argument: &Path) -> PathBuf {
+        let commit = self.sample.as_ref().map(|sample| &sample.source.commit);
+        commit.map_or_else(|| argument.to_owned(), |commit| at_commit(argument, commit))
+    }
+
+    /// `options`, with what this text and its origin add to them.
     pub fn options(&self, options: Options) -> Options {
+        let options = Options { text: self.text.clone(), ..options };
         let Some(HubSample { source, rows }) = self.sample.clone() else { return options };
         // The split has been chosen, whatever its files are called.
         Options { hub: Some(source), rows, ignore_splits: true, ..options }
     }
-}
 
-/// `path` as the name of a dataset on the Hub. An existing path wins.
-pub(crate) fn hub_dataset(path: &Path) -> Option<HubName> {
-    let is_path = hub::is_like_path(path.to_str()?) || files::exists(path);
-    HubName::from_path(path).filter(|_| !is_path)
-}
+    /// Its dataset, if it is prepared already.
+    pub(super) fn prepared_dir(&self) -> Option<&Path> {
+        prepared_dir(&self.paths)
+    }
 
-/// The dataset on the Hub that `names` consist of, if they have one.
-pub(super) fn only_hub_dataset(names: &[PathBuf]) -> Result<Option<HubName>, Error> {
-    match names.iter().find_map(|name| hub_dataset(name)) {
-        Some(name) if names.len() > 1 => {
-            let reason = format!(
-                "{name} is not a path here, and a dataset on the Hub cannot be combined with other \
-                 text; prepare each on its own, and set data.mixture"
-            );
-            Err(Error::invalid("DATA", reason))
-        }
-        name => Ok(name),
+    /// Whether its raw files hold chats.
+    pub(super) fn has_chats(&self) -> Result<bool, Error> {
+        Ok(data::first_columns(&self.paths, &self.text)?.is_some_and(|it| it.are_chats()))
+    }
+
+    /// What the user calls it.
+    pub(super) fn name(&self) -> String {
+        super::names(&super::shown_names(&self.paths, &self.options(Options::default())))
     }
 }
+
+/// What `read` gives with the `named` options, or else with the usual columns, and those options.
+/// One command may name the columns of only some of its texts.
+pub(super) fn with_named_or_usual_columns<T>(
+    named: &TextOptions,
+    read: impl Fn(&TextOptions) -> Result<T, Error>,
+) -> Result<(T, TextOptions), Error> {
+    match read(named) {
+        Err(error @ Error::Data(_)) if named.columns.is_some() => {
+            let usual = TextOptions { columns: None, ..named.clone() };
+            read(&usual).map(|found| (found, usual)).map_err(|_| error)
+        }
+        found => Ok((found?, named.clone())),
+    }
+}
+
+/// How much is taken of a large split. A run scores far less.
+const EVALUATION_TOKENS: u64 = 10_000_000;

@@ -2,36 +2,38 @@
 //! for [`JobConfig::data`](super::JobConfig::data).
 
 mod cache;
+mod corpora;
+mod evaluation;
 mod hub;
 mod locate;
+mod name;
 mod reports;
+mod requested;
+mod resumed;
 mod stories;
 mod unrecorded;
 
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
-use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{
-    self as data, DataError, InputList, Manifest, Options, Preparation, PrepareProgress, Recipe,
-    TextOptions,
+    self as data, InputList, Manifest, Options, Preparation, PrepareProgress, Recipe, TextOptions,
 };
 use neuroshard_train::checkpoint;
-use neuroshard_train::train::Disclosure;
 
 pub(super) use self::cache::{prepare_cached, show_progress};
 pub use self::hub::HubSelection;
-use self::locate::only_hub_dataset;
-pub(crate) use self::locate::{LocatedText, hub_dataset};
+pub(crate) use self::locate::LocatedText;
+pub(crate) use self::name::hub_dataset;
+pub(super) use self::name::{split_at_number, split_weight};
 pub use self::reports::NamedReport;
 pub(crate) use self::reports::dataset_reports;
+pub(super) use self::requested::set_datasets;
 pub use self::stories::prepare_stories;
 pub(crate) use self::stories::{is_stories, prepare_stories_for_model, restore_stories};
 pub(crate) use self::unrecorded::likely_options;
-use super::inputs::newest_checkpoint;
 use super::private_text::record_tokenizer_history;
-use super::{Error, Request, TOKENIZER_FILE, tokenizer_file};
-use crate::config::{GivenSettings, RunConfig};
+use super::{Error, TOKENIZER_FILE, tokenizer_file};
 
 /// Tokenizes files and directories into the dataset `out`, as `neuroshard prepare` does. The
 /// tokenizer in `options` may be a `tokenizer.json`, a model or a dataset. `observer` is called
@@ -78,160 +80,6 @@ pub(crate) fn options_for_text(
         add_missing_template: true,
         seq_len: seq_len.unwrap_or(0) as u64,
         ..Options::default()
-    }
-}
-
-impl Request {
-    /// The same request for a new run in `run`, with the prepared form of `data` as `data.dir`.
-    pub(super) fn with_prepared_data(&self, run: &RunDir) -> Result<Self, Error> {
-        let mut config = self.clone();
-        let text = self.locate_text()?;
-        if text.paths.is_empty() {
-            return Ok(config);
-        }
-        let dir = match self.prepared_dataset() {
-            Some(dir) => dir.to_owned(),
-            None => prepare_cached(&text.paths, &text.options(self.text_options()?), run.path())?,
-        };
-        config.data = text.pinned_names();
-        config.settings.command.insert("data.dir", dir);
-        Ok(config)
-    }
-
-    /// Checks that `data` is still the text of the resumed run with these `settings`, and restores
-    /// its dataset if that has been deleted.
-    pub(super) fn find_resumed_data(&self, settings: &mut RunConfig) -> Result<(), Error> {
-        if only_hub_dataset(&self.data)?.is_none() {
-            self.hub.check_is_unused()?;
-        }
-        if self.prepared_dataset().is_none() && settings.data.dir.as_deref().is_some_and(is_lost) {
-            cache::reject_link(&settings.run.dir)?;
-        }
-        if self.data.is_empty() && !has_lost_hub_dataset(settings) {
-            let RunConfig { data, model, train, run, .. } = settings;
-            check_text_options(&self.text, data.dir.as_deref())?;
-            return restore_stories(data, model, train, &run.dir);
-        }
-        self.check_data_is_named_once()?;
-        if let Some(dir) = self.prepared_dataset() {
-            // The plan's hash shows whether it is the run's.
-            settings.data.dir = Some(dir.to_owned());
-            settings.data.mixture.clear();
-            return check_text_options(&self.text, Some(dir));
-        }
-        self.find_resumed_text(settings)
-    }
-
-    /// The same, if `data` is raw text, or the run's recipe names that on the Hub.
-    fn find_resumed_text(&self, settings: &mut RunConfig) -> Result<(), Error> {
-        let run = &settings.run.dir;
-        let Some(own) = settings.data.dir.as_deref().filter(|dir| cache::contains(dir)) else {
-            let reason = format!("{} was not started on raw files; omit them", run.display());
-            return Err(Error::invalid("DATA", reason));
-        };
-        let is_deleted = !data::is_prepared(own);
-        if is_deleted && !files::exists(&run.join(Recipe::FILE)) {
-            settings.data.dir = Some(self.restore_unrecorded(settings)?);
-            return Ok(());
-        }
-        let recipe = if is_deleted { Recipe::load(run)? } else { Manifest::load(own)?.recipe };
-        let list = InputList::load(if is_deleted { run } else { own }, &recipe)?;
-        check_same_text_options(&self.text, &recipe, &list)?;
-        let changed = || Error::TextChanged { run: run.clone(), data: names(&self.data) };
-        let paths = match (only_hub_dataset(&self.data)?, &recipe.options.hub) {
-            (None, _) if !self.data.is_empty() => self.data.clone(),
-            (Some(name), Some(source)) if !self.hub.can_mean(&name, source) => {
-                return Err(changed());
-            }
-            (_, Some(source)) if is_deleted => hub::download_recorded(source, list.entries())?,
-            // A commit cannot change, so its files need not be here.
-            (_, Some(_)) => return Ok(()),
-            (_, None) => return Err(changed()),
-        };
-        // The model that the run started from may be gone, but its checkpoints have the tokenizer.
-        let newest = if is_deleted { newest_checkpoint(run)? } else { None };
-        let tokenizer = newest.as_ref().map_or(own, |(path, _)| path).join(TOKENIZER_FILE);
-        let inputs = &shown_names(&paths, &recipe.options);
-        let preparation = cache::show_progress(inputs, |show| {
-            let found =
-                Preparation::from_recipe(&recipe, &list, &paths, Some(&tokenizer), None, show)?;
-            check_no_text_was_added(&found, &paths).map(|()| found)
-        });
-        let preparation = preparation.map_err(|error| match error {
-            DataError::OtherInput { .. } => changed(),
-            error => error.into(),
-        })?;
-        cache::restrict_reused(&preparation, run);
-        if is_deleted {
-            let hash = newest.as_ref().map(|(_, manifest)| trained_on(manifest));
-            settings.data.dir = Some(restore(preparation, inputs, run, hash)?);
-        }
-        Ok(())
-    }
-
-    /// The dataset, if `data` is one that is prepared already.
-    pub(super) fn prepared_dataset(&self) -> Option<&Path> {
-        match &self.data[..] {
-            [dir] if data::is_prepared(dir) => Some(dir),
-            _ => None,
-        }
-    }
-
-    fn check_data_is_named_once(&self) -> Result<(), Error> {
-        for key in ["data.dir", "data.mixture"] {
-            if self.settings.command.has(key) {
-                let reason = format!("the run already trains on {}; give one", names(&self.data));
-                return Err(Error::invalid(key, reason));
-            }
-        }
-        match self.data.iter().find(|path| data::is_prepared(path)) {
-            Some(dir) if self.data.len() > 1 => {
-                let reason = format!(
-                    "{} is a prepared dataset, which cannot be combined with other files; to train \
-                     on several datasets, set data.mixture",
-                    dir.display()
-                );
-                Err(Error::invalid("DATA", reason))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// The options for the raw files of a new run.
-    pub(super) fn text_options(&self) -> Result<Options, Error> {
-        let settings = GivenSettings::new(&self.settings)?.config;
-        let model = self.from.as_deref();
-        let tokenizer = model.map(|model| tokenizer_of("--from", model)).transpose()?;
-        let seq_len = settings.given.contains("train.seq_len").then_some(settings.train.seq_len);
-        let options = options_for_text(tokenizer, settings.model.vocab, seq_len);
-        let options = Options { text: self.text.clone(), ..options };
-        let may_learn = settings.privacy.may_depend_on_text(Disclosure::Tokenizer);
-        Ok(if may_learn { options } else { options.for_private_text() })
-    }
-}
-
-/// Whether `dataset` has been deleted from its cache.
-fn is_lost(dataset: &Path) -> bool {
-    cache::contains(dataset) && !data::is_prepared(dataset)
-}
-
-/// Whether the run's dataset is deleted, and came from the Hub. Its recipe then names its text.
-fn has_lost_hub_dataset(settings: &RunConfig) -> bool {
-    settings.data.dir.as_deref().is_some_and(is_lost)
-        && Recipe::load(&settings.run.dir).is_ok_and(|recipe| recipe.options.hub.is_some())
-}
-
-/// Checks that `paths` have no more text than the run's `preparation` reads. Older releases chose
-/// other files of a directory, so for their runs that is no sign of a change.
-fn check_no_text_was_added(preparation: &Preparation, paths: &[PathBuf]) -> Result<(), DataError> {
-    match preparation.check_is_complete(paths) {
-        Err(error) if preparation.recipe().version < Manifest::VERSION => {
-            if let DataError::OtherInput { name, .. } = error {
-                tracing::warn!("the run continues on the files that it began with, without {name}");
-            }
-            Ok(())
-        }
-        checked => checked,
     }
 }
 

@@ -9,7 +9,7 @@ use crate::config::RunConfig;
 /// The report of one of a run's datasets.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct NamedReport {
-    /// The dataset's directory.
+    /// The dataset's label.
     pub name: String,
     /// For a private run, it quotes nothing from the text.
     pub report: Report,
@@ -19,13 +19,14 @@ pub struct NamedReport {
 /// has none, and fails when it is opened.
 pub(crate) fn dataset_reports(settings: &RunConfig) -> Vec<NamedReport> {
     let mut reports = Vec::new();
-    for dir in settings.data.dirs().filter(|dir| !is_stories(dir)) {
+    let labels = settings.data.weighted_labels(&settings.run.dir);
+    for (dir, (name, _)) in settings.data.dirs().zip(labels).filter(|(dir, _)| !is_stories(dir)) {
         let Ok(manifest) = Manifest::load(dir) else { continue };
         let mut report = Report::load(dir, &manifest);
         if !settings.privacy.may_depend_on_text(Disclosure::Quotations) {
             report = report.without_text();
         }
-        reports.push(NamedReport { name: dir.display().to_string(), report });
+        reports.push(NamedReport { name, report });
     }
     reports
 }

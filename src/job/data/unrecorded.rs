@@ -34,13 +34,16 @@ fn is_file(path: &Path) -> bool {
 }
 
 impl Request {
-    /// Prepares the deleted dataset of the run with these `settings` again, from `data`.
-    pub(super) fn restore_unrecorded(&self, settings: &RunConfig) -> Result<PathBuf, Error> {
+    /// Prepares the deleted dataset of the run with these `settings` again, from `paths`.
+    pub(super) fn restore_unrecorded(
+        &self,
+        paths: &[PathBuf],
+        settings: &RunConfig,
+    ) -> Result<PathBuf, Error> {
         let run = &settings.run.dir;
         let Some((checkpoint, manifest)) = newest_checkpoint(run)? else {
-            return cache::prepare_cached(&self.data, &self.text_options()?, run);
+            return cache::prepare_cached(paths, &self.text_options()?, run);
         };
-        let paths = &self.data;
         let attempt = |options: Options| {
             let options = Options { text: self.text.clone(), ..options };
             let preparation =

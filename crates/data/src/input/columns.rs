@@ -28,7 +28,8 @@ impl Columns {
         if CHAT_FIELDS.contains(&name) { Self::Chats } else { Self::Text(name.into()) }
     }
 
-    pub(crate) fn are_chats(&self) -> bool {
+    /// Whether each record is a chat.
+    pub fn are_chats(&self) -> bool {
         !matches!(self, Self::Text(_))
     }
 

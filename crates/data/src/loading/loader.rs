@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::corpus::Corpus;
 use super::mixture::{MixtureSource, WeightedDir, interleave, mixture_hash, open_sources};
 use super::permutation::Permutation;
+use super::weights::read_mixture;
 use crate::storage::documents::mark_documents;
 use crate::storage::split::MAX_SEQ_LEN;
 use crate::{Batch, DataError, MASKED, Manifest, Subset, Tokenizer};
@@ -23,20 +24,19 @@ use crate::{Batch, DataError, MASKED, Manifest, Subset, Tokenizer};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// A dataset directory created by `neuroshard prepare`. Default: the built-in stories,
-    /// which are prepared on first use.
+    /// A prepared dataset, or text to prepare on first use: a file, a directory, or
+    /// `OWNER/DATASET@REVISION` on the Hub. Default: the built-in stories.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("format" = "path"))]
     #[schemars(extend("covered_by" = "the hash of the data", "replaces" = ["data.mixture"]))]
     pub dir: Option<PathBuf>,
-    /// Several datasets with the same tokenizer, in place of `dir`: `[{ dir = "data/books", weight
-    /// = 3 }, { dir = "data/code", weight = 1 }]`. A weight is a dataset's share of the training
-    /// sequences, whatever its size. Default: none.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    /// Several such corpora, in place of `dir`: `[{ dir = "novels", weight = 0.7 }, { dir = "code",
+    /// weight = 0.3 }]`. A weight is a share of the training sequences, whatever the size of the
+    /// corpus. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "read_mixture")]
     #[schemars(extend("covered_by" = "the hash of the data", "replaces" = ["data.dir"]))]
     pub mixture: Vec<WeightedDir>,
-    /// Prepared datasets with the same tokenizer, evaluated along with the held-out data and each
-    /// reported on its own: `["data/wiki", "data/code"]`. Each contributes its first
+    /// Texts to evaluate on, named like `dir`: `["wiki.txt", "data/code"]`. Each is scored on
     /// `train.eval_sequences`; of one with validation files, only those count. They do not affect
     /// training. Default: none.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -11,6 +11,7 @@ use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::labels::Labels;
 use crate::{Config, DataError, Dataset};
 
 /// An element of `data.mixture`.
@@ -26,7 +27,7 @@ pub struct WeightedDir {
 /// One dataset of a mixture.
 #[derive(Clone, Debug)]
 pub struct MixtureSource {
-    /// Its number in the mixture and the name of its directory, such as `0-books`.
+    /// Its [label](crate::Corpus::label), which no other source has.
     pub name: String,
     /// Its share of the training sequences, relative to the others; above 0.
     pub weight: u32,
@@ -37,7 +38,8 @@ pub struct MixtureSource {
 /// Opens the datasets of a mixture, and checks that they have the same tokenizer.
 pub(crate) fn open_sources(config: &Config) -> Result<Vec<MixtureSource>, DataError> {
     let mut sources: Vec<MixtureSource> = Vec::new();
-    for (index, WeightedDir { dir, weight }) in config.mixture.iter().enumerate() {
+    let mut labels = Labels::default();
+    for WeightedDir { dir, weight } in &config.mixture {
         let invalid = |reason: String| Err(DataError::Input { path: dir.clone(), reason });
         if *weight == 0 {
             return invalid("its weight is 0; raise it, or remove it from data.mixture".into());
@@ -46,7 +48,7 @@ pub(crate) fn open_sources(config: &Config) -> Result<Vec<MixtureSource>, DataEr
         if let Some(first) = sources.first() {
             corpus.share_tokenizer_of(first.dataset.corpus())?;
         }
-        let name = format!("{index}-{:.24}", dir.file_name().unwrap_or_default().to_string_lossy());
+        let name = labels.take(&corpus.label());
         sources.push(MixtureSource { name, weight: *weight, dataset: Arc::new(corpus.into()) });
     }
     Ok(sources)

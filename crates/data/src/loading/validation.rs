@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use super::labels::Labels;
 use crate::{Config, Corpus, DataError, Dataset};
 
 /// An element of `data.validation`.
 #[derive(Clone, Debug)]
 pub struct ValidationSet {
-    /// Its number and the name of its directory, such as `validation-0-wiki`.
+    /// Its [label](Corpus::label), which no other set and no corpus of the mixture has.
     pub name: String,
     /// Its held-out sequences are those to evaluate on.
     pub dataset: Arc<Dataset>,
@@ -20,7 +21,11 @@ pub fn open_validation_sets(
     seq_len: usize,
 ) -> Result<Vec<ValidationSet>, DataError> {
     let mut sets = Vec::new();
-    for (index, dir) in config.validation.iter().enumerate() {
+    let mut labels = Labels::default();
+    for source in training.sources() {
+        labels.take(&source.name);
+    }
+    for dir in &config.validation {
         let invalid = |reason: String| Err(DataError::Input { path: dir.clone(), reason });
         let mut corpus = Corpus::open_in(&config.storage, dir)?;
         if let Err(DataError::Input { reason, .. }) = corpus.share_tokenizer_of(training.corpus()) {
@@ -40,8 +45,7 @@ pub fn open_validation_sets(
                  data.validation"
             ));
         }
-        let own = dir.file_name().unwrap_or_default().to_string_lossy();
-        let name = format!("validation-{index}-{own:.24}");
+        let name = labels.take_for_evaluation(&dataset.corpus().label());
         sets.push(ValidationSet { name, dataset: Arc::new(dataset) });
     }
     Ok(sets)

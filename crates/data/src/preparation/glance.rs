@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use crate::input::{Input, Item, ReadOptions, choose_columns, find_inputs};
-use crate::{DataError, Options, TextOptions};
+use crate::{Columns, DataError, Options, TextOptions};
 
 /// Checks that `paths` exist, and have a readable format with the columns that `text` names.
 pub fn check_inputs(paths: &[PathBuf], text: &TextOptions) -> Result<(), DataError> {
@@ -29,6 +29,11 @@ pub fn check_inputs(paths: &[PathBuf], text: &TextOptions) -> Result<(), DataErr
         (None, Err(DataError::Stopped)) => Ok(()),
         (None, read) => read,
     }
+}
+
+/// What would be read from the first of `paths` that has records, if any has.
+pub fn first_columns(paths: &[PathBuf], text: &TextOptions) -> Result<Option<Columns>, DataError> {
+    Ok(find_with_columns(paths, text)?.into_iter().find_map(|input| input.columns))
 }
 
 /// How many records of `paths` have `text_bytes` of text, judging by the first of them. `None` if

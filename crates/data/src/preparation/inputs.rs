@@ -258,6 +258,9 @@ impl Recipe {
         for key in ["add_missing_template", "ignore_splits", "hub"] {
             defaults[key] = own[key].clone();
         }
+        if self.options.shares_tokenizer {
+            defaults["shares_tokenizer"] = true.into();
+        }
         [own, defaults]
     }
 }

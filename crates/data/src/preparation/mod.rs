@@ -15,6 +15,7 @@ mod parts;
 pub(crate) mod prepare;
 mod scan;
 pub(crate) mod shard_writer;
+pub(crate) mod shared_tokenizer;
 mod spill;
 pub(crate) mod staging;
 mod stream_writer;

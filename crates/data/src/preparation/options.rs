@@ -68,6 +68,10 @@ pub struct Options {
     /// Whether only private training may read it: see [`Self::for_private_text`]. Default false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
+    /// Whether the given tokenizer was learned with `vocab_size` from this text and the others of a
+    /// mixture that say so. It is only recorded, for an audit to learn it again. Default false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shares_tokenizer: bool,
 }
 
 /// How records become documents: the options that `train` shares with `prepare`.
@@ -145,6 +149,7 @@ impl Default for Options {
             ignore_splits: false,
             mask_documents: false,
             private: false,
+            shares_tokenizer: false,
         }
     }
 }

@@ -239,7 +239,7 @@ fn spread(index: u64, count: u64) -> u64 {
     (u128::from(index) * stride % count) as u64
 }
 
-fn greatest_common_divisor(a: u128, b: u128) -> u128 {
+pub(crate) fn greatest_common_divisor(a: u128, b: u128) -> u128 {
     if b == 0 { a } else { greatest_common_divisor(b, a % b) }
 }
 

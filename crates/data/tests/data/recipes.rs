@@ -74,6 +74,7 @@ fn variants(info: PathBuf) -> Vec<Options> {
         ignore_splits: _,
         mask_documents: _,
         private: _,
+        shares_tokenizer: _,
     } = Options::default();
     let base = || Options { vocab_size: 257, ..Options::default() };
     let chats = || Options { text: pair(), ..with_model() };
@@ -84,6 +85,7 @@ fn variants(info: PathBuf) -> Vec<Options> {
         Options { vocab_size: 280, text: pair(), ..base() },
         Options { chat_template: None, ..with_model() },
         with_model(),
+        Options { shares_tokenizer: true, ..with_model() },
         chats(),
         Options { add_missing_template: true, ..chats() },
         Options { max_seq_len: Some(40), ..chats() },

@@ -32,13 +32,15 @@ pub(super) fn skip_seen_text(
     model: Option<&InitialModel>,
 ) -> Result<(), Error> {
     let Some((model, dir)) = model.zip(genesis.data.dir.as_deref()) else { return Ok(()) };
-    let texts = TrainingTexts::from_attachments(&model.files()?)?;
-    if have_read_heldout(&texts, dir, &Manifest::load(dir)?)? {
+    let manifest = Manifest::load(dir)?;
+    let mut texts = TrainingTexts::from_attachments(&model.files()?)?;
+    texts.restore_from(dir, &manifest);
+    if have_read_heldout(&texts, dir, &manifest)? {
         genesis.train.eval_sequences = 0;
         tracing::warn!(
-            "the federation measures no held-out loss: its model has already read some of these \
-             files, and held out other parts of them; to measure the loss, add a validation file \
-             with new text"
+            "the federation measures no held-out loss: its model has already read some of the \
+             held-out text, or that cannot be ruled out; to measure the loss, add a validation \
+             file with new text"
         );
     }
     Ok(())

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::naming::{Name, named};
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_data::{Manifest, Options};
+use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_train::model::Dims;
 
@@ -112,7 +112,7 @@ impl Target for Resolution<'_> {
         // It also finds the invalid settings, before the text is tokenized.
         let Genesis { model, train, .. } = self.genesis(request, parent, None)?;
         let options = options_for_text(tokenizer, model.vocab, Some(train.seq_len));
-        let options = text.options(Options { text: request.text.clone(), ..options });
+        let options = text.options(options);
         let dir = match (self.target.store, request.prepared_dataset()) {
             (TextStore::Node(node, observer), _) => {
                 let prepared = PreparedText::new(&text.paths, node, &options, observer)?;
@@ -124,7 +124,8 @@ impl Target for Resolution<'_> {
                 prepare_cached(&text.paths, &options, &run)?
             }
         };
-        let mut prepared = Request { data: text.pinned_names(), ..request.clone() };
+        let data = request.data.iter().map(|name| text.pin(name)).collect();
+        let mut prepared = Request { data, ..request.clone() };
         prepared.settings.command.insert("data.dir", dir);
         Ok(prepared)
     }
