@@ -134,8 +134,8 @@ impl JobConfig {
         self
     }
 
-    /// Adds a corpus to a mixture, as the argument `PATH=WEIGHT` does. `path` is a file, a directory
-    /// or a dataset, and `weight` its share of the training sequences, relative to the others.
+    /// Adds a corpus to a mixture, as the argument `PATH=WEIGHT` does. `path` is a file, a
+    /// directory or a dataset, and `weight` its relative share of the training sequences.
     #[must_use]
     pub fn corpus(self, path: impl Into<PathBuf>, weight: f64) -> Self {
         let mut argument = path.into().into_os_string();

@@ -326,20 +326,28 @@ fn an_adapter_that_loaders_would_compute_differently_does_not_pass() {
 #[test]
 fn files_that_came_with_a_model_stand_for_nothing_else() {
     let _transcript = Transcript::start();
-    let temp = pretrained(&[]);
-    let dir = temp.path();
+    let hub = FakeHub::start();
+    let dir = hub.temp.path();
     fs::create_dir_all(dir.join("famous/texts")).unwrap();
     fs::copy(dir.join("text.txt"), dir.join("famous/texts/text.txt")).unwrap();
     run(dir, "export r famous/model").ok();
     run(dir, &format!("train famous/texts --from famous/model --out tuned {SHORT}")).ok();
     run(dir, "export tuned hf").ok();
-    run(dir, "audit hf --data famous/texts --from ./famous/model").refused(2);
+    // The text's name is ambiguous once the Hub has such a dataset.
+    let audit = hub.run("audit hf --data famous/texts --from ./famous/model").ok();
+    assert!(audit.stdout.contains("the text ./famous/texts"), "{}", audit.stdout);
+    for name in ["text", "texts"] {
+        let repository = dir.join("hub/datasets/famous").join(name);
+        fs::create_dir_all(&repository).unwrap();
+        fs::write(repository.join("train.txt"), "The real one.").unwrap();
+    }
+    hub.run("audit hf --data famous/texts --from ./famous/model").refused(2);
     run(dir, "audit hf --data ./famous/texts --from famous/model").refused(2);
     run(dir, "audit hf --data ./famous/texts --from famous/model@main").refused(2);
     run(dir, "audit hf --data ./famous/texts --from ./famous/model").ok();
 
     fs::rename(dir.join("text.txt"), dir.join("famous/text")).unwrap();
-    run(dir, "audit hf --data famous/text --from ./famous/model").exited(2);
+    hub.run("audit hf --data famous/text --from ./famous/model").exited(2);
     fs::create_dir(dir.join("famous/base+famous")).unwrap();
     fs::rename(dir.join("famous/model"), dir.join("famous/base+famous/lora")).unwrap();
     for both in ["famous/base+famous/lora", "./famous/base+famous/lora"] {

@@ -1,5 +1,6 @@
 //! Ties tokens to text: prepares each dataset again by its recipe, from the auditor's files.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
@@ -9,13 +10,15 @@ use neuroshard_base::naming;
 use neuroshard_base::units::format_number;
 use neuroshard_data::{
     ChatTemplate, Corpus, DataError, InputEntry, InputList, Manifest, Preparation, Recipe,
+    Tokenizer,
 };
 
-use super::hub::{check_is_unambiguous, pin_commit};
+use super::hub::{as_text, check_is_unambiguous, pin_commit};
+use super::shared_tokenizer::TokenizerGroup;
 use super::text::NamedText;
 use super::{AuditReport, NamedInputs, changed_values};
 use crate::hub::{HubName, RepositoryKind};
-use crate::job::data::{find_tokenizer, names, show_progress};
+use crate::job::data::{find_tokenizer, names, show_progress, split_weight};
 use crate::job::model::ModelSource;
 use crate::job::{Error, TOKENIZER_FILE};
 
@@ -43,7 +46,12 @@ pub(crate) fn check_datasets(
     report: &mut AuditReport,
 ) -> Result<Vec<Option<PathBuf>>, Error> {
     files::create_dir(scratch, 0o777)?;
-    let text = NamedText::find(&named.data, claimed, scratch, report)?;
+    let arguments = Vec::from_iter(named.data.iter().map(|it| as_text(it, claimed)));
+    if named.data.iter().any(|it| split_weight(it).1.is_some()) {
+        report
+            .limit("The weights in the audit's command are ignored. The manifest's are replayed.");
+    }
+    let text = NamedText::find(&arguments, claimed, scratch, report)?;
     let mut dirs = vec![None; claimed.len()];
     if !check_text_is_used(&text, claimed, report)? {
         return Ok(dirs);
@@ -56,11 +64,19 @@ pub(crate) fn check_datasets(
         let path = find_named_tokenizer(name, scratch, report)?;
         tokenizers.push(TokenizerFile { path, source: TokenizerSource::Named(name.clone()) });
     }
-    // A dataset that learns its tokenizer lends it to the others.
+    // A dataset that learns its tokenizer, or adds the tokens of a template, lends it to others.
     let mut order = Vec::from_iter(0..claimed.len());
-    order.sort_by_key(|&index| claimed[index].recipe.tokenizer.is_some());
+    order.sort_by_key(|&index| {
+        let recipe = claimed[index].recipe;
+        (recipe.tokenizer.is_some(), recipe.template.is_none())
+    });
+    let mut sought = HashSet::new();
     for index in order {
         let number = index + 1;
+        if let Some(hash) = claimed[index].recipe.tokenizer.filter(|hash| sought.insert(*hash)) {
+            let out = scratch.join(format!("tokenizer-{number}"));
+            tokenizers.extend(learn_if_missing(hash, &tokenizers, claimed, &text, &out)?);
+        }
         let check = DatasetCheck { number, claimed: &claimed[index], named, text: &text };
         let out = scratch.join(format!("dataset-{number}"));
         dirs[index] = check.run(&tokenizers, &out, report)?;
@@ -73,6 +89,28 @@ pub(crate) fn check_datasets(
         report.limit("The sources and licenses of the text are only the author's statements.");
     }
     Ok(dirs)
+}
+
+/// The tokenizer with this `hash`, if it is not among the `known` ones, and follows from the `text`
+/// of several of the `claimed` datasets. It is written into `out`.
+fn learn_if_missing(
+    hash: Hash,
+    known: &[TokenizerFile],
+    claimed: &[ClaimedDataset<'_>],
+    text: &NamedText,
+    out: &Path,
+) -> Result<Option<TokenizerFile>, Error> {
+    let Some(group) = TokenizerGroup::find(claimed, hash) else { return Ok(None) };
+    // A template may have changed a model's tokenizer, which no text would give then.
+    let is_enough = |it: &TokenizerFile| {
+        matches!(it.source, TokenizerSource::Parent) && !group.is_recorded()
+            || Tokenizer::load(&it.path).is_ok_and(|it| it.hash() == hash)
+    };
+    if known.iter().any(is_enough) {
+        return Ok(None);
+    }
+    let source = TokenizerSource::Shared(group.numbers());
+    Ok(group.learn(text, out)?.map(|path| TokenizerFile { path, source }))
 }
 
 /// The `tokenizer.json` that the auditor's `name` stands for, with only named files beside it.
@@ -173,6 +211,8 @@ enum TokenizerSource {
     Parent,
     /// The dataset with this number.
     Dataset(usize),
+    /// The texts of the datasets with these numbers.
+    Shared(String),
     /// The auditor's `tokenizer`.
     Named(PathBuf),
     AuthorsCopy,
@@ -301,6 +341,7 @@ impl DatasetCheck<'_> {
         let name = match &tokenizer.source {
             TokenizerSource::Parent => "the parent's".to_owned(),
             TokenizerSource::Dataset(number) => format!("that of dataset {number}"),
+            TokenizerSource::Shared(numbers) => format!("learned from datasets {numbers}"),
             TokenizerSource::Named(name) => {
                 report.named(format!("the tokenizer {}", name.display()));
                 name.display().to_string()

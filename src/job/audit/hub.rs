@@ -1,17 +1,18 @@
 //! Makes sure of the repository that the auditor names, and chooses its commit.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 
-use super::AuditReport;
-use crate::hub::{self, HubName, RepositoryKind};
+use super::{AuditReport, ClaimedDataset};
+use crate::hub::{self, HubDataset, HubName, RepositoryKind};
 use crate::job::Error;
+use crate::job::data::split_weight;
 use crate::job::model::split_at_plus;
 
-/// Refuses a value of `option` that may mean a repository or `BASE+ADAPTER`, but is also a path here.
+/// Refuses a value of `option` that may mean a repository or `BASE+ADAPTER`, but is also a path.
 /// Other commands take the path, but an author can ship files under the name that an auditor types.
 pub(crate) fn check_is_unambiguous(option: &str, name: &Path) -> Result<(), Error> {
     let text = name.to_string_lossy();
@@ -37,6 +38,24 @@ pub(crate) fn check_is_unambiguous(option: &str, name: &Path) -> Result<(), Erro
         }
     }
     Ok(())
+}
+
+/// The text that the auditor's `argument` means, if that is written as for training. A weight is
+/// dropped. A path such as `texts/books` becomes `./texts/books`, unless the Hub has a dataset of
+/// that name or one of `claimed` says so.
+pub(super) fn as_text(argument: &Path, claimed: &[ClaimedDataset<'_>]) -> PathBuf {
+    let (path, _) = split_weight(argument);
+    let text = path.to_string_lossy();
+    let Some(name) = HubName::parse(&text).filter(|it| !it.has_revision()) else {
+        return path.to_owned();
+    };
+    let mut sources = claimed.iter().filter_map(|it| it.recipe.options.hub.as_ref());
+    let is_only_path = files::exists(path)
+        && !hub::is_like_path(&text)
+        && !neuroshard_data::is_prepared(path)
+        && !sources.any(|it| it.repository.eq_ignore_ascii_case(name.repository()))
+        && HubDataset::open(&name).is_err();
+    if is_only_path { Path::new(".").join(path) } else { path.to_owned() }
 }
 
 /// The auditor's repository `name`, at the commit that the author has `claimed` in it, if any. Adds

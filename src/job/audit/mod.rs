@@ -20,6 +20,7 @@ mod hub;
 mod parent;
 mod report;
 mod run;
+mod shared_tokenizer;
 mod text;
 mod verify;
 

@@ -85,8 +85,8 @@ impl Request {
         Ok(())
     }
 
-    /// Puts the evaluation texts that are named into the `settings` of a resumed run. One on the Hub
-    /// stays the dataset among `own` that it was, even if its branch has moved.
+    /// Puts the evaluation texts that are named into the `settings` of a resumed run. One on the
+    /// Hub stays the dataset among `own` that it was, even if its branch has moved.
     pub(in crate::job) fn find_resumed_evaluation_texts(
         &self,
         settings: &mut RunConfig,
