@@ -104,8 +104,7 @@ pub struct EvalRecord {
 pub struct SourceEvalRecord {
     /// Steps done before it.
     pub step: u64,
-    /// The dataset's number in the mixture and the name of its directory, such as `0-books` or
-    /// `validation-0-wiki`.
+    /// The name of the corpus or the evaluation text, such as `books`.
     pub source: String,
     /// Mean loss in nats.
     #[serde(deserialize_with = "number")]
