@@ -125,6 +125,10 @@ fn resume(run: &TrainingRun) -> Advice {
         let text = "Its pool waits for machines, or the pool's leader has stopped.";
         return Advice::saying("Check its pool", text);
     }
+    // It may be only a directory of checkpoints.
+    if !RunDir::new(&run.dir).has_run() {
+        return Advice::default();
+    }
     if run.condition.lacks_checkpoint {
         let dir = run.dir.to_string_lossy();
         let command = command_line(["train", "--out", &dir, "--resume-or-start"]);
@@ -173,6 +177,7 @@ fn retrain(run: &TrainingRun, headline: &'static str, relation: &str, rate: Opti
     let is_repeatable = run.parent.is_none()
         && run.condition.usual_lr.is_some()
         && run.shows_losses()
+        && run.settings_file.is_some()
         && pool_directory(&run.dir).is_none();
     let train = rate.filter(|_| is_repeatable).map(|rate| {
         let config = RunDir::new(&run.dir).config().to_string_lossy().into_owned();

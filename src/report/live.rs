@@ -116,7 +116,7 @@ impl PageWriter {
     }
 
     fn run(mut self, notices: &Receiver<Notice>) {
-        self.run.read_settings();
+        self.run.read_settings(None);
         loop {
             let pause = self.write();
             match notices.recv_timeout(pause) {
@@ -162,7 +162,7 @@ impl PageWriter {
         let grown_to = self.run.steps.curves.growths.last().map(|point| point.y as u64);
         if grown_to > self.run.condition.parameters {
             self.run.condition.parameters = grown_to;
-            self.run.read_settings();
+            self.run.read_settings(None);
         }
         self.read_new_scores();
         let begun = Instant::now();

@@ -1,11 +1,11 @@
 //! The texts of a run, by name and by contents, so that runs are compared only on the same text.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use neuroshard_data::{CACHE_DIR, DatasetIdentity, Manifest, Report};
+use neuroshard_base::units::format_number;
+use neuroshard_data::{Config, DatasetIdentity, Manifest, corpus_label};
 use serde_json::Value;
-use toml::Table;
 
 use super::settings::{DATA, DATA_HASH, FlatSettings, path_ending};
 
@@ -41,26 +41,31 @@ struct RunCorpus {
 }
 
 impl RunTexts {
-    /// Those of the run in `dir`, whose settings have the table `data`.
-    pub fn read(dir: &Path, data: &Table) -> Self {
-        let list = |key| data.get(key).and_then(toml::Value::as_array).into_iter().flatten();
-        let single = data.contains_key("dir").then_some(data);
-        let entries = single.into_iter().chain(list("mixture").filter_map(toml::Value::as_table));
+    /// Those of the run in `dir`, which remembers its corpora even if their datasets are gone.
+    pub fn read(dir: &Path, data: &Config) -> Self {
         let recorded = DatasetIdentity::load_all(dir).unwrap_or_default();
-        let corpus = |(index, entry)| RunCorpus::read(entry, recorded.get(index));
-        let evaluated = |path: &str| {
-            let manifest = Manifest::load(path.as_ref()).ok();
-            let name = corpus_label(path.as_ref(), manifest.as_ref());
-            match manifest {
-                Some(it) => NamedText { name, identity: format!("all {}", it.recipe.inputs.hash) },
-                None => NamedText::by_name(&name),
+        let mut corpora = Vec::new();
+        for (path, (name, weight)) in data.dirs().zip(data.weighted_labels(dir)) {
+            let manifest = Manifest::load(path).ok();
+            let present = || manifest.as_ref().map(DatasetIdentity::new);
+            let found = recorded.get(corpora.len()).cloned().or_else(present);
+            let inputs = found.as_ref().map(|it| &it.recipe.inputs).filter(|it| it.files > 0);
+            let identity = inputs.map_or_else(|| path_ending(path, 1), |it| it.hash.to_string());
+            corpora.push(RunCorpus {
+                text: NamedText { name, identity },
+                weight: f64::from(weight),
+                dataset_hash: found.map(|found| found.hash.to_string()),
+                tokens: manifest.map(|manifest| manifest.tokens),
+            });
+        }
+        let evaluated = |path: &Path| {
+            let name = corpus_label(path);
+            match Manifest::load(path) {
+                Ok(it) => NamedText { name, identity: format!("all {}", it.recipe.inputs.hash) },
+                Err(_) => NamedText::by_name(&name),
             }
         };
-        let paths = list("validation").filter_map(toml::Value::as_str);
-        Self {
-            corpora: entries.take(MAX_TEXTS).enumerate().map(corpus).collect(),
-            evaluated: paths.take(MAX_TEXTS).map(evaluated).collect(),
-        }
+        Self { corpora, evaluated: data.validation.iter().map(|path| evaluated(path)).collect() }
     }
 
     /// Puts the names of the texts in place of their paths.
@@ -84,9 +89,7 @@ impl RunTexts {
             return only.text.clone();
         }
         let total: f64 = self.corpora.iter().map(|corpus| corpus.weight).sum();
-        let part = |text: &str, weight: f64| {
-            format!("{text}={}", neuroshard_base::units::format_number(weight / total, 4))
-        };
+        let part = |text: &str, weight: f64| format!("{text}={}", format_number(weight / total, 4));
         let names = self.corpora.iter().map(|it| part(&it.text.name, it.weight));
         let identities = self.corpora.iter().map(|it| part(&it.text.identity, it.weight));
         NamedText {
@@ -106,14 +109,19 @@ impl RunTexts {
             };
         };
         let corpora = Vec::from_iter(self.corpora.iter().map(|corpus| &corpus.text));
-        let mixed = corpora.iter().copied().filter(|_| corpora.len() > 1);
+        let mut mixed = corpora.iter().copied().filter(|_| corpora.len() > 1);
         // Earlier releases wrote `0-books` and `validation-0-wiki`.
         let numbered = || match label.strip_prefix("validation-") {
             Some(rest) => self.evaluated.get(rest.split_once('-')?.0.parse::<usize>().ok()?),
             None => corpora.get(label.split_once('-')?.0.parse::<usize>().ok()?).copied(),
         };
-        let found = mixed.chain(&self.evaluated).find(|text| text.name == label).or_else(numbered);
-        found.cloned().unwrap_or_else(|| NamedText::by_name(label))
+        // An evaluation text with the name of a corpus gets a suffix.
+        let evaluated = |name: &str| self.evaluated.iter().find(|text| text.name == name);
+        let named = mixed.find(|text| text.name == label).or_else(|| evaluated(label));
+        match named.or_else(|| evaluated(label.strip_suffix("-eval")?)) {
+            Some(text) => NamedText { name: label.to_owned(), ..text.clone() },
+            None => numbered().cloned().unwrap_or_else(|| NamedText::by_name(label)),
+        }
     }
 
     /// How often a run of this many `tokens` reads the corpus that it repeats most, if known.
@@ -121,36 +129,6 @@ impl RunTexts {
         let total: f64 = self.corpora.iter().map(|corpus| corpus.weight).sum();
         let epochs = |it: &RunCorpus| Some(it.weight / total * tokens as f64 / it.tokens? as f64);
         Option::<Vec<_>>::from_iter(self.corpora.iter().map(epochs))?.into_iter().reduce(f64::max)
-    }
-}
-
-impl RunCorpus {
-    /// `recorded` is what the run knows of it, even if its dataset is gone.
-    fn read(entry: &Table, recorded: Option<&DatasetIdentity>) -> Self {
-        let dir = PathBuf::from(entry.get("dir").and_then(toml::Value::as_str).unwrap_or_default());
-        let manifest = Manifest::load(&dir).ok();
-        let found = recorded.cloned().or_else(|| manifest.as_ref().map(DatasetIdentity::new));
-        let given = entry.get("name").and_then(toml::Value::as_str);
-        let name = given.map_or_else(|| corpus_label(&dir, manifest.as_ref()), str::to_owned);
-        let identity = match &found {
-            Some(found) if found.recipe.inputs.files > 0 => found.recipe.inputs.hash.to_string(),
-            _ => path_ending(&dir, 1),
-        };
-        let weight = entry.get("weight");
-        let weight = weight.and_then(|it| it.as_float().or(it.as_integer().map(|it| it as f64)));
-        Self {
-            text: NamedText { name, identity },
-            weight: weight.unwrap_or(1.0),
-            dataset_hash: found.map(|found| found.hash.to_string()),
-            tokens: manifest.map(|manifest| manifest.tokens),
-        }
-    }
-}
-
-fn corpus_label(dir: &Path, manifest: Option<&Manifest>) -> String {
-    match manifest.filter(|_| dir.parent().is_some_and(|parent| parent.ends_with(CACHE_DIR))) {
-        Some(manifest) => Report::load(dir, manifest).input_names(manifest),
-        None => path_ending(dir, 1),
     }
 }
 
@@ -171,8 +149,6 @@ pub(super) fn distinct_names(texts: &[&NamedText]) -> Vec<String> {
 
 /// What a run's own held-out text is called if its name is unknown or private.
 pub(super) const HELD_OUT: &str = "held-out";
-/// A stranger's settings must not make the program look at any number of directories.
-const MAX_TEXTS: usize = 1000;
 
 #[cfg(test)]
 mod tests {
@@ -192,11 +168,11 @@ mod tests {
                 "mixture = [{{ dir = '/none/novels', weight = {first} }}, \
                  {{ dir = '/none/code', weight = {second} }}]\nvalidation = ['/none/wiki']"
             );
-            RunTexts::read("/none".as_ref(), &data.parse().unwrap())
+            RunTexts::read("/none".as_ref(), &toml::from_str(&data).unwrap())
         };
         let texts = read("7", "3");
         assert_eq!(texts.training_data().name, "novels=0.7 code=0.3");
-        assert_eq!(texts.scored(None), read("0.7", "0.3").scored(None));
+        assert_eq!(texts.scored(None), read("70", "30").scored(None));
         assert_ne!(texts.scored(None), read("1", "1").scored(None));
         assert_eq!(texts.scored(Some("1-code")), read("1", "1").scored(Some("code")));
         assert_eq!(texts.scored(Some("validation-0-wiki")).name, "wiki");

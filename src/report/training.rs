@@ -7,7 +7,7 @@ use neuroshard_base::bounded_toml;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, check_link};
 use neuroshard_base::metrics::{Difference, RunDir, TextScore, read_scores};
-use neuroshard_train::train::{Disclosure, PrivacyConfig};
+use neuroshard_train::train::{Disclosure, PrivacyConfig, is_retired};
 use toml::Table;
 
 use super::advice::Advice;
@@ -17,6 +17,7 @@ use super::judgment::Judgment;
 use super::settings::{self, FlatSettings};
 use super::steps::Steps;
 use super::texts::RunTexts;
+use crate::config::RunConfig;
 use crate::job::{RunState, RunStatus};
 
 /// What a run has logged, with its settings and its state.
@@ -58,7 +59,7 @@ impl TrainingRun {
     pub fn read(dir: &Path, name: String, status: Option<&RunStatus>) -> Result<Self, Diagnostic> {
         let mut run =
             Self::new(dir, name, status.map(RunCondition::from_status).unwrap_or_default());
-        run.read_settings();
+        run.read_settings(status.map(|status| &status.config));
         let metrics = RunDir::new(dir).metrics();
         if files::exists(&metrics) || status.is_none() {
             run.steps = Steps::read(&metrics, run.privacy)?;
@@ -111,8 +112,9 @@ impl TrainingRun {
         &self.settings
     }
 
-    /// Reads the settings and the device.
-    pub(super) fn read_settings(&mut self) {
+    /// Reads the settings and the device. `config` is what its status has found: it follows
+    /// datasets that have moved, and a checkpoint supplies it if the file is lost.
+    pub(super) fn read_settings(&mut self, config: Option<&RunConfig>) {
         let dir = RunDir::new(&self.dir);
         self.device = dir.read_device().map(|record| record.device).filter(|it| !it.is_empty());
         self.is_member = dir.is_member();
@@ -123,7 +125,8 @@ impl TrainingRun {
         let table = table
             .and_then(|t| bounded_toml::from_str::<Table>(t).map_err(|e| e.message().to_owned()));
         self.settings_problem = table.as_ref().err().map(|why| format!("{file}: {why}"));
-        let table = table.unwrap_or_default();
+        let stored = || config?.to_toml().ok()?.parse().ok();
+        let table = table.ok().filter(|it| !it.is_empty()).or_else(stored).unwrap_or_default();
         self.settings = settings::flatten(&table);
         self.parent = table.get("run").and_then(|it| it.get("parent")?.as_str().map(str::to_owned));
         let privacy = table.get("privacy").and_then(|it| it.clone().try_into().ok());
@@ -134,8 +137,13 @@ impl TrainingRun {
         }
         let describe = |text: String| format!("{file}, BLAKE3 {}", blake3::hash(text.as_bytes()));
         self.settings_file = text.ok().map(describe);
-        if let Some(data) = table.get("data").and_then(toml::Value::as_table) {
-            self.texts = RunTexts::read(&self.dir, data);
+        let written = || {
+            let mut data = table.get("data")?.as_table()?.clone();
+            data.retain(|key, _| !is_retired(&format!("data.{key}")));
+            data.try_into().ok()
+        };
+        if let Some(data) = config.map(|config| config.data.clone()).or_else(written) {
+            self.texts = RunTexts::read(&self.dir, &data);
             self.texts.name_in(&mut self.settings);
         }
     }
