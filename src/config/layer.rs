@@ -240,6 +240,9 @@ impl Layer {
                 self.entries.entry((section, key)).or_insert(entry);
             }
         }
+        for (key, origin) in below.arguments {
+            self.arguments.entry(key).or_insert(origin);
+        }
         self.mistakes.extend(below.mistakes);
     }
 
