@@ -1,6 +1,6 @@
 //! The arguments that name a model and its device.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::Failure;
 use super::volunteer_dir::path_or_volunteer;
@@ -37,24 +37,22 @@ impl UncheckedArg {
 impl ModelArgs {
     /// Opens the model for sequences of up to `context` tokens, if that is known.
     pub fn open(&self, context: Option<usize>) -> Result<Model, Failure> {
-        self.open_weights(context, self.unchecked.weights())
-    }
-
-    /// Likewise, but a member's model is measured as it stands, since nothing is handed out.
-    pub fn open_to_measure(&self, context: Option<usize>) -> Result<Model, Failure> {
-        match self.unchecked.weights() {
-            MemberWeights::LastClean => self.open_weights(context, MemberWeights::Newest),
-            asked => self.open_weights(context, asked),
-        }
-    }
-
-    fn open_weights(
-        &self,
-        context: Option<usize>,
-        member_weights: MemberWeights,
-    ) -> Result<Model, Failure> {
+        let member_weights = self.unchecked.weights();
         let options = ModelOptions { context, member_weights, ..self.device.model_options()? };
         Ok(Model::open_with(&self.model, &options)?)
+    }
+
+    pub fn name(&self) -> &Path {
+        &self.model
+    }
+
+    /// A member's model is measured as it stands, since nothing is handed out.
+    pub fn options_to_measure(&self, context: Option<usize>) -> Result<ModelOptions, Failure> {
+        let member_weights = match self.unchecked.weights() {
+            MemberWeights::LastClean => MemberWeights::Newest,
+            asked => asked,
+        };
+        Ok(ModelOptions { context, member_weights, ..self.device.model_options()? })
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_data::{Corpus, Dataset, InputList, open_validation_sets};
+use neuroshard_data::{Corpus, Dataset, InputList, ValidationText, open_validation_sets};
 use neuroshard_train::train::Plan;
 use neuroshard_train::train::provenance::Lineage;
 
@@ -49,7 +49,8 @@ impl JobInputs {
     pub(super) fn check_sequences(&self, plan: &Plan, dataset: &Arc<Dataset>) -> Result<(), Error> {
         let seq_len = plan.train.seq_len;
         for set in open_validation_sets(&self.config.data, dataset, seq_len)? {
-            let corpus = set.dataset.corpus();
+            let ValidationText::Dataset(text) = &set.text else { continue };
+            let corpus = text.corpus();
             let usage = "the losses on data.validation are recorded without noise";
             check_is_public(corpus.dir(), corpus.manifest(), usage)?;
         }

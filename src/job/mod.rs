@@ -7,7 +7,7 @@
 //! * [`RunAudit`] replays segments of a run against its receipts, and [`ExportAudit`] trains an
 //!   exported model again. Both give an [`AuditReport`].
 //! * [`Model`] opens a run or a Hugging Face model, to generate and score text, to hold a
-//!   [`Conversation`], or to export it.
+//!   [`Conversation`], or to export it. A [`Comparison`] scores several on the same texts.
 //! * The module `federation` founds a federation, and runs and steers its members.
 //! * [`run_worker`] belongs first in `main`. It lets GPU tests and parsers run in child processes.
 //!
@@ -20,6 +20,7 @@ mod arguments;
 mod arithmetic;
 mod audit;
 mod branch;
+mod comparison;
 mod completion_audit;
 mod conversion;
 mod data;
@@ -74,6 +75,7 @@ pub use audit::{
     TrustAnchor, Verification, VerifyOutcome, verify,
 };
 pub(crate) use branch::{Branch, BranchCommand};
+pub use comparison::{ComparedScore, Comparison};
 pub(crate) use completion_audit::audit_completion;
 pub use data::{HubSelection, NamedReport, prepare, prepare_stories};
 pub(crate) use data::{LocatedText, hub_dataset, is_stories};
@@ -92,13 +94,16 @@ pub use lasting::{DirectoryKind, LastingEntry};
 pub use model::{
     AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,
     EvalObserver, EvalOptions, EvalReport, ExportFormat, ExportedWeights, GenerateOptions,
-    Generation, GenerationEvent, MemberWeights, Model, ModelError, ModelOptions, PromptFormat,
-    Score,
+    Generation, GenerationEvent, ItemScores, MemberWeights, Model, ModelError, ModelOptions,
+    PromptFormat, Score,
 };
 pub(crate) use model::{DEFAULT_CONTEXT, MAX_TOKENS, free_bytes, tokenizer_file};
 pub use neuroshard_base::crypto::Hash;
 pub use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, Origin, Section};
-pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
+pub use neuroshard_base::metrics::{
+    Difference, Estimate, EvalRecord, Metric, SourceEvalRecord, StepRecord, TaskEvalRecord,
+    TextScore,
+};
 pub use neuroshard_base::validation::{InvalidSetting, ValidationErrors};
 pub use neuroshard_data::{
     Columns, Manifest as DatasetManifest, MaxBadRecords, NamedSplit, Options as PrepareOptions,

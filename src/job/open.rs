@@ -1,11 +1,12 @@
 //! The stages in which the ranks of a job get ready to train.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_base::diagnostic::{Blame, Diagnostic};
-use neuroshard_data::{Dataset, Manifest, ValidationSet, open_validation_sets};
+use neuroshard_data::{ChoiceTask, Dataset, Manifest, ValidationSet, open_validation_sets};
 use neuroshard_train::parallel::memory_of_ranks;
 use neuroshard_train::train::{self, FaultPolicy};
 
@@ -133,7 +134,8 @@ fn open_data(job: &ResolvedJob, rank: &Rank) -> Result<(Arc<Dataset>, Vec<Valida
     let data = &job.config.data;
     let open = || -> Result<_, Error> {
         let mut dirs = data.dirs().chain(data.validation.iter().map(AsRef::as_ref));
-        if let Some(dir) = dirs.find(|dir| !data.storage.sees(&dir.join(Manifest::FILE))) {
+        let file = |dir: &Path| ChoiceTask::stored_file(dir).unwrap_or(dir.join(Manifest::FILE));
+        if let Some(dir) = dirs.find(|dir| !data.storage.sees(&file(dir))) {
             let problem = format!("{}: this host does not see the dataset", dir.display());
             return Err(Diagnostic::new(problem)
                 .with_remedy(NOT_SHARED)
@@ -151,7 +153,7 @@ fn open_data(job: &ResolvedJob, rank: &Rank) -> Result<(Arc<Dataset>, Vec<Valida
     for set in &sets {
         let what = "other data in data.validation";
         let remedy = "give all ranks the same files";
-        let hash = set.dataset.hash();
+        let hash = set.hash();
         rank.agree(train::check_equal(rank.world.as_ref(), what, remedy, hash.as_bytes()))?;
     }
     Ok((dataset, sets))

@@ -1,5 +1,6 @@
 """Runs lm-evaluation-harness against `neuroshard serve`, and with its `hf` backend on the same weights. Multiple
-choice, rolling log-likelihood and generation must give the same results. Then tries OpenAI's client.
+choice, rolling log-likelihood and generation must give the same results. So must `neuroshard eval` on
+multiple-choice tasks. Then tries OpenAI's client.
 
     scripts/test.sh lm-eval
     target/tools/bin/clients-python tests/clients/lm_eval_check.py [HF_DIRECTORY]
@@ -24,6 +25,7 @@ import openai
 import yaml
 from lm_eval.tasks import TaskManager
 
+from choices_check import check_choices
 from program import CORPUS, PROGRAM, neuroshard, server, settings
 from tool_calls_check import check_tool_calls
 
@@ -148,6 +150,7 @@ def main():
     options = ("--name=model", "--address=127.0.0.1:0", "--context=256")
     with server(PROGRAM, "serve", folder, "--set=numerics.profile=f32", *options) as origin:
         compare_backends(f"{origin}/v1", folder)
+    check_choices(folder, WORK / "choices", CORPUS, 18, 40, ["jsonl", "csv", "parquet"])
     # Only completions in grid can be audited.
     with server(PROGRAM, "serve", folder, *options) as origin:
         try_client(f"{origin}/v1")

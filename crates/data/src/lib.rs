@@ -37,7 +37,7 @@ pub use loading::loader::{Config, Dataset, Loader};
 pub use loading::mixture::{MixtureSource, WeightedDir, mixture_hash};
 pub use loading::permutation::Permutation;
 pub use loading::privacy_units::{PrivacyUnit, PrivacyUnits};
-pub use loading::validation::{ValidationSet, open_validation_sets};
+pub use loading::validation::{ValidationSet, ValidationText, open_validation_sets};
 pub use loading::weights::whole_weights;
 pub use preparation::attribution::Attribution;
 pub use preparation::glance::{check_inputs, first_columns, rows_for_text};

@@ -3,6 +3,7 @@
 //! ```text
 //! .datasets/HASH/          a dataset, named after the hash of its recipe
 //! .datasets/tokenizer-*/   the tokenizer that was learned from the corpora of a mixture
+//! .datasets/task-*/        the items of a multiple-choice task
 //! .datasets/stories.jsonl  the built-in stories; their datasets are `stories-v4-HASH`
 //! .datasets/.work/HASH/    its lock, and the dataset until it is complete
 //! ```
@@ -13,11 +14,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use neuroshard_base::crypto::Hash;
-use neuroshard_base::files;
+use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_base::files::{self, Readers};
 use neuroshard_data::{
-    self as data, CACHE_DIR, Manifest, Options, Preparation, PrepareProgress, PrepareStage, Recipe,
-    SharedTokenizer,
+    self as data, CACHE_DIR, ChoiceTask, Manifest, Options, Preparation, PrepareProgress,
+    PrepareStage, Recipe, SharedTokenizer,
 };
 
 use super::{names, shown_names};
@@ -74,6 +75,30 @@ pub(super) fn learn(
     Ok(file)
 }
 
+/// The directory with a copy of `task`, in the cache beside the directory `beside`.
+pub(super) fn store_task(
+    task: &ChoiceTask,
+    readers: &Readers,
+    beside: &Path,
+) -> Result<PathBuf, Error> {
+    let json = task.to_json()?;
+    let hash = Hash::digest(Domain::Evaluation, json.as_bytes());
+    let dir = entry_with_hash(beside, ChoiceTask::DIR_PREFIX, hash);
+    if !dir.is_symlink() {
+        _ = readers.restrict(&dir);
+    }
+    let is_intact = || {
+        let stored = files::read_regular(&dir.join(ChoiceTask::FILE), json.len() as u64);
+        stored.is_ok_and(|stored| stored == json.as_bytes())
+    };
+    let write = |draft: &Path| {
+        readers.create_dir(draft)?;
+        Ok(files::replace(&draft.join(ChoiceTask::FILE), json.as_bytes())?)
+    };
+    fill_unless(&dir, is_intact, write)?;
+    Ok(dir)
+}
+
 /// Closes the cached dataset of `preparation` to those who can no longer read its text. If it is a
 /// colleague's, it is a copy of their text, and stays as it is.
 pub(super) fn restrict_reused(preparation: &Preparation, beside: &Path) {
@@ -110,7 +135,8 @@ pub(super) fn contains(dataset: &Path) -> bool {
 
 /// Whether `dataset` has been deleted from its cache.
 pub(super) fn is_lost(dataset: &Path) -> bool {
-    contains(dataset) && !data::is_prepared(dataset)
+    let is_task = ChoiceTask::stored_file(dataset).is_some_and(|file| files::exists(&file));
+    contains(dataset) && !is_task && !data::is_prepared(dataset)
 }
 
 /// The place of the dataset with this `recipe`, in the cache beside the directory `beside`.

@@ -9,7 +9,7 @@ use neuroshard_base::naming::named;
 use neuroshard_data::{Corpus, Dataset, InputList, Manifest, NamedSplit, Options};
 
 use super::name::is_raw_setting;
-use super::{LocatedText, cache};
+use super::{LocatedText, cache, task};
 use crate::job::inputs::{JobInputs, newest_checkpoint};
 use crate::job::{Error, TOKENIZER_FILE, tokenizer_file};
 
@@ -44,9 +44,12 @@ impl JobInputs {
         Ok(())
     }
 
-    /// The dataset with all of the text `name`.
+    /// The dataset with all of the text `name`, or the copy of a task.
     fn prepare_evaluation_text(&self, name: &Path, dataset: &Dataset) -> Result<PathBuf, Error> {
         let located = LocatedText::find_for_evaluation(name, None)?;
+        if let Some(task) = located.read_task()? {
+            return task::store(name, &task, dataset, &self.config.run.dir);
+        }
         let located = located.for_evaluation(&self.request.text)?;
         let has_chats = located.has_chats()?;
         let options = located.options(Options {
@@ -112,7 +115,7 @@ impl JobInputs {
 }
 
 /// The hashes of the files of `split`.
-fn files_of(list: &InputList, split: NamedSplit) -> HashSet<Hash> {
+pub(super) fn files_of(list: &InputList, split: NamedSplit) -> HashSet<Hash> {
     let entries = list.entries().iter().filter(|it| it.split == split);
     entries.flat_map(|it| it.file.hashes()).collect()
 }

@@ -66,6 +66,8 @@ pub(crate) struct HubSample {
     pub source: HubSource,
     /// `None` for all rows of its files.
     pub rows: Option<u64>,
+    /// Whether its split has further files.
+    pub has_more_files: bool,
 }
 
 impl HubSample {
@@ -135,6 +137,7 @@ fn download_first_files(
     tokens: Option<u64>,
     check_first: impl FnOnce(PathBuf) -> Result<(), Error>,
 ) -> Result<(HubSample, Vec<PathBuf>), Error> {
+    let all_files = split.files.len();
     if let Some(tokens) = tokens {
         split.files.truncate(files_for(&split.files, tokens));
     }
@@ -147,7 +150,7 @@ fn download_first_files(
         files: HubFiles::new(&files),
     };
     let paths = dataset.download(&files, split.field.as_deref(), check_first)?;
-    Ok((HubSample { source, rows: None }, paths))
+    Ok((HubSample { source, rows: None, has_more_files: paths.len() < all_files }, paths))
 }
 
 /// Downloads the files that a recipe has recorded, unless the cache has them.

@@ -92,7 +92,7 @@ impl LocatedText {
     /// `options`, with what this text and its origin add to them.
     pub fn options(&self, options: Options) -> Options {
         let options = Options { text: self.text.clone(), ..options };
-        let Some(HubSample { source, rows }) = self.sample.clone() else { return options };
+        let Some(HubSample { source, rows, .. }) = self.sample.clone() else { return options };
         // The split has been chosen, whatever its files are called.
         Options { hub: Some(source), rows, ignore_splits: true, ..options }
     }
@@ -105,6 +105,17 @@ impl LocatedText {
     /// Whether its raw files hold chats.
     pub(super) fn has_chats(&self) -> Result<bool, Error> {
         Ok(data::first_columns(&self.paths, &self.text)?.is_some_and(|it| it.are_chats()))
+    }
+
+    /// Which part of a dataset on the Hub its files are. Empty for other text.
+    pub fn describe_sample(&self) -> String {
+        let Some(HubSample { source, has_more_files, .. }) = &self.sample else {
+            return String::new();
+        };
+        let subset = (source.subset != "default").then(|| format!(":{}", source.subset));
+        let split = format!("the {} split of {}", source.split, source.repository);
+        let first = has_more_files.then(|| format!("the first {} files of ", self.paths.len()));
+        first.unwrap_or_default() + &split + &subset.unwrap_or_default()
     }
 
     /// What the user calls it.

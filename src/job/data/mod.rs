@@ -11,6 +11,7 @@ mod reports;
 mod requested;
 mod resumed;
 mod stories;
+mod task;
 mod unrecorded;
 
 use std::path::{Path, PathBuf};

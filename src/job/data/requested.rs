@@ -212,7 +212,9 @@ impl Request {
         {
             return Ok(at_commit(name, text.find_evaluation_split()?.0.commit()));
         }
-        Ok(LocatedText::find_for_evaluation(name, None)?.for_evaluation(&self.text)?.pin(name))
+        let located = LocatedText::find_for_evaluation(name, None)?;
+        let is_task = located.read_task()?.is_some();
+        Ok(if is_task { located } else { located.for_evaluation(&self.text)? }.pin(name))
     }
 
     /// The tokens that a run or a federation is asked to train on, if that is known.

@@ -4,8 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
+use neuroshard_base::files::Storage;
 use neuroshard_data::{
-    self as data, DataError, DatasetIdentity, InputList, Manifest, Preparation, Recipe, TextOptions,
+    self as data, ChoiceTask, DataError, DatasetIdentity, InputList, Manifest, Preparation, Recipe,
+    TextOptions,
 };
 
 use super::name::{HubText, NamedCorpus, is_raw_setting};
@@ -105,6 +107,8 @@ impl Request {
             let text = HubText::parse(name, &HubSelection::default());
             let is_meant = |dir: &&PathBuf| {
                 let source = Manifest::load(dir).ok().and_then(|it| it.recipe.options.hub.clone());
+                let source =
+                    source.or_else(|| ChoiceTask::open_in(&Storage::Shared, dir).ok()??.hub);
                 text.as_ref().zip(source).is_some_and(|(text, source)| text.can_mean(&source))
             };
             if let Some(index) = unused.iter().position(is_meant) {

@@ -1,45 +1,52 @@
-//! The loss of a model on text files, a dataset, or the run's held-out data.
+//! The score of a model on text files, a dataset, the run's held-out data, or a task.
 
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::metrics::SourceEvalRecord;
+use neuroshard_base::metrics::{SourceEvalRecord, TextScore};
+use neuroshard_base::naming::named;
 use neuroshard_data as data;
 use neuroshard_data::{Batch, DataError, Dataset, EvalData, MaxBadRecords, NamedSplit};
 use neuroshard_train::model::{MicroBatch, NeuroLlm};
-use neuroshard_train::train::Evaluation;
+use neuroshard_train::train::{Evaluation, LossTally, TextEvaluation};
 
-use super::{Model, ModelError, TextKind, check_tokenizer_of};
+use super::eval_text::{EvalText, RunData};
+use super::{ItemScores, Model, ModelError, TextKind, check_tokenizer_of};
 
 /// What [`Model::evaluate`] scores. Without `data`, `split` and `seq_len`, it is the held-out
 /// sequences that the run evaluated, so the result is the loss that the run reported.
 #[derive(Clone, Debug, Default)]
 pub struct EvalOptions {
-    /// A prepared dataset, or a file or directory that `neuroshard prepare` could read.
-    /// Default: the run's dataset.
+    /// A prepared dataset, a file or directory that `neuroshard prepare` could read, or one with a
+    /// multiple-choice task in the layout of HellaSwag, ARC or PIQA. Default: the run's dataset.
     pub data: Option<PathBuf>,
     /// The part to score. A dataset without validation files has its held-out text as that split.
-    /// Default: all of `data`.
+    /// Default: all of `data`; of a task, its validation split, or else its test split.
     pub split: Option<NamedSplit>,
-    /// The maximum number of sequences, from the start; in a mixture, per dataset. Default: all,
-    /// or the run's `train.eval_sequences` if its own evaluation is repeated.
+    /// The maximum number of sequences or items, from the start; in a mixture, per dataset.
+    /// Default: all, or the run's `train.eval_sequences` if its own evaluation is repeated.
     pub sequences: Option<u64>,
-    /// Tokens per sequence. Default: as in training; for `data` with chats, enough for them.
+    /// Tokens per sequence. Default: the model's context, and for plain text at most 2,048; for
+    /// `data` with chats, enough for them; as in training if the run's evaluation is repeated.
     pub seq_len: Option<usize>,
     /// The JSON field or table column of the text. Default: `text`.
     pub field: Option<String>,
-    /// The maximum number of unreadable records to skip.
+    /// The maximum number of unreadable records to skip. A task may have none.
     pub max_bad_records: MaxBadRecords,
 }
 
 /// The result of [`Model::evaluate`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EvalReport {
-    /// The loss, and how many tokens and sequences it covers.
+    /// The loss, and how many tokens and sequences it covers. That of a task is NaN.
     pub evaluation: Evaluation,
     /// The same for each dataset of a mixture, whose loss is their weighted mean.
     pub sources: Vec<SourceEvalRecord>,
-    /// Whether the loss is an estimate, because later sequences were left out.
+    /// The score of all of it, and then of each of those, in the form that can be compared.
+    pub scores: Vec<TextScore>,
+    /// Each item, if it is a multiple-choice task.
+    pub items: Vec<ItemScores>,
+    /// Whether the score is an estimate, because later sequences or items were left out.
     pub is_estimate: bool,
     /// What was scored, for each dataset.
     pub scored: Vec<String>,
@@ -50,7 +57,7 @@ pub struct EvalReport {
     /// Bytes of the text that was scored.
     pub text_bytes: u64,
     /// The loss in bits per byte of text, which does not depend on the tokenizer. `None` for a
-    /// mixture.
+    /// mixture and for a task.
     pub bits_per_byte: Option<f64>,
 }
 
@@ -59,7 +66,8 @@ pub type EvalObserver<'a> = &'a mut dyn FnMut(&Evaluation, u64);
 
 impl Model {
     /// Measures the loss as `neuroshard eval` does: each token is predicted once, in sequences
-    /// that do not overlap. Memory use does not grow with the data.
+    /// that do not overlap. Of the data, it keeps only 16 bytes per sequence in memory. For a
+    /// multiple-choice task, it measures the accuracy.
     ///
     /// # Errors
     /// If the data is missing, unreadable or empty, has changed since training or has another
@@ -77,16 +85,16 @@ impl Model {
         options: &EvalOptions,
         observer: EvalObserver<'_>,
     ) -> Result<EvalReport, ModelError> {
-        let seq_len = options.seq_len.unwrap_or(self.config.train.seq_len);
-        if !(1..=1 << 24).contains(&seq_len) {
-            let key = "seq_len";
-            let value = seq_len as u64;
-            return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" }.into());
-        }
-        self.check_text_settings(TextKind::DocumentsOrChats)?;
-        let split = options.split.or(options.data.is_none().then_some(NamedSplit::Validation));
-        let profile = self.planned("numerics.profile");
-        if profile.is_some_and(|profile| profile.contains("bf16")) {
+        let text = match &options.data {
+            Some(path) => EvalText::from_path(path, options)?,
+            None => EvalText::from_run(self)?,
+        };
+        self.warn_of_its_scores();
+        self.evaluate_text(&text, self.context_length()?, options, observer)
+    }
+
+    pub(crate) fn warn_of_its_scores(&self) {
+        if self.planned("numerics.profile").is_some_and(|profile| profile.contains("bf16")) {
             tracing::warn!(
                 "the run computed its losses in bf16, and this computes in grid, so their last \
                  digits may differ"
@@ -98,72 +106,80 @@ impl Model {
                  evaluated text"
             );
         }
-        let limit = options.sequences.unwrap_or(u64::MAX);
-        let mut scorer = Scorer { model: self, weights: None, options, limit, observer };
-        if let Some(path) = options.data.as_deref().filter(|path| !data::is_prepared(path)) {
-            let tokenizer = self.tokenizer()?;
-            let columns = options.field.as_deref().map(data::Columns::from_field);
-            let columns = columns.as_ref();
-            let template = self.chat_template()?;
-            let max_bad = options.max_bad_records;
-            return scorer
-                .score(&EvalData::from_files(path, split, tokenizer, template, columns, max_bad)?);
-        }
-        let dataset = self.open_eval_dataset(options, split)?;
-        let is_default = options.data.is_none() && options.split.is_none();
-        let repeats_run =
-            is_default && options.seq_len.is_none() && dataset.num_heldout(seq_len)? > 0;
-        let run_limit = self.config.train.eval_sequences;
-        if repeats_run && run_limit > 0 {
-            scorer.limit = options.sequences.unwrap_or(run_limit);
-        }
-        // The start of held-out text is no fair sample of it, unlike that of shuffled chats.
-        let is_sample = split == Some(NamedSplit::Validation)
-            && dataset.corpora().all(|it| it.manifest().split.block_tokens == 0)
-            && dataset.num_heldout(seq_len)? > scorer.limit;
-        let part =
-            if repeats_run || is_sample { ScoredPart::AsInRun } else { ScoredPart::Split(split) };
-        if !dataset.sources().is_empty() {
-            return scorer.score_mixture(&dataset, part);
-        }
-        scorer.score(&part.select(&dataset))
     }
 
-    fn open_eval_dataset(
+    /// Scores `text` in place of `options.data`. The default length follows from `context` alone,
+    /// which models that are compared have in common.
+    pub(crate) fn evaluate_text(
         &self,
+        text: &EvalText,
+        context: usize,
         options: &EvalOptions,
-        split: Option<NamedSplit>,
-    ) -> Result<Dataset, ModelError> {
-        let config = match &options.data {
-            Some(dir) => data::Config { dir: Some(dir.clone()), ..data::Config::default() },
-            None => self.config.data.clone(),
-        };
-        let Some(dir) = config.first_dir() else {
-            self.check_has_tokenizer()?;
-            return Err(ModelError::NoDataset(self.path().to_owned()));
-        };
-        let dataset = Dataset::open(&config)?;
-        let trained_on = self.planned("data");
-        let is_trained_on = trained_on.map(|hash| *hash == dataset.hash().to_string());
-        if options.data.is_none() && is_trained_on == Some(false) {
-            return Err(Diagnostic::new(format!(
-                "{}: not the dataset of this run; it was prepared again or replaced",
-                dir.display()
-            ))
-            .with_remedy(format!(
-                "to evaluate on it anyway, name {} after the model",
-                neuroshard_base::shell::quote(dir)
-            ))
-            .into());
+        observer: EvalObserver<'_>,
+    ) -> Result<EvalReport, ModelError> {
+        let seq_len = options.seq_len.unwrap_or(context.min(MAX_DEFAULT_SEQ_LEN));
+        if !(1..=1 << 24).contains(&seq_len) {
+            let key = "seq_len";
+            let value = seq_len as u64;
+            return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" }.into());
         }
-        check_tokenizer_of(self.weights(), &dataset, dir)?;
+        self.check_text_settings(TextKind::DocumentsOrChats)?;
+        let limit = options.sequences.unwrap_or(u64::MAX);
+        let chat_room = Some(context.max(MIN_ROOM_FOR_CHATS));
+        let mut scorer =
+            Scorer { model: self, weights: None, options, seq_len, chat_room, limit, observer };
+        match text {
+            EvalText::Own(run) => scorer.score_run(run, context),
+            EvalText::Prepared(dir) => {
+                let config = data::Config { dir: Some(dir.clone()), ..data::Config::default() };
+                scorer.score_dataset(&Dataset::open(&config)?, dir, options.split, false)
+            }
+            EvalText::Files { paths, split, name } => {
+                let columns = options.field.as_deref().map(data::Columns::from_field);
+                let mut data = EvalData::from_files(
+                    paths,
+                    *split,
+                    self.tokenizer()?,
+                    self.chat_template()?,
+                    columns.as_ref(),
+                    options.max_bad_records,
+                )?;
+                data.description = name.clone().unwrap_or(data.description);
+                Ok(scorer.score(&data)?.1)
+            }
+            EvalText::Task { task, left_out, is_estimate } => {
+                let seq_len = options.seq_len.unwrap_or(context);
+                let report = self.evaluate_task(task, seq_len, scorer.observer)?;
+                let left_out = [&left_out[..], &report.left_out].concat();
+                Ok(EvalReport { left_out, is_estimate: *is_estimate, ..report })
+            }
+        }
+    }
+
+    /// Warns if `dataset` in `dir` is that of its run.
+    fn warn_if_trained_on(&self, dataset: &Dataset, dir: &Path) {
         let is_own = |own: &Path| own.canonicalize().ok() == dir.canonicalize().ok();
-        if split.is_none() && (is_trained_on == Some(true) || self.config.data.dirs().any(is_own)) {
+        if self.planned("data").is_some_and(|hash| *hash == dataset.hash().to_string())
+            || self.config.data.dirs().any(is_own)
+        {
             tracing::warn!(
-                "this includes the training text; --split validation scores only held-out text"
+                "this includes the training text; {} scores only held-out text",
+                named("split").with("validation")
             );
         }
-        Ok(dataset)
+    }
+}
+
+impl EvalReport {
+    fn new(step: u64, found: &TextEvaluation) -> Self {
+        let samples = Some(found.samples.clone());
+        Self {
+            evaluation: found.evaluation,
+            scores: vec![TextScore { samples, ..(&found.record(step)).into() }],
+            text_bytes: found.text_bytes,
+            bits_per_byte: found.bits_per_byte.map(|bits| bits.value),
+            ..Self::default()
+        }
     }
 }
 
@@ -191,13 +207,57 @@ struct Scorer<'a, 'o> {
     /// Loaded for the first sequence, after the data has been checked.
     weights: Option<NeuroLlm>,
     options: &'a EvalOptions,
+    seq_len: usize,
+    /// If chats decide the length, the most that it may be.
+    chat_room: Option<usize>,
     /// The most sequences to score of each dataset.
     limit: u64,
     observer: EvalObserver<'o>,
 }
 
 impl Scorer<'_, '_> {
-    fn score(&mut self, data: &EvalData<'_>) -> Result<EvalReport, ModelError> {
+    fn score_run(&mut self, run: &RunData, context: usize) -> Result<EvalReport, ModelError> {
+        let EvalOptions { split, seq_len, sequences, .. } = *self.options;
+        let own_len = run.seq_len.min(context);
+        let repeats_run =
+            split.is_none() && seq_len.is_none() && run.dataset.num_heldout(own_len)? > 0;
+        // Its chats were packed for its own length.
+        let has_chats = run.dataset.corpora().any(|corpus| corpus.manifest().is_masked());
+        if seq_len.is_none() && (repeats_run || has_chats) {
+            self.seq_len = if has_chats { run.seq_len } else { own_len };
+        }
+        if repeats_run && run.sequences > 0 {
+            self.limit = sequences.unwrap_or(run.sequences);
+        }
+        self.chat_room = None;
+        let split = split.or(Some(NamedSplit::Validation));
+        self.score_dataset(&run.dataset, &run.dir, split, repeats_run)
+    }
+
+    fn score_dataset(
+        &mut self,
+        dataset: &Dataset,
+        dir: &Path,
+        split: Option<NamedSplit>,
+        repeats_run: bool,
+    ) -> Result<EvalReport, ModelError> {
+        check_tokenizer_of(self.model.weights(), dataset, dir)?;
+        if split.is_none() {
+            self.model.warn_if_trained_on(dataset, dir);
+        }
+        // The start of held-out text is no fair sample of it, unlike that of shuffled chats.
+        let is_sample = split == Some(NamedSplit::Validation)
+            && dataset.corpora().all(|it| it.manifest().split.block_tokens == 0)
+            && dataset.num_heldout(self.seq_len)? > self.limit;
+        let part =
+            if repeats_run || is_sample { ScoredPart::AsInRun } else { ScoredPart::Split(split) };
+        if !dataset.sources().is_empty() {
+            return self.score_mixture(dataset, part);
+        }
+        Ok(self.score(&part.select(dataset))?.1)
+    }
+
+    fn score(&mut self, data: &EvalData<'_>) -> Result<(TextEvaluation, EvalReport), ModelError> {
         let model = self.model;
         let limit = self.limit;
         let mut scored = data.description.clone();
@@ -207,11 +267,9 @@ impl Scorer<'_, '_> {
         let (count, bad) = data.read(seq_len, limit, |sequence| {
             model.check_tokens(&Vec::from_iter(sequence.iter().copied().map(data::token_id)))
         })?;
-        let mut evaluation = Evaluation::default();
         let stop_tokens =
             if data.has_chats { model.stop_tokens().unwrap_or_default() } else { vec![] };
-        let mut sum = 0.0;
-        let mut text_bytes = 0;
+        let mut tally = LossTally::new(stop_tokens);
         data.read(seq_len, limit, |sequence| {
             let weights = self.weights.take().map_or_else(|| model.load(seq_len), Ok)?;
             let mut batch = Batch::default();
@@ -219,13 +277,8 @@ impl Scorer<'_, '_> {
             let input = MicroBatch { tokens: &batch.inputs, targets: &batch.targets };
             let losses =
                 self.weights.insert(weights).token_losses(model.kernels.as_ref(), input)?;
-            evaluation.endings.count(&batch, &losses, &stop_tokens);
-            sum = losses.into_iter().fold(sum, |sum, loss| sum + f64::from(loss));
-            text_bytes += data.text_bytes(&sequence[1..]);
-            evaluation.tokens += batch.unmasked_targets();
-            evaluation.sequences += 1;
-            evaluation.loss = sum / evaluation.tokens.max(1) as f64;
-            (self.observer)(&evaluation, count.min(limit));
+            let so_far = tally.add(&batch, &losses, data.text_bytes(&sequence[1..]));
+            (self.observer)(so_far, count.min(limit));
             Ok::<_, ModelError>(())
         })?;
         left_out.extend(bad.to_string().lines().map(str::to_owned));
@@ -233,27 +286,22 @@ impl Scorer<'_, '_> {
             scored =
                 format!("the first {limit} sequences of {}", scored.trim_start_matches("all of "));
             let remedy = match self.options.sequences {
-                Some(_) => "raise --sequences to score them",
-                None => "as during training; --split validation scores them",
+                Some(_) => format!("raise {} to score them", named("sequences")),
+                None => {
+                    format!("as during training; {} scores them", named("split").with("validation"))
+                }
             };
             left_out.insert(0, format!("all later sequences; {remedy}"));
         }
-        if evaluation.tokens == 0 {
+        let Some(found) = tally.finish() else {
             let notes: String = left_out.iter().map(|it| format!("\n  left out: {it}")).collect();
             return Err(Diagnostic::new(format!("nothing to score in {scored}"))
-                .with_remedy(format!("choose other data or another --split{notes}"))
+                .with_remedy(format!("choose other data or another {}{notes}", named("split")))
                 .into());
-        }
-        Ok(EvalReport {
-            evaluation,
-            sources: Vec::new(),
-            is_estimate: count > limit,
-            scored: vec![scored],
-            left_out,
-            seq_len,
-            text_bytes,
-            bits_per_byte: evaluation.bits_per_byte(text_bytes),
-        })
+        };
+        let report = EvalReport::new(model.step(), &found);
+        let is_estimate = count > limit;
+        Ok((found, EvalReport { is_estimate, scored: vec![scored], left_out, seq_len, ..report }))
     }
 
     /// The length of the sequences to score. Notes in `left_out` if chats must be cut to it.
@@ -262,17 +310,15 @@ impl Scorer<'_, '_> {
         data: &EvalData<'_>,
         left_out: &mut Vec<String>,
     ) -> Result<usize, ModelError> {
-        if !data.has_chats || self.options.data.is_none() {
-            return Ok(self.options.seq_len.unwrap_or(self.model.config.train.seq_len));
-        }
+        let Some(room) = self.chat_room.filter(|_| data.has_chats) else { return Ok(self.seq_len) };
         let mut longest = 1;
         data.read(usize::MAX, self.limit, |chat| {
             longest = longest.max(chat.len() - 1);
             Ok::<_, DataError>(())
         })?;
-        let room = self.model.context_length()?.max(MIN_ROOM_FOR_CHATS);
         let seq_len = self.options.seq_len.unwrap_or(longest.min(room));
-        let cut = format!("the context of chats beyond --seq-len {seq_len}: they are cut");
+        let cut =
+            format!("the context of chats beyond {}: they are cut", named("seq_len").with(seq_len));
         left_out.extend((longest > seq_len).then_some(cut));
         Ok(seq_len)
     }
@@ -282,40 +328,33 @@ impl Scorer<'_, '_> {
         mixture: &Dataset,
         part: ScoredPart,
     ) -> Result<EvalReport, ModelError> {
-        let mut all = EvalReport::default();
-        let mut weights = 0.0;
-        let seq_len = self.model.config.train.seq_len;
-        for data::MixtureSource { name, weight, dataset } in mixture.sources() {
-            if part == ScoredPart::AsInRun && dataset.num_heldout(seq_len)? == 0 {
+        let step = self.model.step();
+        let mut all = EvalReport { seq_len: self.seq_len, ..EvalReport::default() };
+        let mut parts = Vec::new();
+        for source in mixture.sources() {
+            let name = &source.name;
+            if part == ScoredPart::AsInRun && source.dataset.num_heldout(self.seq_len)? == 0 {
                 all.left_out.push(format!("{name}: it has no complete held-out sequence"));
                 continue;
             }
-            let own = self.score(&part.select(dataset))?;
-            weights += f64::from(*weight);
+            let (found, own) = self.score(&part.select(&source.dataset))?;
             all.is_estimate |= own.is_estimate;
-            all.evaluation.loss += f64::from(*weight) * own.evaluation.loss;
-            all.evaluation.tokens += own.evaluation.tokens;
-            all.evaluation.sequences += own.evaluation.sequences;
-            all.evaluation.endings += own.evaluation.endings;
-            all.seq_len = own.seq_len;
-            all.text_bytes += own.text_bytes;
             all.scored.extend(own.scored);
             all.left_out.extend(own.left_out.iter().map(|what| format!("{name}: {what}")));
-            all.sources.push(SourceEvalRecord {
-                step: self.model.step(),
-                source: name.clone(),
-                loss: own.evaluation.loss,
-                bits_per_byte: own.bits_per_byte,
-                eval_tokens: own.evaluation.tokens,
-                loss_se: own.evaluation.loss_se,
-                bits_per_byte_se: None,
-                eval_sequences: own.evaluation.sequences,
-            });
+            all.sources.push(found.source_record(step, name));
+            let with_name = |score| TextScore { text: Some(name.clone()), ..score };
+            all.scores.extend(own.scores.into_iter().map(with_name));
+            parts.push((f64::from(source.weight), found));
         }
-        all.evaluation.loss /= weights;
-        Ok(all)
+        let found = TextEvaluation::from_mixture(parts.iter().map(|(weight, it)| (*weight, it)));
+        let found = found.ok_or_else(|| Diagnostic::new("nothing to score in the mixture"))?;
+        let EvalReport { evaluation, scores, text_bytes, .. } = EvalReport::new(step, &found);
+        all.scores.splice(0..0, scores);
+        Ok(EvalReport { evaluation, text_bytes, ..all })
     }
 }
 
+/// Longer sequences change the loss little, and cost memory and time.
+const MAX_DEFAULT_SEQ_LEN: usize = 2048;
 /// Chats of this length are scored whole, as `prepare` would keep them.
 const MIN_ROOM_FOR_CHATS: usize = 2048;

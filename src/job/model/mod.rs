@@ -6,6 +6,7 @@
 //! * `adapter_base`, `text_settings`: find what would make a Hugging Face model's results wrong.
 //! * `store`: any of these as stored weights, which `loader` brings onto a device.
 //! * `generate`, `score`, `evaluate`, `serve`: generation, log-probabilities, loss, serving.
+//! * `eval_text`, `evaluate_task`: the kinds of evaluation text, and the accuracy on a task.
 //! * `prompt`, `conversation`: chat templates, and chats of several turns.
 //! * `export`: the formats of transformers, llama.cpp and PEFT.
 
@@ -14,7 +15,9 @@ mod conversation;
 mod converted;
 mod device;
 mod error;
+mod eval_text;
 mod evaluate;
+mod evaluate_task;
 mod export;
 mod generate;
 pub(super) mod initial_state;
@@ -41,7 +44,9 @@ pub use conversation::{
 };
 pub(crate) use converted::ConvertedRun;
 pub use error::Error as ModelError;
+pub(crate) use eval_text::EvalText;
 pub use evaluate::{EvalObserver, EvalOptions, EvalReport};
+pub use evaluate_task::ItemScores;
 pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
 pub(crate) use generate::{MAX_TOKENS, free_bytes};
 pub(crate) use loader::WeightLoader;

@@ -14,11 +14,15 @@ use neuroshard_base::metrics::{ItemResults, Samples};
 pub use read::TaskFiles;
 use serde::{Deserialize, Serialize};
 
+use crate::HubSource;
+
 /// At least one item.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChoiceTask {
     /// What to call it in messages and results.
     pub name: String,
+    /// Where it came from, if a run took it from the Hub.
+    pub hub: Option<HubSource>,
     items: Vec<ChoiceItem>,
 }
 

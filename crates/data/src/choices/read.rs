@@ -1,17 +1,18 @@
 //! Finds and reads the files of a task, and the copy that a run keeps of it.
 
+use std::collections::HashSet;
 use std::fmt::Display;
-use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::files::Storage;
+use neuroshard_base::files::{Readers, Storage};
 use neuroshard_base::format::Format;
 
 use super::layout::Layout;
 use super::{ChoiceItem, ChoiceTask};
 use crate::input::{BadRecord, FileKind, Input, ReadOptions, assign_splits, find_inputs};
-use crate::{Columns, DataError, NamedSplit, list_names};
+use crate::{CACHE_DIR, Columns, DataError, NamedSplit, list_names};
 
 /// The files of a task.
 #[derive(Debug)]
@@ -57,6 +58,20 @@ impl TaskFiles {
         }
     }
 
+    /// Who can read all of them.
+    pub fn readers(&self) -> Readers {
+        Readers::from_paths(self.inputs.iter().map(|input| &input.path))
+    }
+
+    /// The hashes by which a dataset would list them.
+    pub fn hashes(&self) -> Result<HashSet<Hash>, DataError> {
+        let mut hashes = HashSet::new();
+        for input in &self.inputs {
+            hashes.extend(input.identify_with_text()?.hashes());
+        }
+        Ok(hashes)
+    }
+
     /// Reads the task, and calls it `name`.
     ///
     /// # Errors
@@ -83,13 +98,23 @@ impl TaskFiles {
         if let Some(index) = items.iter().position(has_blank) {
             tracing::warn!("{name}: item {} has an empty choice, which is scored too", index + 1);
         }
-        Ok(ChoiceTask { name: name.into(), items })
+        Ok(ChoiceTask { name: name.into(), hub: None, items })
     }
 }
 
 impl ChoiceTask {
     /// The file in the directory of a run's copy.
     pub const FILE: &str = "task.json";
+
+    /// The name of that directory in the cache begins with this.
+    pub const DIR_PREFIX: &str = "task-";
+
+    /// That file, if `dir` is the place of a copy. The name decides, because a rank that looks for
+    /// a missing file waits for it.
+    pub fn stored_file(dir: &Path) -> Option<PathBuf> {
+        let has_prefix = dir.file_name()?.to_str()?.starts_with(Self::DIR_PREFIX);
+        (has_prefix && dir.parent()?.ends_with(CACHE_DIR)).then(|| dir.join(Self::FILE))
+    }
 
     /// The contents of that file.
     pub fn to_json(&self) -> Result<String, Diagnostic> {
@@ -98,11 +123,8 @@ impl ChoiceTask {
 
     /// The task that is stored in `dir`, if one is.
     pub fn open_in(storage: &Storage, dir: &Path) -> Result<Option<Self>, DataError> {
-        let path = dir.join(Self::FILE);
-        let bytes = match storage.read(&path, MAX_FILE_BYTES) {
-            Err(error) if [NotFound, NotADirectory].contains(&error.kind()) => return Ok(None),
-            bytes => bytes.map_err(DataError::read(&path))?,
-        };
+        let Some(path) = Self::stored_file(dir) else { return Ok(None) };
+        let bytes = storage.read(&path, MAX_FILE_BYTES).map_err(DataError::read(&path))?;
         let damaged = |reason: &dyn Display| {
             let reason = format!("{reason}; delete its directory, and name the task's file again");
             DataError::Input { path: path.clone(), reason }

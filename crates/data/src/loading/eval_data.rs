@@ -5,7 +5,7 @@
 //! chat, or a block of packed chats, starts a new sequence, and its tokens keep their loss mask.
 
 use std::ops::Range;
-use std::path::Path;
+use std::path::PathBuf;
 
 use crate::input::{
     ChatEncoder, FoundInputs, Input, Item, ReadOptions, assign_splits, check_foreign_tokens,
@@ -102,10 +102,10 @@ impl<'a> EvalData<'a> {
         Self { description, left_out, has_chats: manifest.is_masked(), source }
     }
 
-    /// The files of one split in `path`, or all, as `prepare` reads them, but with their
+    /// The files of one split in `paths`, or all, as `prepare` reads them, but with their
     /// duplicates. `columns` are as in [`TextOptions`].
     pub fn from_files(
-        path: &Path,
+        paths: &[PathBuf],
         split: Option<NamedSplit>,
         tokenizer: &'a Tokenizer,
         template: Option<ChatTemplate>,
@@ -114,7 +114,7 @@ impl<'a> EvalData<'a> {
     ) -> Result<Self, DataError> {
         let tokens = Some((tokenizer.end_of_text(), tokenizer.vocab_size()));
         let options = ReadOptions { named: columns, tokens };
-        let FoundInputs { mut inputs, passed_over } = find_inputs(&[path.to_owned()], &options)?;
+        let FoundInputs { mut inputs, passed_over } = find_inputs(paths, &options)?;
         assign_splits(&mut inputs);
         let (mut inputs, others): (Vec<_>, Vec<_>) =
             inputs.into_iter().partition(|input| split.is_none_or(|split| input.split == split));
@@ -124,8 +124,8 @@ impl<'a> EvalData<'a> {
         if !others.is_empty() {
             left_out.push(format!("other splits: {}", names(&others)));
         }
-        let mut description = describe(&path.to_string_lossy(), split);
-        if path.is_dir() && !inputs.is_empty() {
+        let mut description = describe(&list_names(paths.iter().map(|it| it.display())), split);
+        if paths.iter().any(|path| path.is_dir()) && !inputs.is_empty() {
             description += &format!(" ({})", names(&inputs));
         }
         let text = TextOptions { columns: columns.cloned(), ..TextOptions::default() };

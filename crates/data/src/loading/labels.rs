@@ -66,7 +66,11 @@ fn label(dir: &Path, recipe: Option<&Recipe>) -> String {
         },
         None => dir.file_name().unwrap_or_default().to_string_lossy().into_owned(),
     };
-    // A slash would begin a group in TensorBoard.
+    plain_label(&name)
+}
+
+/// `name` as a label. A slash would begin a group in TensorBoard.
+pub(super) fn plain_label(name: &str) -> String {
     let plain = name.chars().map(|it| if it.is_control() || it == '/' { '_' } else { it });
     if name.is_empty() { "text".to_owned() } else { plain.take(MAX_CHARS).collect() }
 }

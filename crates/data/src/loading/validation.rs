@@ -1,17 +1,37 @@
-//! The validation sets of a run: datasets that it evaluates on, but does not train on.
+//! The validation sets of a run: datasets and tasks that it evaluates on, but does not train on.
 
 use std::sync::Arc;
 
-use super::labels::Labels;
-use crate::{Config, Corpus, DataError, Dataset};
+use neuroshard_base::crypto::Hash;
+
+use super::labels::{Labels, plain_label};
+use crate::{ChoiceTask, Config, Corpus, DataError, Dataset};
 
 /// An element of `data.validation`.
 #[derive(Clone, Debug)]
 pub struct ValidationSet {
     /// Its [label](Corpus::label), which no other set and no corpus of the mixture has.
     pub name: String,
+    pub text: ValidationText,
+}
+
+/// What a validation set holds.
+#[derive(Clone, Debug)]
+pub enum ValidationText {
     /// Its held-out sequences are those to evaluate on.
-    pub dataset: Arc<Dataset>,
+    Dataset(Arc<Dataset>),
+    /// The items, and their tokens as [`EncodedTask::pack`](crate::EncodedTask::pack) gives them.
+    Task(ChoiceTask, Vec<Vec<u32>>),
+}
+
+impl ValidationSet {
+    /// The identity of its contents.
+    pub fn hash(&self) -> Hash {
+        match &self.text {
+            ValidationText::Dataset(dataset) => dataset.hash(),
+            ValidationText::Task(task, _) => task.id(),
+        }
+    }
 }
 
 /// Opens the validation sets of a run on `training`, for sequences of `seq_len` predictions.
@@ -26,6 +46,12 @@ pub fn open_validation_sets(
         labels.take(&source.name);
     }
     for dir in &config.validation {
+        if let Some(task) = ChoiceTask::open_in(&config.storage, dir)? {
+            let sequences = task.encode(training.tokenizer(), seq_len)?.pack(seq_len);
+            let name = labels.take_for_evaluation(&plain_label(&task.name));
+            sets.push(ValidationSet { name, text: ValidationText::Task(task, sequences) });
+            continue;
+        }
         let invalid = |reason: String| Err(DataError::Input { path: dir.clone(), reason });
         let mut corpus = Corpus::open_in(&config.storage, dir)?;
         if let Err(DataError::Input { reason, .. }) = corpus.share_tokenizer_of(training.corpus()) {
@@ -46,7 +72,7 @@ pub fn open_validation_sets(
             ));
         }
         let name = labels.take_for_evaluation(&dataset.corpus().label());
-        sets.push(ValidationSet { name, dataset: Arc::new(dataset) });
+        sets.push(ValidationSet { name, text: ValidationText::Dataset(Arc::new(dataset)) });
     }
     Ok(sets)
 }

@@ -53,7 +53,8 @@ pub use optimizer::decision::{StepMeans, StepSums, StepUpdate};
 pub use optimizer::loss_spike::LossSpikeDetector;
 pub use optimizer::update::WeightSteps;
 pub use passes::answer_endings::AnswerEndings;
-pub use passes::evaluate::{EvalOutcome, Evaluation, evaluate, evaluate_sources};
+pub use passes::evaluate::{EvalOutcome, evaluate, evaluate_sources};
+pub use passes::tally::{Evaluation, LossTally, TextEvaluation};
 pub use persistence::attachments::{
     adapt as adapt_attachments, context_length, keep_context, merge as merge_attachments,
     warn_of_adapter_context, warn_of_adapter_stop_tokens,

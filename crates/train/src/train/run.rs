@@ -9,6 +9,7 @@ use neuroshard_base::files::{self, DirLock};
 use neuroshard_base::metrics;
 use neuroshard_base::metrics::{
     EvalRecord, EventFile, MetricsRecord, Samples, SamplesRecord, StepLog, StepRecord,
+    TaskEvalRecord,
 };
 use neuroshard_data::Batch;
 
@@ -17,7 +18,8 @@ use super::integrity::recovery::{Recovery, is_recoverable};
 use super::memory::MemoryGauge;
 use super::observer::{Observer, TrainEvent};
 use super::optimizer::loss_spike::SpikeDecision;
-use super::passes::evaluate::{Evaluation, evaluate_run};
+use super::passes::evaluate::evaluate_run;
+use super::passes::tally::Evaluation;
 use super::persistence::receipts::SegmentReceiptWriter;
 use super::persistence::run_dir::{inherit, keep_parent, load_trainer, open_run_dir};
 use super::persistence::run_log::{open_events, open_log, open_scores, record_failure};
@@ -332,6 +334,12 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             self.keep_samples(Some(name), text.samples);
             self.append(MetricsRecord::SourceEval(record.clone()));
             sources.push(record);
+        }
+        for (name, samples) in found.tasks {
+            let record = TaskEvalRecord::from_samples(step, &name, &samples);
+            self.observer.observe(&TrainEvent::TaskEvaluated(&record));
+            self.keep_samples(Some(name), samples);
+            self.append(MetricsRecord::TaskEval(record));
         }
         let Some(heldout) = found.heldout else { return Ok(()) };
         self.evaluation = Some((heldout.evaluation, sources));

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::units::format_bytes;
+use neuroshard_data::ChoiceTask;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole, TrainingEvent};
 use neuroshard_diloco::spool::Spool;
@@ -256,6 +257,10 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
 fn data_files(config: &RunConfig) -> Result<Vec<PathBuf>, Error> {
     let mut files = Vec::new();
     for dir in config.data.dirs().chain(config.data.validation.iter().map(PathBuf::as_path)) {
+        if let Some(task) = ChoiceTask::stored_file(dir) {
+            files.push(task);
+            continue;
+        }
         files.extend(Manifest::load(dir)?.file_names().map(|name| dir.join(name)));
     }
     Ok(files)

@@ -287,7 +287,8 @@ fn input(path: &Path) -> Outcome {
     let (tokenizer, template) = &*MODEL;
     // Reading goes on after a bad record, such as the example with calls that this template lacks.
     let limit = MaxBadRecords::Count(10);
-    let data = EvalData::from_files(path, None, tokenizer, template.clone(), None, limit)?;
+    let paths = [path.to_owned()];
+    let data = EvalData::from_files(&paths, None, tokenizer, template.clone(), None, limit)?;
     Ok(data.read::<DataError>(64, 4, |_| Ok(())).map(drop)?)
 }
 

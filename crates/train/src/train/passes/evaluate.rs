@@ -1,10 +1,10 @@
 //! Loss on held-out sequences.
 
-use neuroshard_base::metrics::SourceEvalRecord;
-use neuroshard_data::{Batch, Dataset, Loader};
+use neuroshard_base::IGNORE_INDEX;
+use neuroshard_base::metrics::{Samples, SourceEvalRecord};
+use neuroshard_data::{Batch, Dataset, Loader, ValidationText};
 
-pub use super::tally::Evaluation;
-use super::tally::{LossTally, TextEvaluation};
+use super::tally::{Evaluation, LossTally, TextEvaluation};
 use crate::collective::Communicator;
 use crate::parallel::Mesh;
 use crate::train::Error;
@@ -63,6 +63,8 @@ pub(crate) struct RunEvaluation {
     pub heldout: Option<TextEvaluation>,
     /// Of each dataset of a mixture, and each validation set, by name.
     pub texts: Vec<(String, TextEvaluation)>,
+    /// Of each multiple-choice task, by name.
+    pub tasks: Vec<(String, Samples)>,
 }
 
 /// Evaluates a run on all its texts. A stop request gives [`Error::Interrupted`]. Collective.
@@ -75,8 +77,16 @@ pub(crate) fn evaluate_run(
     let mut evaluator = Evaluator { mesh, stop, losses };
     let mut found = evaluator.heldout(loader, sequences)?;
     for set in setup.validation {
-        let own = evaluator.dataset(&set.dataset, loader.seq_len(), sequences)?;
-        found.texts.extend(own.map(|own| (set.name.clone(), own)));
+        match &set.text {
+            ValidationText::Dataset(dataset) => {
+                let own = evaluator.dataset(dataset, loader.seq_len(), sequences)?;
+                found.texts.extend(own.map(|own| (set.name.clone(), own)));
+            }
+            ValidationText::Task(task, packed) if sequences > 0 => {
+                found.tasks.push((set.name.clone(), task.mark(&evaluator.choices(packed)?)));
+            }
+            ValidationText::Task(..) => {}
+        }
     }
     Ok(found)
 }
@@ -105,7 +115,7 @@ impl Evaluator<'_> {
         }
         let parts = weights.into_iter().zip(texts.iter().map(|(_, own)| own));
         let heldout = TextEvaluation::from_mixture(parts);
-        Ok(RunEvaluation { heldout, texts })
+        Ok(RunEvaluation { heldout, texts, tasks: Vec::new() })
     }
 
     fn dataset(
@@ -122,6 +132,20 @@ impl Evaluator<'_> {
             tally.add(batch, losses, dataset.tokenizer().text_bytes(&sequence[1..]));
         })?;
         Ok(tally.finish())
+    }
+
+    /// The log-likelihood of each choice in the `packed` sequences, which is a run of targets.
+    fn choices(&mut self, packed: &[Vec<u32>]) -> Result<Vec<f64>, Error> {
+        let mut sums = Vec::new();
+        let read = |index: u64| Ok(packed[index as usize].clone());
+        self.share(packed.len() as u64, &read, &mut |_, batch, losses| {
+            let is_target = batch.targets.iter().map(|&target| target != IGNORE_INDEX);
+            let scored = Vec::from_iter(is_target.zip(losses));
+            for choice in scored.split(|(is_target, _)| !is_target).filter(|it| !it.is_empty()) {
+                sums.push(choice.iter().fold(0.0, |sum, &(_, &loss)| sum - f64::from(loss)));
+            }
+        })?;
+        Ok(sums)
     }
 
     /// Computes the losses of `count` sequences, and passes them to `take` in order, on all ranks.
