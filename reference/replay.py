@@ -787,6 +787,7 @@ def load_export(directory):
     run = manifest["origin"]["run"]
     require("the run's parent", run["parent"], [None])
     require("the step at which the run starts (train --from)", run["log"]["head"]["step"], [0])
+    require("the number of earlier stages (train --from)", len(run.get("earlier_stages", [])), [0])
     require("the number of datasets (data.mixture)", len(run["datasets"]), [1])
     weight_files = [name for name in manifest["files"] if name.endswith(".safetensors")]
     require("the list of weight files", weight_files, [["model.safetensors"]])

@@ -5,11 +5,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use neuroshard_base::metrics::{SourceEvalRecord, StepRecord};
-use neuroshard_base::units::{format_duration, format_si};
+use neuroshard_base::units::{format_duration, format_number, format_si};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_page::Sample;
 use neuroshard_train::model::Dims;
+use neuroshard_train::optim::Rates;
 use neuroshard_train::parallel::{JobShape, Placement, RankMemory, RankPosition, SaveMode};
 use neuroshard_train::train::PrivacyConfig;
 
@@ -72,10 +73,15 @@ fn model_lines(job: &Job) -> Vec<ScreenLine> {
         lines.push(ScreenLine::field("from", origin));
     }
     if let Some(parent) = plan.parent {
-        let position = match parent.next_sequence {
+        let position = match plan.sequences_read(job.loader.dataset(), parent.step)[..] {
             _ if !is_new_child || parent.step == 0 => String::new(),
-            0 => "; data restarts at sequence 0: the dataset, seed or train.seq_len changed".into(),
-            next => format!("; data continues at sequence {next}"),
+            ref read if read.iter().all(|count| *count == 0) => {
+                "; data restarts at sequence 0: the dataset, seed or train.seq_len changed".into()
+            }
+            ref read => {
+                let next = Vec::from_iter(read.iter().map(u64::to_string)).join(", ");
+                format!("; data continues at sequence {next}")
+            }
         };
         let text = format!("step {}, state {}{position}", parent.step, parent.state);
         lines.push(routine("parent", text));
@@ -133,10 +139,11 @@ fn data_lines(job: &Job) -> Result<Vec<ScreenLine>, Failure> {
         lines.push(routine("data", text));
     }
     let total: f64 = sources.iter().map(|source| f64::from(source.weight)).sum();
-    for source in sources {
+    let read = plan.sequences_read(loader.dataset(), plan.train.stop_after);
+    for (source, read) in sources.iter().zip(read) {
         let count = source.dataset.num_train_sequences(seq_len)?;
         let share = f64::from(source.weight) / total;
-        let epochs = share * plan.next_sequence(plan.train.stop_after) as f64 / count as f64;
+        let epochs = read as f64 / count as f64;
         let text = format!(
             "{}: {:.1}% of the mixture, {count} sequences, {epochs:.2} epochs",
             source.name,
@@ -161,17 +168,21 @@ fn training_lines(job: &Job) -> Result<Vec<ScreenLine>, Failure> {
     }
     let optim = &plan.optim;
     let optimizer = format!(
-        "{}, peak learning rate {}, {} warm-up steps, schedule {}",
+        "{}, {} warm-up steps, schedule {}{}",
         optim.kind.name(),
-        optim.lr,
         optim.warmup_steps,
-        optim.schedule.name()
+        optim.schedule.name(),
+        match optim.first_step() {
+            0 => String::new(),
+            step => format!(" since step {step}"),
+        }
     );
     let mut lines = vec![
         ScreenLine::field("length", length),
         routine("batch", batch),
         routine("optimizer", optimizer),
     ];
+    lines.extend(plan.rates().map(rate_line));
     if plan.privacy.is_on() {
         let PrivacyConfig { epsilon, delta, noise, .. } = plan.privacy;
         let text = format!(
@@ -193,6 +204,12 @@ fn training_lines(job: &Job) -> Result<Vec<ScreenLine>, Failure> {
     Ok(lines)
 }
 
+/// The learning rates that the steps of this run really take.
+fn rate_line(Rates { first, highest, last }: Rates) -> ScreenLine {
+    let [first, highest, last] = [first, highest, last].map(|rate| format_number(rate, 3));
+    ScreenLine::field("rate", format!("first {first}, highest {highest}, last {last}"))
+}
+
 /// The number of epochs, if it is at least two: the model can then memorize the data. It includes
 /// those of the runs that this one continues.
 fn repetitions(job: &Job) -> Result<String, Failure> {
@@ -202,9 +219,10 @@ fn repetitions(job: &Job) -> Result<String, Failure> {
     } else {
         job.loader.num_train()
     };
-    let is_continued = plan.parent.is_some_and(|parent| parent.next_sequence > 0);
+    let read = |steps| plan.sequences_read(job.loader.dataset(), steps).iter().sum::<u64>();
+    let is_continued = plan.parent.is_some_and(|parent| read(parent.step) > 0);
     let counting = if is_continued { ", counting the runs before it" } else { "" };
-    Ok(match plan.next_sequence(plan.train.stop_after) / per_epoch.max(1) {
+    Ok(match read(plan.train.stop_after) / per_epoch.max(1) {
         0 | 1 => String::new(),
         2 => format!("; reads the training data twice{counting}"),
         times => format!("; reads the training data {times} times{counting}"),

@@ -12,7 +12,7 @@ use neuroshard_train::train;
 
 use super::free_name;
 use super::inputs::JobInputs;
-use crate::config;
+use crate::config::{self, RunConfig};
 
 /// What a request must change to start a new run from the one that it tried to resume.
 pub(crate) struct Branch<'a> {
@@ -44,11 +44,19 @@ impl JobInputs {
         let from = &self.config.run.dir;
         let left = self.config.train.steps.saturating_sub(manifest.progress.step);
         let edited = fs::read_to_string(RunDir::new(from).config()).unwrap_or_default();
+        let mut edits = config::changes(&manifest.config, &edited, train::is_part_of_job);
+        // A length or a rate that the request only repeats must not begin a new schedule.
+        let RunConfig { optim, train, .. } = &self.config;
+        let is_given = self.request.length.is_some() || self.config.is_schedule_given();
+        let then = RunConfig::from_text("", &manifest.config, &[]);
+        if is_given && then.is_ok_and(|it| it.optim == *optim && it.train.steps == train.steps) {
+            edits.push(format!("optim.schedule_from={}", optim.first_step()));
+        }
         let branch = Branch {
             from,
             out: free_name(from),
             steps: self.request.length.map(|_| left.max(1)),
-            edits: config::changes(&manifest.config, &edited, train::is_part_of_job),
+            edits,
             needs_grid,
         };
         if let Some(BranchCommand(command)) = &self.request.branch_command {

@@ -55,6 +55,26 @@ impl JobInputs {
         }
         Ok(())
     }
+
+    /// Checks that a new run takes steps, and can follow the schedule that it begins.
+    pub(super) fn check_schedule(&self) -> Result<(), Error> {
+        let Some(done) = self.new_run.as_ref().map(|run| run.first_step()) else { return Ok(()) };
+        self.check_has_steps()?;
+        let RunConfig { train, optim, .. } = &self.config;
+        if (1..done).contains(&train.stop_after) {
+            let stop = train.stop_after;
+            let reason = format!(
+                "{stop}, but this setting counts the parent's {done} steps too; to stop {stop} \
+                 steps later, use {}",
+                done + stop
+            );
+            return Err(Error::invalid("train.stop_after", reason));
+        }
+        if optim.first_step() >= done {
+            optim.check_schedule(train.steps)?;
+        }
+        Ok(())
+    }
 }
 
 /// Layers `given` over the settings of the checkpoint in `path`, and describes that checkpoint.

@@ -8,7 +8,7 @@ use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion, Section};
 use neuroshard_data::Dataset;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::checkpoint;
-use neuroshard_train::checkpoint::Manifest;
+use neuroshard_train::checkpoint::{Manifest, SavedCheckpoint};
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{MeshError, data_parallel_size};
@@ -117,6 +117,7 @@ impl JobInputs {
         let dataset = self.open_dataset()?.map(Arc::new);
         let dataset_hash = dataset.as_ref().map(|dataset| dataset.hash());
         self.derive(hardware, dataset.as_deref())?;
+        self.check_schedule()?;
         self.check_hardware(hardware, dataset.as_deref())?;
         self.prepare_evaluation_texts(dataset.as_deref())?;
         if let Some(dataset) = &dataset {
@@ -138,7 +139,7 @@ impl JobInputs {
         }
 
         // Only now does a converted model have its hashes.
-        let parent = self.plan(hardware, dataset.as_deref())?.parent;
+        let Plan { parent, positions, .. } = self.plan(hardware, dataset.as_deref())?;
         let reports = if self.is_new() { dataset_reports(&self.config) } else { Vec::new() };
         let Self { config, explanations, state, conversion, pinned, .. } = self;
         let start = match state {
@@ -150,7 +151,7 @@ impl JobInputs {
         let pinned = Some(pinned);
         let local =
             LocalParts { pinned, record, explanations, dataset, reports, conversion, readers };
-        Ok(ResolvedJob { config, hardware, start, parent, dataset_hash, local })
+        Ok(ResolvedJob { config, hardware, start, parent, positions, dataset_hash, local })
     }
 
     /// Changes settings in a way that outlasts [`Self::derive`].
@@ -198,14 +199,16 @@ impl JobInputs {
         let mut plan = plan_on(hardware, &self.config, dataset.map(Dataset::hash))?;
         match &self.state {
             FirstState::Random | FirstState::Resumed(None) => {}
-            FirstState::Parent(_, manifest) => {
+            // It has read nothing, and an import may not have been written yet.
+            FirstState::Parent(_, manifest) if manifest.progress.step == 0 => {
                 let parent = Parent::new(manifest, &plan);
                 plan = plan.with_parent(parent);
             }
+            FirstState::Parent(path, _) => {
+                plan = plan.after(&SavedCheckpoint::open_groups(path, &[])?)?;
+            }
             FirstState::Resumed(Some(manifest)) => {
-                if let Some(parent) = Parent::from_settings(&manifest.plan) {
-                    plan = plan.with_parent(parent);
-                }
+                plan = plan.with_start_in(&manifest.plan);
                 if dataset.is_some() {
                     self.check_same_plan(manifest, &plan)?;
                 }

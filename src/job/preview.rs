@@ -135,26 +135,28 @@ fn data_uses(job: &ResolvedJob, plan: &Plan, units: Option<u64>) -> Result<Vec<D
         return Ok(Vec::from_iter(has_stories.then_some(stories)));
     };
     // It includes what the runs that this one continues have read.
-    let read = plan.next_sequence(plan.train.stop_after) as f64;
+    let last = plan.train.stop_after;
     let private = dataset.filter(|_| plan.privacy.is_on());
     let unit = private.map_or("sequence", |it| it.privacy_unit_name(plan.privacy.unit()));
-    let data_use = |name: String, count: u64, share: f64| {
-        let epochs = share * read / count.max(1) as f64;
+    let data_use = |name: String, count: u64, read: u64| {
+        let epochs = read as f64 / count.max(1) as f64;
         DataUse { name, unit, count: Some(count), epochs: Some(epochs) }
     };
-    let Some(dataset) = dataset else { return Ok(vec![data_use(ASSUMED.into(), units, 1.0)]) };
+    let Some(dataset) = dataset else {
+        return Ok(vec![data_use(ASSUMED.into(), units, plan.next_sequence(last))]);
+    };
+    let read = plan.sequences_read(dataset, last);
     if dataset.sources().is_empty() {
         let name = match &job.pinned_request().data[..] {
             [] => dataset.corpus().dir().display().to_string(),
             paths => super::data::names(paths),
         };
-        return Ok(vec![data_use(name, units, 1.0)]);
+        return Ok(vec![data_use(name, units, read[0])]);
     }
-    let total: f64 = dataset.sources().iter().map(|source| f64::from(source.weight)).sum();
     let mut uses = Vec::new();
-    for source in dataset.sources() {
+    for (source, read) in dataset.sources().iter().zip(read) {
         let count = count_units(config, &source.dataset)?;
-        uses.push(data_use(source.name.clone(), count, f64::from(source.weight) / total));
+        uses.push(data_use(source.name.clone(), count, read));
     }
     Ok(uses)
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::Readers;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_data::Dataset;
+use neuroshard_data::{Dataset, ReadPositions};
 use neuroshard_kernels::backend::tuning::device_model;
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::defaults::Explanation;
@@ -33,6 +33,8 @@ pub struct ResolvedJob {
     pub(super) start: JobStart,
     /// The checkpoint of another run that this one starts from, or once did.
     pub(super) parent: Option<Parent>,
+    /// Where its datasets stood then.
+    pub(super) positions: ReadPositions,
     /// `None` if the dataset has not been prepared, or is on another machine.
     pub(super) dataset_hash: Option<Hash>,
     #[serde(skip)]
@@ -70,7 +72,7 @@ impl ResolvedJob {
     pub(crate) fn plan(&self) -> Result<Plan, Error> {
         let plan = plan_on(self.hardware, &self.config, self.dataset_hash)?;
         Ok(match self.parent {
-            Some(parent) => plan.with_parent(parent),
+            Some(parent) => plan.with_parent(parent).with_positions(self.positions.clone()),
             None => plan,
         })
     }

@@ -147,7 +147,7 @@ const SHORT: &str = "--set train.steps=3 --set train.batch_sequences=2 --set tra
 const SIZES: &str = "model.width=16 model.layers=1 model.heads=2 model.kv_heads=1 model.ffn=16";
 
 /// Settings of a run from random weights, and how they show if not as they are written.
-const NEW: [(&str, &str); 36] = [
+const NEW: [(&str, &str); 37] = [
     ("run.seed=5", ""),
     ("model.width=24", "width 24"),
     ("model.layers=2", "layers 2"),
@@ -189,6 +189,7 @@ const NEW: [(&str, &str); 36] = [
     ("optim.warmup_steps=2", ""),
     ("optim.min_lr=0.0001", ""),
     ("optim.finetune_from=0", ""),
+    ("optim.schedule_from=0", ""),
 ];
 
 /// The same for an adapter, whose model's defaults are the parent's.

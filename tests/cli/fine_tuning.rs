@@ -73,14 +73,15 @@ fn fine_tuning_uses_its_own_schedule() {
     assert!((warm / optim.lr - 1.0).abs() < 1e-9, "{first}");
 
     // On the same data the schedule continues, and the rate follows the batch size.
-    let larger = ["train.batch_sequences=4", "train.steps=5"];
+    let larger = ["train.batch_sequences=4", "train.stop_after=5"];
     let more = settings(dir, "more", "train --out more --from chat", &larger).optim;
     assert!(
         more.finetune_from == Some(2) && (1.1..1.4).contains(&(more.lr / optim.lr)),
         "{more:?}"
     );
+    // A finished schedule is followed by another, with the same optimizer.
     let more = settings(dir, "longer", "train --out longer --from r", &larger).optim;
-    assert_eq!((more.finetune_from, more.lr), (None, 0.032));
+    assert_eq!((more.finetune_from, more.schedule_from), (None, Some(2)));
 }
 
 #[test]

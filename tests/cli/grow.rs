@@ -245,7 +245,9 @@ fn every_size_of_a_pools_run_is_audited_from_its_seed() {
     run(dir, "audit forged").ok();
     for size in 0..2 {
         let edit = |pointer: &str, value: Value| {
-            refuse(&|run| *run["grown_from"][size].pointer_mut(pointer).unwrap() = value.clone());
+            refuse(&|run| {
+                *run["earlier_stages"][size].pointer_mut(pointer).unwrap() = value.clone()
+            });
         };
         edit("/log/segments/0/loss", json!(1.0));
         edit("/log/head/state/weights", json!("11".repeat(32)));
@@ -255,18 +257,19 @@ fn every_size_of_a_pools_run_is_audited_from_its_seed() {
         // The last has changed no bit yet, but the next size was not grown from such a plan.
         for (key, value) in [("optim.lr", "0.02"), ("run.seed", "2"), ("optim.min_lr", "0.0001")] {
             refuse(&|run| {
-                run["grown_from"][size]["settings"][key] = value.into();
-                run["grown_from"][size]["log"]["head"]["plan"][key] = value.into();
+                run["earlier_stages"][size]["settings"][key] = value.into();
+                run["earlier_stages"][size]["log"]["head"]["plan"][key] = value.into();
             });
         }
-        refuse(&|run| _ = run["grown_from"].as_array_mut().unwrap().remove(size));
+        refuse(&|run| _ = run["earlier_stages"].as_array_mut().unwrap().remove(size));
     }
     // Without its smaller sizes, the run has a parent that nobody has named.
-    refuse(&|run| run["grown_from"] = json!([]));
+    refuse(&|run| run["earlier_stages"] = json!([]));
     refuse(&|run| run["log"]["head"]["plan"]["parent.tokens"] = "1".into());
 
-    // Another run does not inherit them.
+    // Another run adds a stage to them.
     run(dir, "train --from r --out child --set train.stop_after=10").ok();
     run(dir, "export child hf-child").ok();
     run(dir, "audit hf-child --from r").ok();
+    run(dir, "audit hf-child").ok();
 }

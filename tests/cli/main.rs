@@ -86,6 +86,7 @@ mod settings;
 mod shared_libraries;
 mod shell;
 mod simulate;
+mod stages;
 #[path = "../support/hub.rs"]
 mod stand_in_hub;
 mod starts;

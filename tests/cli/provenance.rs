@@ -55,8 +55,8 @@ pub fn forge(dir: &Path, edit: impl FnOnce(&Path, &mut Value)) {
         manifest["files"][entry.file_name().to_str().unwrap()] =
             json!({ "size_bytes": bytes.len(), "sha256": Hash(Sha256::digest(&bytes).into()) });
     }
-    let smaller = (0..3).map(|size| format!("/origin/run/grown_from/{size}/log"));
-    for pointer in smaller.chain(["/origin/run/log".to_owned()]) {
+    let earlier = (0..3).map(|stage| format!("/origin/run/earlier_stages/{stage}/log"));
+    for pointer in earlier.chain(["/origin/run/log".to_owned()]) {
         let Some(claimed) = manifest.pointer_mut(&pointer) else { continue };
         let mut log: SegmentReceiptLog = serde_json::from_value(claimed.take()).unwrap();
         log.head.plan_hash = hash_settings(&log.head.plan);
@@ -271,7 +271,7 @@ fn runs_that_were_extended_resumed_or_grown_are_audited() {
     assert_eq!(periodic, read_manifest(&dir.join("early")));
     fs::remove_file(dir.join("longer/receipts.jsonl")).unwrap();
     check_honest(dir, "without-log.gguf", "longer", inputs);
-    run(dir, "audit hf --data text.txt").refused(2);
+    run(dir, &format!("audit hf {INPUTS}")).ok();
     run(dir, "audit hf --data text.txt --from early").refused(2);
 
     let sets = "--set model.layers=2 --set optim.schedule=wsd --set optim.decay_steps=1";

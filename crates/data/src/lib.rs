@@ -36,6 +36,7 @@ pub use loading::labels::corpus_label;
 pub use loading::loader::{Config, Dataset, Loader};
 pub use loading::mixture::{MixtureSource, WeightedDir, mixture_hash};
 pub use loading::permutation::Permutation;
+pub use loading::positions::{MixtureIdentity, ReadPositions};
 pub use loading::privacy_units::{PrivacyUnit, PrivacyUnits};
 pub use loading::validation::{ValidationSet, ValidationText, open_validation_sets};
 pub use loading::weights::whole_weights;

@@ -1,8 +1,9 @@
 //! [`derive`]: all defaults of a new run or federation, each with its reason
 //! (docs/internals/default-hyperparameters.md).
 //!
-//! A default depends on the values of other settings, never on whether they were given. The result
-//! has every key that the run reads, so a run that resumes derives nothing.
+//! A default depends on the values of other settings, never on whether they were given. Only
+//! `stage.rs` asks that. The result has every key that the run reads, so a run that resumes derives
+//! nothing.
 
 mod arithmetic;
 mod batch;
@@ -11,6 +12,7 @@ mod epochs;
 mod fit;
 mod layout;
 mod privacy;
+mod stage;
 #[cfg(test)]
 mod tests;
 
@@ -139,7 +141,7 @@ pub(super) fn derive(
     run.derive_size();
     run.derive_model();
     run.derive_arithmetic();
-    run.derive_first_step();
+    errors.merge(run.derive_first_step());
     run.derive_seq_len();
     run.derive_rope_scaling();
     run.derive_tokens_for_epochs();
@@ -217,25 +219,6 @@ impl<'a> Derivation<'a> {
         model.vocab = model.vocab.filter(|_| is_vocab_known);
     }
 
-    /// Decides whether the run fine-tunes, and from which step on.
-    fn derive_first_step(&mut self) {
-        let choice = match self.context.origin {
-            Origin::Random => return,
-            Origin::Import { .. } => Choice::new(Some(0), "An imported model is fine-tuned."),
-            Origin::Parent(_) if self.continued().is_some() => return,
-            // New layers need the settings of pretraining, and so do random weights.
-            Origin::Parent(parent) if self.grows() || !parent.is_trained() => {
-                let first_step = &mut self.config.optim.finetune_from;
-                return self.choices.clear("optim.finetune_from", first_step);
-            }
-            Origin::Parent(parent) => Choice::new(
-                Some(parent.step),
-                "The run fine-tunes its parent's model, with a new schedule and new rates.",
-            ),
-        };
-        self.choices.apply("optim.finetune_from", &mut self.config.optim.finetune_from, choice);
-    }
-
     fn derive_optimizer(&mut self) {
         let train = &self.config.train;
         let federation = self.context.federation;
@@ -243,9 +226,11 @@ impl<'a> Derivation<'a> {
         let batch_tokens = train.batch_tokens();
         let tokens = train.tokens.unwrap_or(batch_tokens as f64 * steps as f64);
         let weights = match (self.continued(), self.context.origin) {
-            (Some(ParentRun { config, .. }), _) => Weights::Continued(Continued {
+            (Some(ParentRun { config, step, .. }), _) => Weights::Continued(Continued {
                 optim: &config.optim,
                 batch_tokens: config.train.batch_tokens(),
+                step: *step,
+                steps: config.train.steps,
             }),
             (None, Origin::Random) => Weights::Random,
             (None, _) => Weights::Loaded,
@@ -281,17 +266,6 @@ impl<'a> Derivation<'a> {
             Origin::Parent(parent) => Some(parent),
             Origin::Random | Origin::Import { .. } => None,
         }
-    }
-
-    /// The parent, if this run continues its schedule instead of beginning a new one.
-    fn continued(&self) -> Option<&'a ParentRun> {
-        self.parent().filter(|parent| {
-            let begins_adapter = parent.dims.lora.is_none() && self.dims.lora.is_some();
-            let has_ended = parent.step >= parent.config.train.steps;
-            let is_new_task = parent.has_other_data && (has_ended || self.chats.is_some());
-            let fine_tunes = is_new_task && !self.grows() && !self.config.privacy.is_on();
-            parent.step > 0 && !begins_adapter && !fine_tunes
-        })
     }
 
     /// Whether the model starts with new layers, which no step has trained yet.

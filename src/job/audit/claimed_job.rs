@@ -67,10 +67,7 @@ impl<'a> ClaimedJob<'a> {
         let config = RunConfig::from_text("its run config", &manifest.config, &[])?;
         let data = head.plan.get("data").and_then(|hash| hash.parse().ok());
         let data = data.ok_or_else(|| Error::invalid("the receipts", "they name no dataset"))?;
-        let mut plan = Plan::new(&config.parts(), data)?;
-        if let Some(parent) = Parent::from_settings(&head.plan) {
-            plan = plan.with_parent(parent);
-        }
+        let mut plan = Plan::new(&config.parts(), data)?.with_start_in(&head.plan);
         // Nothing is computed here, so any arithmetic will do.
         plan.hashed_settings.insert(ARITHMETIC_KEY.to_owned(), head.arithmetic.to_string());
         let mut settings = plan.differences(&head.plan, head.plan_hash);

@@ -19,10 +19,10 @@ use neuroshard_train::parallel::Mesh;
 use neuroshard_train::run_audit::{
     ChosenSegments, FalseCheckpoint, Mismatch, ReplayStart, SavedStates, SegmentAudit, Segments,
 };
-use neuroshard_train::train::provenance::RunOrigin;
+use neuroshard_train::train::provenance::Stage;
 use neuroshard_train::train::{
-    Parent, Plan, Profile, RunSetup, SegmentReceiptLog, StartMode, StopReasons, StopSignal,
-    Trainer, check_arithmetic, start_trainer,
+    Plan, Profile, RunSetup, SegmentReceiptLog, StartMode, StopReasons, StopSignal, Trainer,
+    check_arithmetic, start_trainer,
 };
 use neuroshard_train::{collective, parallel, run_audit};
 
@@ -249,13 +249,13 @@ impl RunAudit {
         Ok(report)
     }
 
-    /// Replays `run` from its very beginning, the checkpoint `parent` or random weights, up to its
-    /// exported step. If the steps are equal, it writes a checkpoint of that step, and returns
+    /// Replays `stage` from its very beginning, the checkpoint `parent` or random weights, up to
+    /// its last step. If the steps are equal, it writes a checkpoint of that step, and returns
     /// true. Collective.
     pub(super) fn retrain(
         &self,
         parent: Option<&Path>,
-        run: &RunOrigin,
+        stage: &Stage,
         report: &mut AuditReport,
     ) -> Result<bool, Error> {
         let mut setup = self.setup(parent)?;
@@ -269,13 +269,13 @@ impl RunAudit {
         let mut segments = run_audit::replay(&mut trainer, &self.receipts, all, run_step)?;
         if segments.iter().all(|segment| segment.differences.is_empty()) {
             let from = trainer.steps_done();
-            self.train_until(&mut trainer, run.step)?;
-            let differences = Mismatch::between(&trainer.state_roots()?, &run.state);
-            segments.push(SegmentAudit { from, to: run.step, differences });
+            self.train_until(&mut trainer, stage.step)?;
+            let differences = Mismatch::between(&trainer.state_roots()?, &stage.state);
+            segments.push(SegmentAudit { from, to: stage.step, differences });
         }
         let finding = segments.pop().filter(|it| !it.differences.is_empty()).map(Finding::Segment);
         let is_equal = finding.is_none();
-        self.report_steps(run.first_step().saturating_add(1)..=run.step, finding, report);
+        self.report_steps(stage.first_step().saturating_add(1)..=stage.step, finding, report);
         if is_equal {
             trainer.write_checkpoint(&self.checkpoints, &setup.config, &setup.attachments)?;
         }
@@ -458,10 +458,7 @@ fn open_replay(config: &RunConfig, receipts: &SegmentReceiptLog) -> Result<(Plan
         return Err(Error::invalid("data.dir", reason));
     }
     let dataset = Arc::new(Dataset::open(&config.data)?);
-    let mut plan = plan_for(config, &dataset)?;
-    if let Some(parent) = Parent::from_settings(&receipts.head.plan) {
-        plan = plan.with_parent(parent);
-    }
+    let plan = plan_for(config, &dataset)?.with_start_in(&receipts.head.plan);
     let differences = plan.differences(&receipts.head.plan, receipts.head.plan_hash);
     if !differences.is_empty() {
         return Err(run_audit::Error::OtherJob(differences).into());

@@ -235,7 +235,8 @@ impl NamedText {
 
 /// Whether `recipe` is that of the dataset with this `manifest`, or what may be published of it.
 fn is_from(manifest: &Manifest, recipe: &Recipe) -> bool {
-    manifest.recipe == *recipe || manifest.recipe.without_names() == *recipe
+    let own = &manifest.recipe;
+    own == recipe || own.without_names() == *recipe || own.anonymous() == *recipe
 }
 
 const STORIES_FILE: &str = "stories.jsonl";

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::corpus::Corpus;
 use super::mixture::{MixtureSource, WeightedDir, interleave, mixture_hash, open_sources};
 use super::permutation::Permutation;
+use super::positions::{MixtureIdentity, ReadPosition, ReadPositions};
 use super::weights::read_mixture;
 use crate::storage::documents::mark_documents;
 use crate::storage::split::MAX_SEQ_LEN;
@@ -256,11 +257,11 @@ const REMOTE_READS: usize = 128;
 ///
 /// Global position `p = step * batch_sequences + i` is in epoch `p / n`, where `n` is the number of
 /// training sequences. It reads the sequence at `p % n` in the epoch's [`Permutation`]. In a
-/// mixture each source has its own epochs, and `p` counts only the positions that read it.
+/// mixture each source has its own epochs, and `p` counts only the positions that read it, those of
+/// earlier stages included.
 #[derive(Clone, Debug)]
 pub struct Loader {
     dataset: Arc<Dataset>,
-    hash: Hash,
     seed: u64,
     seq_len: usize,
     batch_sequences: usize,
@@ -269,6 +270,8 @@ pub struct Loader {
     /// The weight and the number of training sequences of each source, even if there is only one.
     weights: Vec<u32>,
     counts: Vec<u64>,
+    /// Where each source stands at position 0.
+    origins: Vec<ReadPosition>,
     /// A step, and the position of its first sequence.
     start: (u64, u64),
 }
@@ -289,15 +292,13 @@ impl Loader {
             let value = batch_sequences as u64;
             return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" });
         }
-        let weights = match dataset.sources() {
-            [] => vec![1],
-            sources => sources.iter().map(|source| source.weight).collect(),
-        };
+        let mixture = MixtureIdentity::new(&dataset);
+        let weights = mixture.weights();
+        let origins = ReadPositions::default().starts(&mixture, seed, seq_len);
         let counts = dataset.corpora().map(|corpus| corpus.count(Subset::Training, seq_len));
         let counts = counts.collect::<Result<_, _>>()?;
         let start = (0, 0);
         Ok(Self {
-            hash: dataset.hash(),
             dataset,
             seed,
             seq_len,
@@ -306,6 +307,7 @@ impl Loader {
             num_heldout,
             weights,
             counts,
+            origins,
             start,
         })
     }
@@ -313,6 +315,12 @@ impl Loader {
     /// The same order, but step `step` is the first one and begins with the sequence at `position`.
     pub fn starting_at(self, step: u64, position: u64) -> Self {
         Self { start: (step, position), ..self }
+    }
+
+    /// The order in which each dataset goes on from where earlier mixtures have left it.
+    pub fn continuing(self, earlier: &ReadPositions) -> Self {
+        let mixture = MixtureIdentity::new(&self.dataset);
+        Self { origins: earlier.starts(&mixture, self.seed, self.seq_len), ..self }
     }
 
     pub fn dataset(&self) -> &Arc<Dataset> {
@@ -382,9 +390,11 @@ impl Loader {
             .filter(|_| i < self.batch_sequences);
         let index = i as u64;
         let count = self.batch_sequences as u64;
-        position
-            .and_then(|it| sample_at(&self.weights, &self.counts, self.seed, self.hash, it))
-            .ok_or(DataError::NoSuchSequence { part: "training", index, count })
+        let read = |position| {
+            let (source, earlier) = interleave(&self.weights, position);
+            Some((source, index_after(self.origins[source], earlier, self.counts[source])?))
+        };
+        position.and_then(read).ok_or(DataError::NoSuchSequence { part: "training", index, count })
     }
 
     /// Held-out sequence `index`, `(1, seq_len)`.
@@ -400,19 +410,19 @@ impl Loader {
 pub(crate) fn sample_at(
     weights: &[u32],
     counts: &[u64],
-    mut seed: u64,
+    seed: u64,
     hash: Hash,
     position: u64,
 ) -> Option<(usize, u64)> {
-    if weights.len() > 1 {
-        // If a federation lowers a weight, that source's count falls back. With an unchanged order
-        // it would reread what it has just read.
-        seed ^= u64::from_le_bytes(std::array::from_fn(|i| hash.0[i]));
-    }
-    let (source, position) = interleave(weights, position);
-    let epoch = position / counts[source];
-    let place = position % counts[source];
-    Some((source, Permutation::new(counts[source], seed, epoch).get(place)?))
+    let (source, earlier) = interleave(weights, position);
+    let origin = ReadPosition::unread(seed, weights.len(), hash);
+    Some((source, index_after(origin, earlier, counts[source])?))
+}
+
+/// The index of the sequence that comes `earlier` ones after `origin`, in a dataset of `count`.
+fn index_after(origin: ReadPosition, earlier: u64, count: u64) -> Option<u64> {
+    let position = origin.sequences.checked_add(earlier)?;
+    Permutation::new(count, origin.seed, position / count).get(position % count)
 }
 
 const MAX_BATCH: usize = 1 << 24;

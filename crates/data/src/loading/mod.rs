@@ -7,6 +7,7 @@ pub(crate) mod labels;
 pub(crate) mod loader;
 pub(crate) mod mixture;
 pub(crate) mod permutation;
+pub(crate) mod positions;
 pub(crate) mod privacy_units;
 pub(crate) mod validation;
 pub(crate) mod weights;

@@ -5,6 +5,7 @@
 //! value that it would get anyway changes nothing.
 
 mod optimizer;
+mod stage;
 
 use std::collections::BTreeSet;
 

@@ -31,16 +31,19 @@ pub enum Weights<'a> {
     Random,
     /// Another run or an import. The run begins a schedule of its own.
     Loaded,
-    /// Another run, whose schedule this one continues.
+    /// Another run, whose optimizer this one continues.
     Continued(Continued<'a>),
 }
 
-/// The run whose schedule is continued.
+/// The run whose optimizer is continued.
 #[derive(Clone, Copy, Debug)]
 pub struct Continued<'a> {
     pub optim: &'a Config,
     /// Tokens of its steps.
     pub batch_tokens: u64,
+    /// The steps that it has done, of so many `steps`.
+    pub step: u64,
+    pub steps: u64,
 }
 
 /// How a federation's outer optimizer amplifies the inner steps (docs/internals/measurements.md).
@@ -63,17 +66,12 @@ impl OptimizerRules<'_> {
     pub fn apply(&self, optim: &mut Config, choices: &mut Choices) {
         let kind = self.kind(optim);
         choices.apply("optim.kind", &mut optim.kind, kind);
-        if !matches!(self.weights, Weights::Continued(_)) {
-            choices.clear("optim.decay_steps", &mut optim.decay_steps);
+        match self.weights {
+            Weights::Continued(parent) if optim.first_step() > parent.optim.first_step() => {
+                self.begin_schedule(parent, optim, choices);
+            }
+            _ => self.apply_schedule(optim, choices),
         }
-        let schedule = self.schedule(optim);
-        choices.apply("optim.schedule", &mut optim.schedule, schedule);
-        let warmup = self.warmup_steps(optim);
-        choices.apply("optim.warmup_steps", &mut optim.warmup_steps, warmup);
-        let lr = self.lr(optim);
-        choices.apply("optim.lr", &mut optim.lr, lr);
-        let min_lr = self.min_lr(optim);
-        choices.apply("optim.min_lr", &mut optim.min_lr, min_lr);
         let betas = self.betas(optim);
         choices.apply("optim.betas", &mut optim.betas, betas);
         if let Some(outer) = self.outer() {
@@ -97,6 +95,21 @@ impl OptimizerRules<'_> {
         } else {
             choices.clear("optim.lora_a_lr_factor", &mut optim.lora_a_lr_factor);
         }
+    }
+
+    /// Derives the first schedule of a model or a fine-tuning, or one that goes on.
+    fn apply_schedule(&self, optim: &mut Config, choices: &mut Choices) {
+        if !matches!(self.weights, Weights::Continued(_)) {
+            choices.clear("optim.decay_steps", &mut optim.decay_steps);
+        }
+        let schedule = self.schedule(optim);
+        choices.apply("optim.schedule", &mut optim.schedule, schedule);
+        let warmup = self.warmup_steps(optim);
+        choices.apply("optim.warmup_steps", &mut optim.warmup_steps, warmup);
+        let lr = self.lr(optim);
+        choices.apply("optim.lr", &mut optim.lr, lr);
+        let min_lr = self.min_lr(optim);
+        choices.apply("optim.min_lr", &mut optim.min_lr, min_lr);
     }
 
     /// Derives the keys that only Muon reads.
@@ -156,20 +169,19 @@ impl OptimizerRules<'_> {
         if usual.value != Schedule::Linear {
             usual
         } else if self.grows_to.is_some() {
-            let reason = "The model grows, and new layers need a long phase at the peak rate.";
-            Choice::announced(Schedule::Wsd, reason)
+            Choice::announced(Schedule::Wsd, GROWS)
         } else if optim.decay_steps > 0 {
-            Choice::new(Schedule::Wsd, "The rate decays only in the last optim.decay_steps.")
+            Choice::new(Schedule::Wsd, DECAYS_AT_END)
         } else {
             usual
         }
     }
 
-    fn warmup_steps(&self, optim: &Config) -> Choice<u64> {
+    pub(super) fn warmup_steps(&self, optim: &Config) -> Choice<u64> {
         if let Weights::Continued(parent) = self.weights {
             return Choice::new(parent.optim.warmup_steps, INHERITED);
         }
-        if self.has_private_recipe() {
+        if self.has_private_recipe() && Config::default().warmup_steps <= self.steps / 5 * 4 {
             return Choice::new(Config::default().warmup_steps, PRIVATE);
         }
         // Muon's updates are normalized from the start; AdamW must first estimate second moments.
@@ -182,10 +194,10 @@ impl OptimizerRules<'_> {
         Choice::new((self.steps / part).min(MAX_WARMUP), reason)
     }
 
-    fn lr(&self, optim: &Config) -> Choice<f64> {
+    pub(super) fn lr(&self, optim: &Config) -> Choice<f64> {
         let tokens = self.batch_tokens;
         if let Some(parent) = self.parent_with(optim.kind) {
-            let Continued { optim: &Config { lr, .. }, batch_tokens: before } = parent;
+            let Continued { optim: &Config { lr, .. }, batch_tokens: before, .. } = parent;
             if before == tokens {
                 return Choice::new(lr, INHERITED);
             }
@@ -229,7 +241,7 @@ impl OptimizerRules<'_> {
         }
     }
 
-    fn min_lr(&self, optim: &Config) -> Choice<f64> {
+    pub(super) fn min_lr(&self, optim: &Config) -> Choice<f64> {
         let lr = optim.lr;
         if let Some(Continued { optim: parent, .. }) = self.parent_with(optim.kind) {
             if lr == parent.lr {
@@ -448,7 +460,10 @@ fn best_lr(block_parameters: f64, batch_tokens: f64, schedule: Schedule) -> f64 
 }
 
 const USUAL_PRECISION: &str = "It is the usual precision of the optimizer's steps.";
-const INHERITED: &str = "The run continues its parent's schedule.";
+const INHERITED: &str = "It is the parent's.";
+pub(super) const GROWS: &str =
+    "The model grows, and new layers need a long phase at the peak rate.";
+pub(super) const DECAYS_AT_END: &str = "The rate decays only in the last optim.decay_steps.";
 const PRIVATE: &str = "Private training was evaluated with this value.";
 /// The least and the most weights in the blocks of a small model.
 const SMALL_MODEL_PARAMETERS: (u64, u64) = (1_000_000, 10_000_000);

@@ -12,8 +12,8 @@ pub(crate) use clip::clip_scale;
 pub use muon::{MuonStep, Orthogonalizer, norms};
 use neuroshard_base::validation::ValidationErrors;
 pub use newton_schulz::{NewtonSchulz, NewtonSchulzOp, ScaleAndShift};
-pub use schedule::Schedule;
 pub(crate) use schedule::new_layer_factor;
+pub use schedule::{Rates, Schedule};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -79,13 +79,18 @@ pub struct Config {
     /// `cosine`. 6e-5 for private runs.
     #[schemars(extend("default" = null))]
     pub min_lr: f64,
-    /// Length of the decay phase of `wsd`, in steps; 0: a fifth of all steps.
+    /// Length of the decay phase of `wsd`, in steps; 0: a fifth of the schedule.
     pub decay_steps: u64,
     /// The step at which fine-tuning of a trained model begins. Warm-up and schedule start there,
     /// and unset keys get the defaults for fine-tuning (docs/train/import-and-export.md). Default:
     /// none; `--from` sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub finetune_from: Option<u64>,
+    /// The step at which the schedule of a later stage begins. Default: with `--from`, the parent's
+    /// step if the run is given a length, a rate or a schedule. Otherwise it is the step at which
+    /// the parent's schedule began, and that one continues.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schedule_from: Option<u64>,
 }
 
 /// The optimizer for the matrices of the transformer blocks.
@@ -130,6 +135,7 @@ impl Default for Config {
             min_lr: 6e-5,
             decay_steps: 0,
             finetune_from: None,
+            schedule_from: None,
         }
     }
 }

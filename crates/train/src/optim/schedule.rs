@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use neuroshard_base::validation::ValidationErrors;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +32,14 @@ impl Schedule {
             Self::Constant => "constant",
         }
     }
+}
+
+/// The learning rates of some consecutive steps.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Rates {
+    pub first: f64,
+    pub highest: f64,
+    pub last: f64,
 }
 
 impl Config {
@@ -75,7 +84,7 @@ impl Config {
 
     /// The step at which the schedule begins.
     pub fn first_step(&self) -> u64 {
-        self.finetune_from.unwrap_or(0)
+        self.finetune_from.max(self.schedule_from).unwrap_or(0)
     }
 
     fn warmup_end(&self) -> u64 {
@@ -95,6 +104,50 @@ impl Config {
     pub fn is_decaying(&self, step: u64, steps: u64) -> bool {
         step >= self.warmup_end() && self.learning_rate(step, steps) < self.lr
             || matches!(self.schedule, Schedule::Cosine | Schedule::Linear)
+    }
+
+    /// Whether the decay has ended after `step` of `steps`, or has left less than the eighth of the
+    /// peak that a fine-tuning takes.
+    pub fn has_decayed(&self, step: u64, steps: u64) -> bool {
+        let least = if step >= steps { self.lr } else { self.lr / 8.0 };
+        step >= self.warmup_end() && self.learning_rate(step, steps) < least
+    }
+
+    /// The rates of the steps `taken` of `steps`, if there are any.
+    pub fn rates(&self, taken: Range<u64>, steps: u64) -> Option<Rates> {
+        let first = taken.start;
+        let last = taken.end.checked_sub(1).filter(|last| *last >= first)?;
+        // The rate rises until the end of the warm-up, and never after it.
+        let peak = self.warmup_end().saturating_sub(1).clamp(first, last);
+        let [first, highest, last] = [first, peak, last].map(|it| self.learning_rate(it, steps));
+        Some(Rates { first, highest, last })
+    }
+
+    /// Checks that a new schedule, which ends after `steps`, reaches its peak and completes its
+    /// decay. A stored run may have one that does not, so [`Self::validate`] accepts those.
+    pub fn check_schedule(&self, steps: u64) -> Result<(), ValidationErrors> {
+        let length = steps.saturating_sub(self.first_step());
+        let Self { warmup_steps: warmup, decay_steps: decay, schedule, .. } = *self;
+        let (key, reason) = if warmup > length {
+            let reason = format!(
+                "a warm-up of {warmup} steps is longer than the schedule of {length}, so the rate \
+                 would never reach its peak"
+            );
+            ("optim.warmup_steps", reason)
+        } else if decay > 0 && schedule != Schedule::Wsd {
+            let name = schedule.name();
+            ("optim.decay_steps", format!("only wsd has a phase of decay, and not {name}"))
+        } else if schedule == Schedule::Wsd && self.steps_of_decay(steps) > length - warmup {
+            let reason = format!(
+                "a warm-up of {warmup} steps and a decay of {} do not fit into the schedule of \
+                 {length}",
+                self.steps_of_decay(steps)
+            );
+            (if decay > 0 { "optim.decay_steps" } else { "optim.warmup_steps" }, reason)
+        } else {
+            return Ok(());
+        };
+        Err(ValidationErrors::single(key, reason))
     }
 }
 
@@ -134,6 +187,32 @@ mod tests {
         assert!((config(Schedule::Linear).learning_rate(40, 100) - 0.7).abs() < 1e-12);
         assert!((config(Schedule::Linear).learning_rate(100, 100) - 0.1).abs() < 1e-12);
         assert_eq!(config(Schedule::Constant).learning_rate(1_000, 100), 1.0);
+    }
+
+    #[test]
+    fn the_rates_are_those_of_the_steps_that_are_taken() {
+        for schedule in [Schedule::Cosine, Schedule::Wsd, Schedule::Linear, Schedule::Constant] {
+            let config = Config { schedule_from: Some(40), ..config(schedule) };
+            for taken in [40..100, 40..45, 47..60, 90..95, 99..100] {
+                let all = Vec::from_iter(taken.clone().map(|it| config.learning_rate(it, 100)));
+                let highest = all.iter().copied().fold(0.0, f64::max);
+                let rates = Rates { first: all[0], highest, last: all[all.len() - 1] };
+                assert_eq!(config.rates(taken, 100), Some(rates));
+            }
+            assert_eq!(config.rates(40..40, 100), None);
+        }
+    }
+
+    #[test]
+    fn warm_up_and_decay_must_fit_into_their_own_stage() {
+        let fits = |schedule, decay_steps, steps| {
+            let config = Config { schedule_from: Some(100), decay_steps, ..config(schedule) };
+            config.check_schedule(steps).is_ok()
+        };
+        assert!(fits(Schedule::Linear, 0, 110) && !fits(Schedule::Linear, 0, 109));
+        assert!(fits(Schedule::Wsd, 20, 130) && !fits(Schedule::Wsd, 20, 129));
+        assert!(fits(Schedule::Wsd, 0, 112) && !fits(Schedule::Wsd, 0, 111));
+        assert!(!fits(Schedule::Cosine, 20, 1000));
     }
 
     #[test]

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_data::Dataset;
 
 use super::persistence::attachments::inherit;
 use super::persistence::resume::{expected_weights, saved_dims, state_table};
 use super::persistence::run_dir::lock;
-use super::provenance::SmallerModel;
+use super::provenance::StageRecord;
 use super::{Error, LossSpikeDetector, Plan, SilentObserver};
 use crate::checkpoint::{
     self, Attachment, Contents, Progress, SavedCheckpoint, TensorGroup, TensorSpec,
@@ -17,7 +18,7 @@ use crate::checkpoint::{
 use crate::model::{GrownState, Params};
 
 /// Replaces the checkpoints of the run in `dir` by `saved`, its newest, grown to the model of
-/// `plan`. The run then resumes with the settings `config`. `attachments` are the dataset's.
+/// `plan`. The run then resumes with the settings `config`. `attachments` are the `dataset`'s.
 ///
 /// # Errors
 /// If the plan does not grow that checkpoint, or a file cannot be written. After that, and after a
@@ -27,11 +28,12 @@ pub fn grow_run(
     saved: &SavedCheckpoint,
     plan: &Plan,
     config: &str,
+    dataset: &Dataset,
     mut attachments: Vec<Attachment>,
 ) -> Result<(), Error> {
     let lock = lock(dir, &mut SilentObserver)?;
     inherit(&mut attachments, saved, plan.train.seq_len)?;
-    attachments.push(SmallerModel::record(saved)?);
+    attachments.push(StageRecord::after(saved, dataset)?.to_attachment());
     grow(saved, plan, config, attachments, &dir.path().join(LARGER))?;
     // The commit point.
     move_dir(&dir.checkpoints(), &dir.path().join(SMALLER))?;

@@ -204,6 +204,9 @@ proptest! {
         let derived = case.derive(&sets);
         prop_assume!(derived.is_ok());
         let derived = derived?;
+        // The one exception: a stage that is given a rate or a length begins a new schedule.
+        let first_step = derived.values.get("optim.schedule_from");
+        sets.extend(first_step.map(|step| format!("optim.schedule_from={step}")));
         let all = derived.values.iter().map(|(key, value)| format!("{key}={value}"));
         let all = Vec::from_iter(all);
         prop_assert_eq!(&case.derive(&[&sets[..], &all].concat())?, &derived);

@@ -181,9 +181,32 @@ fn small_batches_get_a_larger_beta2() {
 #[test]
 fn a_continued_schedule_scales_its_rates_with_the_batch() {
     let first = parent(new_run(&["optim.lr=0.01", "optim.schedule=cosine"]), 10);
-    assert_eq!(child(&first, &["train.steps=900"]).optim, first.config.optim);
+    let same = optim::Config { schedule_from: Some(0), ..first.config.optim.clone() };
+    assert_eq!(child(&first, &[]).optim, same);
+    assert_eq!(child(&first, &["train.steps=900", "optim.schedule_from=0"]).optim, same);
     let larger = child(&first, &["train.batch_sequences=64"]).optim;
     assert_eq!((larger.lr, larger.min_lr), (0.015, 0.0015));
+}
+
+#[test]
+fn a_new_schedule_begins_at_the_parents_rate_unless_that_has_decayed() {
+    for (schedule, step, rate, warmup, then) in [
+        ("wsd", 100, 0.01, 0, Schedule::Linear),
+        ("constant", 300, 0.01, 0, Schedule::Constant),
+        ("linear", 150, 0.005, 0, Schedule::Linear),
+        // An eighth of the default rate.
+        ("linear", 290, 0.00059, 2, Schedule::Linear),
+        ("wsd", 300, 0.00059, 2, Schedule::Linear),
+    ] {
+        let schedule = format!("optim.schedule={schedule}");
+        let first = parent(new_run(&["optim.lr=0.01", "optim.warmup_steps=0", &schedule]), step);
+        let optim = child(&first, &[&format!("train.steps={}", step + 100)]).optim;
+        assert!((optim.lr / rate - 1.0).abs() < 0.03, "{schedule} at {step}: {optim:?}");
+        let found = (optim.first_step(), optim.warmup_steps, optim.schedule, optim.kind);
+        assert_eq!(found, (step, warmup, then, InnerOptimizer::Muon), "{schedule} at {step}");
+    }
+    let constant = parent(new_run(&["optim.schedule=constant"]), 100);
+    assert_eq!(child(&constant, &["optim.schedule=linear"]).optim.min_lr, 0.0);
 }
 
 #[test]

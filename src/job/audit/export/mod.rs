@@ -7,6 +7,7 @@
 mod inputs;
 mod loaders;
 mod settings;
+mod stages;
 mod unrecorded;
 
 use std::collections::BTreeSet;
@@ -255,19 +256,17 @@ impl ExportAudit {
         let rank = &options.rank;
         // Rank 0 keeps the temporary files alive.
         let mut search = None;
-        let (has_inputs, mut report) = rank.on_rank_zero(|| {
+        let (skipped, mut report) = rank.on_rank_zero(|| {
             let search = search.insert(InputSearch::new(self, run, &options.inputs)?);
-            Ok((search.find(&mut report)?, report))
+            Ok((search.find(&mut report)?.then_some(search.skipped), report))
         })?;
-        if !has_inputs {
-            return Ok(report);
-        }
+        let Some(skipped) = skipped else { return Ok(report) };
         let mut observer = Some(observer);
         let mut replayed = PathBuf::new();
-        for size in run.sizes() {
+        for stage in run.stages().into_iter().skip(skipped) {
             let inputs;
             (inputs, report) = rank.on_rank_zero(|| match &mut search {
-                Some(search) => Ok((search.next_size(&size, &mut report)?, report)),
+                Some(search) => Ok((search.next_stage(&mut report)?, report)),
                 None => unreachable!("rank 0 has searched"),
             })?;
             let Some(inputs) = inputs else { return Ok(report) };
@@ -276,12 +275,12 @@ impl ExportAudit {
             }
             let overrides = options.overrides.clone();
             let of_run = RunAuditOptions { overrides, rank: rank.clone(), ..Default::default() };
-            let audit = RunAudit::from_log(&inputs.config, size.log.clone(), of_run)?;
+            let audit = RunAudit::from_log(&inputs.config, stage.log.clone(), of_run)?;
             if rank.is_rank_zero() {
-                let steps = describe_steps(size.first_step().saturating_add(1)..=size.step);
+                let steps = describe_steps(stage.first_step().saturating_add(1)..=stage.step);
                 progress::note(format_args!("replaying {steps} on {}", audit.kernels.describe()));
             }
-            if !audit.retrain(inputs.parent.as_deref(), &size, &mut report)? {
+            if !audit.retrain(inputs.parent.as_deref(), &stage, &mut report)? {
                 return Ok(report);
             }
             replayed.clone_from(&audit.config().run.dir);

@@ -10,7 +10,7 @@ use neuroshard_protocol::BlobRef;
 use neuroshard_train::checkpoint::Attachment;
 use neuroshard_train::export::{BaseModelName, KeptFile, SOURCE_ADAPTER};
 use neuroshard_train::model::{Dims, MergeLoss, TokenSet};
-use neuroshard_train::train::provenance::Lineage;
+use neuroshard_train::train::provenance::{Lineage, StageRecord};
 use neuroshard_train::train::weights::StoredWeights;
 use neuroshard_train::train::{self, PrivacyStatement};
 
@@ -193,6 +193,8 @@ impl InitialModel {
 
     pub fn files(&self) -> Result<Vec<Attachment>, Error> {
         let mut files = self.weights().attachments()?;
+        // The list of stages begins anew at a federation.
+        files.retain(|file| file.name != StageRecord::FILE);
         self.weights().texts()?.attach(&mut files);
         Ok(files)
     }

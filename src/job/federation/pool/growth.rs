@@ -14,7 +14,7 @@ use neuroshard_train::collective::single_rank;
 use neuroshard_train::defaults::lower_lr_for_growth;
 use neuroshard_train::model::{self, Dims, Growth};
 use neuroshard_train::parallel::{JobShape, MachineProfile, Pipeline};
-use neuroshard_train::train::{Parent, Plan, grow_run};
+use neuroshard_train::train::{Plan, grow_run};
 
 use super::leader::PoolLeader;
 use crate::config::{RunConfig, least_tokens};
@@ -114,10 +114,9 @@ impl PoolLeader {
         };
         self.leader.announce(&format!("after step {}, {decision}", saved.manifest().progress.step));
         let dataset = Dataset::open(&config.data)?;
-        let plan = plan_for(&config, &dataset)?;
-        let parent = Parent::new(saved.manifest(), &plan);
+        let plan = plan_for(&config, &dataset)?.after(&saved)?;
         let text = config.with_absolute_paths().to_toml()?;
-        grow_run(&run, &saved, &plan.with_parent(parent), &text, attachments(&dataset))?;
+        grow_run(&run, &saved, &plan, &text, &dataset, attachments(&dataset))?;
         Self::resolve(resumption)
     }
 }

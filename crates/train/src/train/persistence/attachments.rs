@@ -8,7 +8,7 @@ use crate::export::{
     BaseModelName, CONFIG_FILE, KeptFile, TOKENIZER_FILE, side_files, trained_context,
 };
 use crate::train::Error;
-use crate::train::provenance::{SmallerModel, TrainingTexts};
+use crate::train::provenance::{StageRecord, TrainingTexts};
 use neuroshard_base::format::{self, Format};
 use serde::de::DeserializeOwned;
 
@@ -21,8 +21,9 @@ pub fn inherit(
     seq_len: usize,
 ) -> Result<(), Error> {
     let mut inherited = saved.attachments()?;
-    // Training changes the weights that the first names, and the second is about the parent's run.
-    inherited.retain(|file| ![BaseModelName::FILE, SmallerModel::FILE].contains(&&*file.name));
+    // Training changes the weights that the first names. The others are about the parent's stage.
+    let outdated = [BaseModelName::FILE, StageRecord::FILE, StageRecord::SIZES_FILE];
+    inherited.retain(|file| !outdated.contains(&&*file.name));
     // Only that rank writes attachments, and the parent may have read a million files.
     if collective::is_rank_zero() {
         TrainingTexts::from_checkpoint(saved)?.attach(&mut inherited);

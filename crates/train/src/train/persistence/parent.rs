@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::format::json_in_order;
+use neuroshard_data::ReadPositions;
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::Manifest;
@@ -20,7 +21,7 @@ pub struct Parent {
     pub state: Hash,
     /// Optimizer steps that were done then.
     pub step: u64,
-    /// Position in the data at which this run begins.
+    /// Position in the order of its mixture at which this run begins.
     pub next_sequence: u64,
     /// Tokens that were trained on until then.
     pub tokens: u64,
@@ -29,13 +30,15 @@ pub struct Parent {
 }
 
 impl Parent {
-    /// The parent of a run with `plan` that starts from the checkpoint of `manifest`. It keeps its
-    /// position in the data if the sequence order is the same (same dataset, seed and sequence
-    /// length), and restarts the data otherwise.
+    /// The key under which the settings of a plan have its [`ReadPositions`], if there are any.
+    pub(crate) const POSITIONS_KEY: &str = "parent.positions";
+
+    /// The parent of a run with `plan` that starts from the checkpoint of `manifest`. Another order
+    /// of the sequences begins at its position 0. [`Plan::after`] then adds where each dataset
+    /// stands.
     pub fn new(manifest: &Manifest, plan: &Plan) -> Self {
         let then = &manifest.plan;
-        let now = &plan.hashed_settings;
-        let same_order = ORDER_OF_DATA.iter().all(|key| then.get(*key) == now.get(*key));
+        let same_order = Self::has_same_order(manifest, plan);
         let progress = &manifest.progress;
         let number = |key| then.get(key).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
         // A stranger's manifest can hold any numbers.
@@ -53,6 +56,17 @@ impl Parent {
                 .ok()
                 .filter(|model: &Dims| !model.has_shape_of(&plan.dims)),
         }
+    }
+
+    /// Whether `plan` has the mixture, the seed and the sequence length of that checkpoint.
+    pub(crate) fn has_same_order(manifest: &Manifest, plan: &Plan) -> bool {
+        ORDER_OF_DATA.iter().all(|key| manifest.plan.get(*key) == plan.hashed_settings.get(*key))
+    }
+
+    /// The read positions in the settings that the hash of a plan covers.
+    pub(crate) fn positions_in(settings: &BTreeMap<String, String>) -> ReadPositions {
+        let text = settings.get(Self::POSITIONS_KEY);
+        text.and_then(|text| ReadPositions::parse(text)).unwrap_or_default()
     }
 
     /// The parent in the settings that the hash of a plan covers, if there is one.

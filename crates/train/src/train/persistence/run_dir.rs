@@ -16,7 +16,8 @@ use super::parent_state::keep_parent_state;
 use crate::checkpoint;
 use crate::checkpoint::{Manifest, SavedCheckpoint};
 use crate::collective::agree;
-use crate::train::{Error, Observer, RunSetup, StartMode, TrainEvent, Trainer, growth};
+use crate::train::provenance::StageRecord;
+use crate::train::{Disclosure, Error, Observer, RunSetup, StartMode, TrainEvent, Trainer, growth};
 
 /// Creates the run directory, or finds its latest intact checkpoint; the same on all ranks. Sets
 /// damaged ones aside. If all are damaged that is an error, since starting over would be a
@@ -140,10 +141,30 @@ pub(crate) fn inherit(
         (None, None) => Ok(()),
     };
     agree(world, inherited)?;
+    if found.is_none() {
+        // Only rank 0 writes attachments.
+        let is_public = setup.plan.privacy.may_depend_on_text(Disclosure::Provenance);
+        let record = || record_stages(setup, parent.as_ref());
+        let record = (setup.mesh.is_rank_zero() && is_public).then(record).transpose();
+        let record = agree(world, record)?;
+        setup.attachments.extend(record.as_ref().map(StageRecord::to_attachment));
+    }
     Ok(match parent {
         Some(saved) if setup.plan.growth.is_some() => (Some(grow(setup, &saved)?), None),
         parent => (found, parent),
     })
+}
+
+/// The stages of a new run. The list begins anew at a `parent` that has none.
+fn record_stages(
+    setup: &RunSetup<'_>,
+    parent: Option<&SavedCheckpoint>,
+) -> Result<StageRecord, Error> {
+    let dataset = setup.loader.dataset();
+    match parent.filter(|parent| parent.manifest().file(StageRecord::FILE).is_some()) {
+        Some(parent) => StageRecord::after(parent, dataset),
+        None => Ok(StageRecord::first(dataset)),
+    }
 }
 
 /// The trainer with the state of the run's `own` checkpoint, or else of its `parent`, or else with

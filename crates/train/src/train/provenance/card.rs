@@ -7,8 +7,9 @@ use neuroshard_base::error_chain::abbreviate;
 use neuroshard_data::PrivacyUnit;
 
 use super::manifest::percent;
+use super::texts::is_same;
 use super::{
-    DatasetIdentity, ExportFormat, ExportManifest, FederationOrigin, ModelOrigin, RunOrigin,
+    DatasetIdentity, ExportFormat, ExportManifest, FederationOrigin, ModelOrigin, RunOrigin, Stage,
     public_name,
 };
 
@@ -66,20 +67,17 @@ fn describe_run(run: &RunOrigin) -> Vec<String> {
     let mut facts = vec![
         format!("Model: {} layers of width {}", planned("model.layers"), planned("model.width")),
         format!("Start: {start}"),
-        format!(
-            "Training: {} steps of {} sequences with {} tokens each",
-            run.step.saturating_sub(run.first_step()),
-            planned("train.batch_sequences"),
-            planned("train.seq_len")
-        ),
     ];
-    facts.extend(run.grown_from.iter().map(|it| format!("Growth: after step {}", it.step)));
-    if run.datasets.is_empty() {
-        facts.push(format!("Dataset hash: `{}`", planned("data")));
+    let stages = run.stages();
+    for (index, stage) in stages.iter().enumerate() {
+        facts.push(describe_stage(stage, (stages.len() > 1).then_some(index + 1)));
+        if stage.datasets.is_empty() {
+            facts.push(format!("Dataset hash: {}", quote(stage.planned("data"))));
+        }
     }
-    let weights = run.dataset_weights.iter().map(|&weight| u64::from(weight));
-    facts.extend(describe_shares(run.datasets.iter().map(describe_dataset).zip(weights).collect()));
-    facts.extend(describe_attributions(&run.datasets));
+    let (datasets, amounts): (Vec<_>, Vec<_>) = read_datasets(&stages).into_iter().unzip();
+    facts.extend(describe_shares(datasets.iter().map(describe_dataset).zip(amounts).collect()));
+    facts.extend(describe_attributions(&datasets));
     if let Some(last) = run.log.segments.last() {
         facts.push(format!("Training loss: {:.4} at step {}", last.loss, last.step));
     }
@@ -91,6 +89,41 @@ fn describe_run(run: &RunOrigin) -> Vec<String> {
     facts.push(format!("Arithmetic: `{}`, which {machines} repeats", planned("numerics.profile")));
     facts.push(format!("Last hash of the log: `{}`", run.log.chain()));
     vec![TRAINED.to_owned(), format!("* {}", facts.join("\n* "))]
+}
+
+/// Its length and, if it has a `number` among several, its model and its schedule.
+fn describe_stage(stage: &Stage, number: Option<usize>) -> String {
+    // The record of an earlier stage may be a stranger's.
+    let count = |key| stage.planned(key).parse::<u64>().unwrap_or(0);
+    let steps = format!(
+        "{} steps of {} sequences with {} tokens each",
+        stage.step.saturating_sub(stage.first_step()),
+        count("train.batch_sequences"),
+        count("train.seq_len")
+    );
+    let Some(number) = number else { return format!("Training: {steps}") };
+    let [layers, width] = ["model.layers", "model.width"].map(count);
+    let schedule = quote(stage.planned("optim.schedule").trim_matches('"'));
+    format!("Stage {number}: {steps}, {layers} layers of width {width}, schedule {schedule}")
+}
+
+/// Each dataset of `stages` as the last one knows it, with its part of the training.
+fn read_datasets(stages: &[Stage]) -> Vec<(DatasetIdentity, u64)> {
+    let mut all: Vec<(DatasetIdentity, u64)> = Vec::new();
+    for stage in stages {
+        // A single stage has its weights, even before its first step.
+        let amounts = match stages {
+            [only] => only.dataset_weights.iter().copied().map(u64::from).collect(),
+            _ => stage.dataset_tokens(),
+        };
+        for (dataset, amount) in stage.datasets.iter().zip(amounts) {
+            match all.iter_mut().find(|(known, _)| is_same(known, dataset)) {
+                Some(known) => *known = (dataset.clone(), known.1.saturating_add(amount)),
+                None => all.push((dataset.clone(), amount)),
+            }
+        }
+    }
+    all
 }
 
 fn describe_federation(federation: &FederationOrigin) -> Vec<String> {
@@ -221,7 +254,10 @@ impl ExportManifest {
     /// The arguments that its audit needs, with placeholders. `None` if it cannot be audited.
     pub fn audit_arguments(&self) -> Option<Vec<&'static str>> {
         let (mut arguments, has_parent) = match &self.origin {
-            ModelOrigin::Run(run) => (vec!["--data", "TEXT"], run.parent_state().is_some()),
+            ModelOrigin::Run(run) => {
+                let is_whole = run.earlier_stages.iter().all(Stage::is_replayable);
+                (vec!["--data", "TEXT"], run.parent_state().is_some() || !is_whole)
+            }
             ModelOrigin::Converted { .. } => (Vec::new(), true),
             ModelOrigin::Federation(federation) => (
                 vec!["--data", "ARCHIVE", "TEXT", "--trust", "GENESIS_FILE"],

@@ -9,6 +9,7 @@ mod lineage;
 mod location;
 mod manifest;
 mod run_origin;
+mod stages;
 mod texts;
 
 use std::path::Path;
@@ -23,7 +24,8 @@ pub use manifest::{
 };
 use neuroshard_base::files::{self, StagedFile};
 pub use neuroshard_data::DatasetIdentity;
-pub use run_origin::{RunOrigin, SmallerModel, public_name};
+pub use run_origin::{RunOrigin, public_name};
+pub use stages::{Stage, StageRecord};
 pub use texts::{SharedText, TrainingTexts};
 
 use crate::export::{self, Error};

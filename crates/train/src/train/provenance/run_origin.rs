@@ -9,14 +9,17 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{self as data, DatasetIdentity, InputLists, mixture_hash};
 use serde::{Deserialize, Serialize};
 
-use super::{FederationOrigin, ModelOrigin, TrainingTexts};
-use crate::checkpoint::{self, Attachment, SavedCheckpoint, StateRoots};
+use super::manifest::version_3::stages_from_sizes;
+use super::stages::{MAX_STAGES, limit_receipts, without_corpus_name};
+use super::{FederationOrigin, ModelOrigin, Stage, StageRecord, TrainingTexts};
+use crate::checkpoint::{self, SavedCheckpoint, StateRoots};
 use crate::train::{
     Disclosure, Error, Parent, PrivacyConfig, PrivacyStatement, SegmentReceiptHead,
     SegmentReceiptLog, is_part_of_job, is_retired,
 };
 
-/// Everything that is needed to train a model again, besides its data and its parent.
+/// Everything that is needed to train a model again, besides its data and its parent. The settings,
+/// the datasets and the log are those of its last stage.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RunOrigin {
@@ -26,7 +29,8 @@ pub struct RunOrigin {
     pub dataset_weights: Vec<u32>,
     /// One for each weight, or none if a recipe was missing at the time of the export.
     pub datasets: Vec<DatasetIdentity>,
-    /// The [`public_name`] of the parent model. The log has the hash of its state.
+    /// The [`public_name`] of the model that its first stage began with. The log of that stage has
+    /// the hash of its state.
     pub parent: Option<String>,
     /// The step that was exported.
     pub step: u64,
@@ -34,21 +38,9 @@ pub struct RunOrigin {
     pub state: StateRoots,
     /// The receipts up to that step.
     pub log: SegmentReceiptLog,
-    /// The sizes that the model has outgrown in this run, from its random weights on. The settings
-    /// and the log above begin where the last of them ends.
+    /// The stages before the last, oldest first. Each begins where the one before it ends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub grown_from: Vec<SmallerModel>,
-}
-
-/// The part of a run before a growth. Its fields are those of a [`RunOrigin`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SmallerModel {
-    pub settings: BTreeMap<String, String>,
-    /// The step after which the model grew.
-    pub step: u64,
-    pub state: StateRoots,
-    pub log: SegmentReceiptLog,
+    pub earlier_stages: Vec<Stage>,
 }
 
 impl ModelOrigin {
@@ -90,13 +82,13 @@ impl ModelOrigin {
             step: manifest.progress.step,
             state: saved.state_roots(),
             log: read_log(saved)?,
-            grown_from: SmallerModel::read_all(saved)?,
+            earlier_stages: Vec::new(),
         };
-        run.limit_logs();
+        run.add_earlier_stages(saved)?;
         for (section, table) in &config {
             for (key, value) in table {
                 let key = format!("{section}.{key}");
-                if run.is_recorded(&key) {
+                if is_recorded(&key, &run.log) {
                     run.settings.insert(key, value.to_string());
                 }
             }
@@ -105,110 +97,45 @@ impl ModelOrigin {
     }
 }
 
-impl SmallerModel {
-    /// The attachment in which a checkpoint has them all.
-    pub(crate) const FILE: &str = "neuroshard-sizes.json";
-
-    /// That attachment, for the checkpoint that grows from `saved`.
-    pub(crate) fn record(saved: &SavedCheckpoint) -> Result<Attachment, Error> {
-        let ModelOrigin::Run(run) = ModelOrigin::from_checkpoint(saved, None)? else {
-            let what = "it does not belong to a run with receipts".into();
-            return Err(checkpoint::Error::Mismatch { path: saved.path().into(), what }.into());
-        };
-        let RunOrigin { settings, step, state, log, mut grown_from, .. } = *run;
-        grown_from.push(Self { settings, step, state, log });
-        let bytes = serde_json::to_vec(&grown_from).unwrap_or_default();
-        Ok(Attachment { name: Self::FILE.into(), bytes })
-    }
-
-    fn read_all(saved: &SavedCheckpoint) -> Result<Vec<Self>, Error> {
-        let Some(json) = saved.attachment(Self::FILE)? else { return Ok(Vec::new()) };
-        let path = saved.path().join(Self::FILE);
-        let all = serde_json::from_slice(&json);
-        Ok(all.map_err(|it| checkpoint::Error::Malformed { path, why: it.to_string() })?)
-    }
-}
-
 impl RunOrigin {
-    /// The state that the run began with, unless its weights were random.
+    /// The state that its first stage began with, unless its weights were random.
     pub fn parent_state(&self) -> Option<Parent> {
-        let first = self.grown_from.first().map_or(&self.log, |smallest| &smallest.log);
+        let first = self.earlier_stages.first().map_or(&self.log, |first| &first.log);
         Parent::from_settings(&first.head.plan)
     }
 
-    /// Each size of the model as a run of its own, whose parent is the size before it.
-    pub fn sizes(&self) -> impl Iterator<Item = Self> {
-        let Self { settings, step, state, log, .. } = self;
-        let last = SmallerModel {
-            settings: settings.clone(),
-            step: *step,
-            state: *state,
-            log: log.clone(),
-        };
-        self.grown_from.iter().cloned().chain([last]).map(|size| Self {
-            settings: size.settings,
+    /// All its stages, oldest first. There is at least one.
+    pub fn stages(&self) -> Vec<Stage> {
+        let last = Stage {
+            settings: self.settings.clone(),
             dataset_weights: self.dataset_weights.clone(),
             datasets: self.datasets.clone(),
-            parent: self.parent.clone(),
-            step: size.step,
-            state: size.state,
-            log: size.log,
-            grown_from: Vec::new(),
-        })
+            step: self.step,
+            state: self.state,
+            log: self.log.clone(),
+        };
+        self.earlier_stages.iter().cloned().chain([last]).collect()
     }
 
-    /// The steps that were done before this run.
+    /// The steps that were done before its first stage.
     pub fn first_step(&self) -> u64 {
         self.parent_state().map_or(0, |parent| parent.step)
     }
 
-    /// The value of `key` in the plan, which the log commits to.
+    /// The value of `key` in the plan of its last stage, which the log commits to.
     pub fn planned(&self, key: &str) -> &str {
         self.log.head.plan.get(key).map_or("", String::as_str)
     }
 
     /// The first way in which it contradicts itself, or oversteps what a manifest may set.
     pub(super) fn find_problem(&self) -> Option<String> {
-        if self.grown_from.len() > MAX_GROWTHS {
-            return Some("it has too many sizes".to_owned());
-        }
-        let is_kept = |(key, _): &(&String, &String)| {
-            !key.starts_with("parent.") && !CHANGED_BY_GROWTH.contains(&key.as_str())
-        };
-        let kept = || self.log.head.plan.iter().filter(is_kept);
-        let mut grown_at = None;
-        for size in self.sizes() {
-            let start = size.parent_state().map(|parent| parent.step);
-            if !self.grown_from.is_empty() && start != grown_at {
-                return Some("its sizes do not follow each other from random weights".to_owned());
-            } else if !size.log.head.plan.iter().filter(is_kept).eq(kept()) {
-                return Some("its sizes differ in more than shape and learning rate".to_owned());
-            } else if let Some(problem) = size.find_problem_of_size() {
-                return Some(problem);
-            }
-            grown_at = Some(size.step);
-        }
-        None
-    }
-
-    fn find_problem_of_size(&self) -> Option<String> {
-        let last = self.log.before(self.log.segments.len()).0;
-        let planned = self.planned("train.steps").parse().unwrap_or(0);
-        let is_long = |value: &String| value.len() > MAX_VALUE_BYTES || value.contains('\n');
-        if let Some((line, why)) = self.log.find_break() {
-            Some(format!("line {line} of the log: {why}"))
-        } else if let Some(key) = self.settings.keys().find(|key| !self.is_recorded(key)) {
-            Some(format!("a manifest may not set {key}"))
-        } else if self.settings.len().max(self.dataset_weights.len()) > MAX_ENTRIES
-            || self.settings.values().any(is_long)
-        {
-            Some("the settings are too long".to_owned())
-        } else if ![self.first_step(), self.log.head.step, last, self.step, planned].is_sorted() {
-            Some(format!("step {} does not fit the log", self.step))
-        } else if !self.datasets.is_empty()
-            && !have_hash(&self.datasets, &self.dataset_weights, self.planned("data"))
-        {
-            Some("the datasets are not those of the log".to_owned())
+        let stages = self.stages();
+        if stages.len() > MAX_STAGES {
+            Some("it has too many stages".to_owned())
+        } else if let Some(problem) = stages.iter().find_map(Stage::find_problem) {
+            Some(problem)
+        } else if !stages.windows(2).all(|pair| pair[1].follows(&pair[0])) {
+            Some("its stages do not follow each other".to_owned())
         } else if self.parent.is_some() && self.parent_state().is_none() {
             Some("it names a parent, but the log has none".to_owned())
         } else {
@@ -216,30 +143,50 @@ impl RunOrigin {
         }
     }
 
-    /// Leaves out the receipts of smaller sizes that the manifest has no room for. An audit then
-    /// notices a difference only at the end of such a size.
-    fn limit_logs(&mut self) {
-        let mut room = MAX_SEGMENTS.saturating_sub(self.log.segments.len());
-        for SmallerModel { log, .. } in &mut self.grown_from {
-            log.segments.truncate(room);
-            room -= log.segments.len();
+    /// Adds those that its checkpoint has.
+    fn add_earlier_stages(&mut self, saved: &SavedCheckpoint) -> Result<(), Error> {
+        if let Some(record) = StageRecord::read(saved)?.filter(|it| !it.earlier.is_empty()) {
+            self.parent = record.parent.as_deref().and_then(public_name);
+            self.earlier_stages = record.earlier;
+        } else if let Some(json) = saved.attachment(StageRecord::SIZES_FILE)? {
+            let path = saved.path().join(StageRecord::SIZES_FILE);
+            let stages = serde_json::from_slice(&json).and_then(|it| stages_from_sizes(it, self));
+            self.earlier_stages =
+                stages.map_err(|it| checkpoint::Error::Malformed { path, why: it.to_string() })?;
         }
+        let room = MAX_SEGMENTS.saturating_sub(self.log.segments.len());
+        limit_receipts(&mut self.earlier_stages, room);
+        // What the last stage reads too has its name, and its recipe if that was lost.
+        let own = Vec::from_iter(self.datasets.iter().map(without_corpus_name));
+        for stage in &mut self.earlier_stages {
+            if stage.datasets.is_empty()
+                && have_hash(&own, &stage.dataset_weights, stage.planned("data"))
+            {
+                stage.datasets.clone_from(&own);
+            }
+            for dataset in &mut stage.datasets {
+                if let Some(index) = own.iter().position(|it| it == dataset) {
+                    dataset.clone_from(&self.datasets[index]);
+                }
+            }
+        }
+        Ok(())
     }
+}
 
-    /// Whether the setting `key` affects the results of this run, and is not a path.
-    fn is_recorded(&self, key: &str) -> bool {
-        let Some((section, name)) = key.split_once('.') else { return false };
-        match section {
-            _ if !name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_') => false,
-            "train" if name == "micro_batch_sequences" => self.log.head.plan.contains_key(key),
-            "run" | "model" | "numerics" | "parallel" | "train" | "optim" => is_part_of_job(key),
-            _ => false,
-        }
+/// Whether the setting `key` affects the results of the stage with this `log`, and is not a path.
+pub(super) fn is_recorded(key: &str, log: &SegmentReceiptLog) -> bool {
+    let Some((section, name)) = key.split_once('.') else { return false };
+    match section {
+        _ if !name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_') => false,
+        "train" if name == "micro_batch_sequences" => log.head.plan.contains_key(key),
+        "run" | "model" | "numerics" | "parallel" | "train" | "optim" => is_part_of_job(key),
+        _ => false,
     }
 }
 
 /// Whether the mixture of `datasets` with these `weights` has the `planned` hash.
-fn have_hash(datasets: &[DatasetIdentity], weights: &[u32], planned: &str) -> bool {
+pub(super) fn have_hash(datasets: &[DatasetIdentity], weights: &[u32], planned: &str) -> bool {
     let hash = match datasets {
         [only] => only.hash,
         all => mixture_hash(all.iter().map(|it| it.hash).zip(weights.iter().copied())),
@@ -401,17 +348,3 @@ fn read_log(saved: &SavedCheckpoint) -> Result<SegmentReceiptLog, Error> {
 
 /// A receipt takes about 650 bytes of a manifest's 64 MiB.
 const MAX_SEGMENTS: usize = 80_000;
-/// The settings in which the sizes of one run may differ.
-const CHANGED_BY_GROWTH: [&str; 8] = [
-    "model.width",
-    "model.layers",
-    "model.heads",
-    "model.kv_heads",
-    "model.ffn",
-    "model.norm_eps",
-    "optim.lr",
-    "optim.min_lr",
-];
-const MAX_GROWTHS: usize = 200;
-const MAX_ENTRIES: usize = 10_000;
-const MAX_VALUE_BYTES: usize = 100_000;

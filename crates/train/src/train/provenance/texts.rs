@@ -91,7 +91,7 @@ impl TrainingTexts {
             ModelOrigin::Run(run) => &run.datasets[..],
             _ => &[],
         };
-        let mut texts = Self::default();
+        let mut texts = Self { unknown: manifest.unknown_datasets.clone(), ..Self::default() };
         for dataset in manifest.earlier_datasets.iter().chain(own) {
             texts.add(dataset.clone(), &lists);
         }

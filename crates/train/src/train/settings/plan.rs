@@ -8,7 +8,7 @@ use std::sync::Arc;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data as data;
-use neuroshard_data::{DataError, Dataset, Loader};
+use neuroshard_data::{DataError, Dataset, Loader, MixtureIdentity, ReadPositions};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::matmul::GRID_GROUP;
 use serde::Serialize;
@@ -59,6 +59,8 @@ pub struct Plan {
     pub save_mode: parallel::SaveMode,
     /// The checkpoint of another run that this one started from.
     pub parent: Option<Parent>,
+    /// Where the datasets stood when the mixture of this run began.
+    pub positions: ReadPositions,
     /// The growth from the parent's model, if that was smaller.
     pub growth: Option<Growth>,
     /// What the hash covers, by key.
@@ -102,6 +104,7 @@ impl Plan {
             pipeline_slack: 0.0,
             save_mode: parallel::SaveMode::Background,
             parent: None,
+            positions: ReadPositions::default(),
             growth: None,
             hash: hash_settings(&hashed_settings),
             hashed_settings,
@@ -119,6 +122,23 @@ impl Plan {
         self
     }
 
+    /// The plan of a run whose datasets go on from these read `positions`.
+    pub fn with_positions(mut self, positions: ReadPositions) -> Self {
+        if !positions.is_empty() {
+            self.hashed_settings.insert(Parent::POSITIONS_KEY.to_owned(), positions.to_string());
+            self.hash = hash_settings(&self.hashed_settings);
+        }
+        Self { positions, ..self }
+    }
+
+    /// The plan of a run that began where the one with the hashed `settings` did.
+    pub fn with_start_in(self, settings: &BTreeMap<String, String>) -> Self {
+        match Parent::from_settings(settings) {
+            Some(parent) => self.with_parent(parent).with_positions(Parent::positions_in(settings)),
+            None => self,
+        }
+    }
+
     /// How the weights are initialized if there is no parent.
     pub fn initialization(&self) -> model::Initialization {
         model::Initialization { seed: self.seed, embedding_scale: self.optim.embedding_scale() }
@@ -128,6 +148,7 @@ impl Plan {
     pub fn loader(&self, dataset: Arc<Dataset>) -> Result<Loader, DataError> {
         let Config { seq_len, batch_sequences, .. } = self.train;
         let loader = Loader::new(dataset, self.seed, seq_len, batch_sequences)?;
+        let loader = loader.continuing(&self.positions);
         Ok(match self.parent {
             Some(parent) => loader.starting_at(parent.step, parent.next_sequence),
             None => loader,
@@ -145,6 +166,21 @@ impl Plan {
         let (before, first) = self.parent.map_or((0, 0), |p| (p.step, p.next_sequence));
         let own = steps.saturating_sub(before);
         first.saturating_add(own.saturating_mul(self.train.batch_sequences as u64))
+    }
+
+    /// The sequences of this length that have been read of each dataset after `steps` steps, those
+    /// of earlier stages included.
+    pub fn sequences_read(&self, dataset: &Dataset, steps: u64) -> Vec<u64> {
+        let mixture = MixtureIdentity::new(dataset);
+        let seq_len = self.train.seq_len;
+        let read = self.positions.after(&mixture, self.seed, seq_len, self.next_sequence(steps));
+        read.sequences(&mixture, seq_len)
+    }
+
+    /// The learning rates of its own steps until `train.stop_after`, if there are any.
+    pub fn rates(&self) -> Option<optim::Rates> {
+        let first = self.parent.map_or(0, |parent| parent.step);
+        self.optim.rates(first..self.train.stop_after, self.train.steps)
     }
 
     /// Tokens trained on in `steps` steps, those of parents included.

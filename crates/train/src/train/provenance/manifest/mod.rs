@@ -1,8 +1,9 @@
 //! `provenance.json`: the files of an export, and where they came from.
 
 mod version_1;
+pub(super) mod version_3;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
@@ -42,6 +43,9 @@ pub struct ExportManifest {
     /// The other datasets that the weights have read without noise, such as those of ancestors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_datasets: Vec<DatasetIdentity>,
+    /// The hashes of the datasets and mixtures that they have read, but whose recipes are lost.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unknown_datasets: BTreeSet<Hash>,
     /// The file with the lists of the inputs of all datasets, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input_lists: Option<ExportedFile>,
@@ -233,6 +237,7 @@ impl ExportManifest {
             origin,
             lineage,
             earlier_datasets: Vec::new(),
+            unknown_datasets: BTreeSet::new(),
             input_lists: None,
             lists: InputLists::default(),
             stored_hash: None,
@@ -242,11 +247,11 @@ impl ExportManifest {
     /// The same manifest, for a model that has read these `texts`.
     #[must_use]
     pub fn with_texts(self, texts: TrainingTexts) -> Self {
-        let TrainingTexts { mut datasets, lists, .. } = texts;
+        let TrainingTexts { mut datasets, lists, unknown } = texts;
         if let ModelOrigin::Run(run) = &self.origin {
             datasets.retain(|dataset| !run.datasets.iter().any(|own| is_same(own, dataset)));
         }
-        Self { earlier_datasets: datasets, lists, ..self }
+        Self { earlier_datasets: datasets, unknown_datasets: unknown, lists, ..self }
     }
 
     /// The writer of its files. `None` for version 1, of whose files only the tensors can be made
@@ -433,6 +438,6 @@ const NEWEST_WRITER: ExportWriter = ExportWriter::Version4;
 /// No release has written version 2.
 const VERSIONS: Evidence<ExportManifest> = Evidence(&[
     (1, version_1::read),
-    (3, |bytes| serde_json::from_slice(bytes)),
+    (3, version_3::read),
     (4, |bytes| serde_json::from_slice(bytes)),
 ]);

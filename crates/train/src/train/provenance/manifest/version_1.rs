@@ -31,7 +31,7 @@ pub(super) fn read(bytes: &[u8]) -> serde_json::Result<ExportManifest> {
         chain.entry("datasets").or_insert(json!([]));
         chain.entry("convictions").or_insert(json!([]));
     }
-    serde_json::from_value(json)
+    super::version_3::from_json(json)
 }
 
 fn object<'a>(json: &'a mut Value, pointer: &str) -> Option<&'a mut Map<String, Value>> {
