@@ -18,8 +18,8 @@ quiet train data --out base --seq-len 128 --batch 16 --steps 1000 --set device.t
   --set model.layers=3 --set model.width=96 --set model.heads=3 --set model.kv_heads=1 --set model.ffn=256
 measure base
 for steps in 10 100; do
-  quiet train --from base --out yarn-$steps --seq-len 1024 --batch 2 --steps $steps
-  quiet train --from base --out unscaled-$steps --seq-len 1024 --batch 2 --steps $steps --set model.rope_factor=1
+  quiet train --from base --out yarn-$steps --seq-len 1024 --batch 2 --steps $steps --set optim.schedule_from=0
+  quiet train --from base --out unscaled-$steps --seq-len 1024 --batch 2 --steps $steps --set optim.schedule_from=0 --set model.rope_factor=1
   measure yarn-$steps
   measure unscaled-$steps
 done
