@@ -2,6 +2,8 @@
 
 #[path = "architecture/documents.rs"]
 mod documents;
+#[path = "architecture/flags.rs"]
+mod flags;
 #[path = "architecture/imports.rs"]
 mod imports;
 #[path = "architecture/style.rs"]

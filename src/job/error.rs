@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
+use neuroshard_base::naming::{self, Name, named};
 use neuroshard_base::shell::quote;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::DataError;
@@ -77,10 +78,11 @@ impl Diagnose for Error {
     fn diagnose(&self) -> Diagnostic {
         match self {
             Self::NothingToResume(dir, similar) => Diagnostic::new(format!(
-                "there is no run in {} to resume{}\n  --resume-or-start starts one if there is \
+                "there is no run in {} to resume{}\n  {or_start} starts one if there is \
                  none",
                 dir.display(),
-                did_you_mean(similar.as_deref())
+                did_you_mean(similar.as_deref()),
+                or_start = named("resume_or_start")
             )),
             Self::RunExists { dir, remedy } => {
                 Diagnostic::new(format!("{} holds a run already", dir.display()))
@@ -98,8 +100,10 @@ impl Diagnose for Error {
             ))
             .with_remedy(format!(
                 "to resume with the original text, leave out the files. To train on this text, \
-                 start a new run with --out, and add --from {} to keep what the model has learned",
-                quote(run)
+                 start a new run with {out}, and add {from} {} to keep what the model has learned",
+                quote(run),
+                out = named("out"),
+                from = named("from")
             )),
             Self::Config(error) => error.diagnose(),
             Self::InvalidSettings(error) => error.diagnose(),
@@ -136,7 +140,7 @@ impl Error {
              that it has spent",
             path.display()
         ))
-        .with_remedy("resume that run (--resume), or start from a public model")
+        .with_remedy(format!("resume that run ({}), or start from a public model", named("resume")))
         .into()
     }
 
@@ -149,6 +153,16 @@ impl Error {
         ))
         .with_remedy("ask its author for that file")
         .into()
+    }
+}
+
+/// A remedy that is a whole command: its `words`, and `options` whose values are quoted. To a
+/// program that embeds the library, it names the options as the API does.
+pub(super) fn command_with(words: &[&str], options: &[Name]) -> String {
+    let options = Vec::from_iter(options.iter().map(ToString::to_string));
+    match naming::program() {
+        Some(_) => format!("{} {}", super::command_line(words), options.join(" ")),
+        None => format!("{} with {}", words.join(" "), options.join(", ")),
     }
 }
 

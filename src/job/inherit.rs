@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::naming::named;
 use neuroshard_data::Dataset;
 use neuroshard_train::checkpoint::Manifest;
 use neuroshard_train::model::{self, Dims, Growth};
@@ -133,10 +134,15 @@ fn check_growth(config: &RunConfig, done: u64) -> Result<(), Error> {
     }
     let reason = format!(
         "a grown model learns little once the learning rate decays, as it does with \
-         optim.schedule={} after step {done} of {steps}; use {}enough --steps to leave some at \
-         the peak learning rate",
+         optim.schedule={} after step {done} of {steps}; use {}enough {steps_option} to leave some \
+         at the peak learning rate",
         schedule.name(),
-        if schedule == Schedule::Wsd { "" } else { "--set optim.schedule=wsd, and " }
+        if schedule == Schedule::Wsd {
+            String::new()
+        } else {
+            format!("{}, and ", named("optim.schedule").with("wsd"))
+        },
+        steps_option = named("steps")
     );
     Err(Error::invalid("optim.schedule", reason))
 }

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion, Section};
+use neuroshard_base::naming::named;
+use neuroshard_base::shell::quote;
 use neuroshard_data::Dataset;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::checkpoint;
@@ -16,13 +18,14 @@ use neuroshard_train::train::{Parent, Plan, PrivacyStatement};
 
 use super::conversion::Conversion;
 use super::data::{dataset_reports, prepare_stories, prepare_stories_for_model, restore_stories};
+use super::error::command_with;
 use super::model::{ConvertedRun, Pretrained, checkpoints_of, explain, run_of};
 use super::request_record::RequestRecord;
 use super::resolved::{JobStart, LocalParts};
 use super::setup::{for_pool, plan_on};
 use super::{
     Error, PreparationLevel, Request, ResolvedJob, SET_GRID, TOKENIZER_FILE, check_plan,
-    command_line, tokenizer_file,
+    tokenizer_file,
 };
 use crate::config::{Context, Fit, GivenSettings, Hardware, Origin, ParentRun, RunConfig};
 
@@ -348,11 +351,11 @@ impl JobInputs {
             let remedy = "continue with that release, or take its weights with `neuroshard export`";
             return Err(Diagnostic::new(problem).with_remedy(remedy).see(Section::Upgrade).into());
         }
-        let command = ["train", "DATA", "--out", &free_name(run), "--from", &name];
+        let options = [named("out").with(quote(free_name(run))), named("from").with(quote(&name))];
         let reason = format!(
             "{name} has a model with its own tokenizer, and no text to train on; name the \
              files:\n  {}",
-            command_line(command)
+            command_with(&["train", "DATA"], &options)
         );
         Err(Error::invalid("data.dir", reason))
     }
@@ -367,8 +370,9 @@ impl JobInputs {
         }
         let reason = format!(
             "{steps}, but {} has done {done} steps already, which this setting counts too; use \
-             --steps, which counts only those of the new run",
-            path.display()
+             {steps_option}, which counts only those of the new run",
+            path.display(),
+            steps_option = named("steps")
         );
         Err(Error::invalid("train.steps", reason))
     }

@@ -1,5 +1,6 @@
 //! Warns if a new run has too little data.
 
+use neuroshard_base::naming::named;
 use neuroshard_data::Loader;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::train::Plan;
@@ -29,10 +30,11 @@ pub(super) fn warn_of_little_data(explanations: &[Explanation], plan: &Plan, loa
     let is_default_length = explanations.iter().any(|it| it.key == "train.tokens");
     if is_default_length && plan.optim.finetune_from.is_some() && steps < MIN_FINE_TUNING_STEPS {
         tracing::warn!(
-            "there is too little data to fine-tune on: reading it twice takes only {steps} \
-             step{}, which may leave the model worse than it was. Add more {data}, or repeat the \
-             data with --steps {SUGGESTED_STEPS}, though the model may then learn it by heart",
-            if steps == 1 { "" } else { "s" }
+            "there is too little data to fine-tune on: reading it twice takes only {steps} step{}, \
+             which may leave the model worse than it was. Add more {data}, or repeat the data with \
+             {steps_option} {SUGGESTED_STEPS}, though the model may then learn it by heart",
+            if steps == 1 { "" } else { "s" },
+            steps_option = named("steps")
         );
     }
 }

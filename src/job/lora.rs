@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::naming::named;
 use neuroshard_train::checkpoint::{Manifest, SavedCheckpoint, TensorGroup};
 use neuroshard_train::export::ExportDtype;
 use neuroshard_train::model::{Dims, MergeLoss};
@@ -48,7 +49,10 @@ pub(super) fn check_from_scratch(settings: &Settings) -> Result<(), Error> {
         return Ok(());
     }
     let place = settings.argument_of(key).unwrap_or(key);
-    Err(Error::invalid(place, "LoRA adapts a trained model; name it with --from MODEL"))
+    Err(Error::invalid(
+        place,
+        format!("LoRA adapts a trained model; name it with {} MODEL", named("from")),
+    ))
 }
 
 /// Warns if an export in `dtype` loses a part of the adapter that is merged into it.
@@ -63,11 +67,14 @@ pub(super) fn warn_of_rounded_export(loss: &MergeLoss, dtype: ExportDtype) {
         Some(lost) if dtype == ExportDtype::F32 => tracing::warn!(
             "the merged weights have the whole adapter, but rounding them to bf16, as this program \
              and most others do when they load a model, loses {lost:.0}% of it; export with \
-             --format adapter, or compute in f32"
+             {}, or compute in f32",
+            named("ExportFormat::Adapter")
         ),
         Some(lost) => tracing::warn!(
             "rounding the merged weights to {format} loses {lost:.0}% of the adapter; export with \
-             --format adapter, or with --dtype f32 and compute in f32"
+             {adapter}, or with {full} and compute in f32",
+            adapter = named("ExportFormat::Adapter"),
+            full = named("ExportDtype::F32")
         ),
         None => {}
     }

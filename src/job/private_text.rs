@@ -11,6 +11,8 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_base::format::Format;
+use neuroshard_base::naming::named;
+use neuroshard_base::shell::quote;
 use neuroshard_data::{
     DataError, Dataset, InputList, MIN_CHAT_SEQ_LEN, MIN_VOCAB, Manifest, PrivacyUnit,
     PrivacyUnits, Recipe, is_prepared,
@@ -20,8 +22,9 @@ use neuroshard_train::train::provenance::TrainingTexts;
 use neuroshard_train::train::{Disclosure, PrivacyConfig};
 use serde::{Deserialize, Serialize};
 
+use super::Error;
 use super::data::is_stories;
-use super::{Error, command_line};
+use super::error::command_with;
 
 /// The dataset of a private run or member.
 pub(super) struct PrivateText<'a> {
@@ -47,21 +50,23 @@ impl<'a> PrivateText<'a> {
         let Some(problem) = self.find_problem()? else { return self.check_length(seq_len) };
         let corpus = self.dataset.corpus();
         let dir = corpus.dir();
-        let mut words = ["prepare", "FILES", "--private", "--out"].map(String::from).to_vec();
-        words.push(super::free_name(dir));
+        let mut options = vec![named("private"), named("out").with(quote(super::free_name(dir)))];
         let has_own = corpus.manifest().recipe.tokenizer.is_some()
             && self.find_tokenizer_problem()?.is_none();
         if let Some(source) = public.or(has_own.then_some(dir)) {
-            words.extend(["--tokenizer".into(), source.display().to_string()]);
+            options.push(named("tokenizer").with(quote(source)));
         }
         if let Some(seq_len) = seq_len.filter(|_| corpus.manifest().is_masked()) {
-            words.extend(["--seq-len".into(), seq_len.to_string()]);
+            options.push(named("seq_len").with(seq_len));
         }
         Err(Diagnostic::new(format!(
             "{} is not fit for private training: {problem}",
             corpus.name()
         ))
-        .with_remedy(format!("prepare its files again:\n  {}", command_line(words)))
+        .with_remedy(format!(
+            "prepare its files again:\n  {}",
+            command_with(&["prepare", "FILES"], &options)
+        ))
         .into())
     }
 
@@ -77,8 +82,9 @@ impl<'a> PrivateText<'a> {
         }
         let reason = format!(
             "the model's context would tell how long the private chats are; choose one with \
-             --seq-len. They are packed for {}",
-            manifest.split.block_tokens - 1
+             {seq_len}. They are packed for {}",
+            manifest.split.block_tokens - 1,
+            seq_len = named("seq_len")
         );
         Err(Error::invalid("train.seq_len", reason))
     }
@@ -173,7 +179,8 @@ pub(super) fn check_is_public(dir: &Path, manifest: &Manifest, usage: &str) -> R
         return Ok(());
     }
     let problem = format!("{} was prepared as a private text, but {usage}", dir.display());
-    let remedy = "if its text may be revealed, prepare it again without --private";
+    let remedy =
+        format!("if its text may be revealed, prepare it again without {}", named("private"));
     Err(Diagnostic::new(problem).with_remedy(remedy).into())
 }
 

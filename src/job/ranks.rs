@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{Domain, Hash, hash_file};
 use neuroshard_base::limits;
+use neuroshard_base::naming::named;
 use neuroshard_data::Dataset;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cuda::device::CudaError;
@@ -144,7 +145,7 @@ impl Rank {
     pub fn threads(count: usize) -> Result<Vec<Self>, Error> {
         if !(1..=MAX_THREAD_RANKS).contains(&count) {
             let reason = format!("{count} is not within 1..={MAX_THREAD_RANKS}");
-            return Err(Error::invalid("--ranks", reason));
+            return Err(Error::invalid(&named("Rank::threads"), reason));
         }
         let worlds = collective::thread_ranks(count).into_iter();
         Ok(worlds.map(|world| Self { world, processes: None, pool: None }).collect())
@@ -317,8 +318,9 @@ impl Rank {
             && let Ok(visible @ 2..) = detect_gpus().map(|(_, gpus)| gpus.len())
         {
             tracing::warn!(
-                "using 1 of {visible} visible GPUs; for all of them, pass --ranks {visible} or \
-                 start one process per GPU; device.index silences this"
+                "using 1 of {visible} visible GPUs; for all of them, pass {} {visible} or \
+                 start one process per GPU; device.index silences this",
+                named("Rank::threads")
             );
         }
         let mine = assigned.map_or(0, |gpu| gpu.uuid);
@@ -343,9 +345,10 @@ impl Rank {
         if threads * ranks > cores && ranks > 1 && !config.parallel.oversubscribe {
             let reason = format!(
                 "{ranks} ranks of {threads} threads on {cores} cores; start fewer, lower \
-                 device.threads, or allow it with --set parallel.oversubscribe=true"
+                 device.threads, or allow it with {}",
+                named("parallel.oversubscribe").with("true")
             );
-            return Err(Error::invalid("--ranks", reason));
+            return Err(Error::invalid(&named("Rank::threads"), reason));
         }
         let line = format!("rank {me}: {} of one process", count(threads as u64, "thread"));
         Ok(CpuAssignment { line, threads })

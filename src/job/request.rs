@@ -238,25 +238,30 @@ pub(crate) fn check_data(argument: &Path) -> Result<(), Error> {
     let problem = if is_missing && text.contains("://") {
         "is a URL: download it, or name a dataset on the Hub as OWNER/DATASET".to_owned()
     } else if is_missing && section.is_some_and(is_section) {
-        format!("looks like a setting: write --set {}", quote(path))
+        format!("looks like a setting: write {set} {}", quote(path), set = named("overrides"))
     } else if is_missing && let Some((name, _)) = split_at_number(path) {
         format!("does not exist, and neither does {}", quote(name))
     } else if is_missing && path.extension().is_some() {
         "does not exist".to_owned()
     } else if is_missing {
         format!(
-            "does not exist, and should be the text to train on. To name a new run, write --out \
-             {}; to continue a run, use --resume RUN",
-            quote(path)
+            "does not exist, and should be the text to train on. To name a new run, write {out} \
+             {}; to continue a run, use {resume} RUN",
+            quote(path),
+            out = named("out"),
+            resume = named("resume")
         )
     } else if run.config().is_file() && (run.metrics().is_file() || run.checkpoints().is_dir()) {
         format!(
-            "is a run, not text to train on. To continue it, write --resume {0}; to start from \
-             its model, write --from {0} --out NEW",
-            quote(path)
+            "is a run, not text to train on. To continue it, write {resume} {0}; to start from \
+             its model, write {from} {0} {out} NEW",
+            quote(path),
+            resume = named("resume"),
+            from = named("from"),
+            out = named("out")
         )
     } else if path.is_file() && path.extension().is_some_and(|it| it == "toml") {
-        format!("looks like a config file: write --config {}", quote(path))
+        format!("looks like a config file: write {config} {}", quote(path), config = named("file"))
     } else {
         return Ok(());
     };

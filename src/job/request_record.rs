@@ -12,6 +12,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_base::format::{self, Format};
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_train::train::{self, Parent};
 use serde::{Deserialize, Serialize};
@@ -79,9 +80,11 @@ impl Request {
         let dir = run.path().display();
         let refuse = |problem: String| {
             let remedy = format!(
-                "for a new run, use --out {}; to continue this one, use --resume {}",
+                "for a new run, use {out} {}; to continue this one, use {resume} {}",
                 quote(free_name(run.path())),
-                quote(run.path())
+                quote(run.path()),
+                out = named("out"),
+                resume = named("resume")
             );
             Err(Diagnostic::new(problem).with_remedy(remedy).into())
         };
@@ -100,7 +103,9 @@ impl Request {
         // Without the run, such a command would start one, and both must give the same result.
         let describes_job = self.resume == ResumeMode::IfPresent
             && (self.from.is_some() || self.settings.path.is_some() || !self.data.is_empty());
-        let left_out = Vec::from_iter(record.chosen.difference(&self.choices()?).cloned());
+        let left_out = Vec::from_iter(
+            record.chosen.difference(&self.choices()?).map(|it| describe_choice(it)),
+        );
         if describes_job && !left_out.is_empty() {
             let left_out = left_out.join(", ");
             return refuse(format!("{dir} began with {left_out}, which this command leaves out"));
@@ -116,15 +121,27 @@ impl Request {
         if keys.remove("train.tokens") | keys.remove("train.steps") | self.length.is_some() {
             keys.insert("a length".into());
         }
-        let flags = [
+        // These words are stored, so they never change. `describe_choice` shows them.
+        let options = [
             ("--from", self.from.is_some()),
             ("--subset", self.hub.subset.is_some()),
             ("--split", self.hub.split.is_some()),
             ("named columns", self.text.columns.is_some()),
             ("--keep-duplicates", self.text.keep_duplicates),
         ];
-        keys.extend(flags.into_iter().filter(|(_, is_given)| *is_given).map(|it| it.0.to_owned()));
+        keys.extend(options.into_iter().filter(|(_, is_given)| *is_given).map(|it| it.0.into()));
         Ok(keys)
+    }
+}
+
+/// An entry of [`RequestRecord::chosen`], for a message.
+fn describe_choice(stored: &str) -> String {
+    match stored {
+        "--from" => named("from").to_string(),
+        "--subset" => named("subset").to_string(),
+        "--split" => named("split").to_string(),
+        "--keep-duplicates" => named("keep_duplicates").to_string(),
+        key => key.to_owned(),
     }
 }
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::diagnostic::{Blame, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_train::checkpoint::Manifest;
 use neuroshard_train::model::{self, shortest_decimal};
@@ -13,6 +14,7 @@ use neuroshard_train::{checkpoint, train};
 
 use super::conversion::ParentModel;
 use super::data::set_datasets;
+use super::error::command_with;
 use super::inputs::{FirstState, JobInputs, NewRun, newest_checkpoint};
 use super::model::{run_of, similar_run};
 use super::resolve::{Target, resolve};
@@ -171,7 +173,7 @@ impl Request {
         }
         if self.resume == ResumeMode::Always && !has_checkpoint(dir) {
             let run = dir.path().to_string_lossy();
-            let command = command_line(["train", "--out", &run, "--resume-or-start"]);
+            let command = start_again(dir.path());
             return Err(Diagnostic::new(format!("{run} has no checkpoint to resume from"))
                 .with_remedy(format!("to start it again:\n  {command}"))
                 .into());
@@ -240,8 +242,9 @@ fn nothing_to_resume(dir: PathBuf) -> Error {
     match run_of(&dir).filter(|_| files::is_dir(&dir)) {
         Some(run) => Diagnostic::new(format!("{} is a checkpoint", dir.display()))
             .with_remedy(format!(
-                "resume its run {}, or start a new run from it with --from",
-                run.display()
+                "resume its run {}, or start a new run from it with {from}",
+                run.display(),
+                from = named("from")
             ))
             .into(),
         None => Error::NothingToResume(dir.clone(), similar_run(&dir)),
@@ -254,25 +257,34 @@ fn has_checkpoint(run: &RunDir) -> bool {
     files::is_dir(&dir) && !checkpoint::list_steps(&dir).is_ok_and(|steps| steps.is_empty())
 }
 
+/// The command for a `run` that has no checkpoint.
+fn start_again(run: &Path) -> String {
+    command_with(&["train"], &[named("out").with(quote(run)), named("resume_or_start")])
+}
+
 /// Says what to do about the run that is where a new one should go.
 fn run_exists(dir: PathBuf) -> Error {
     let run = dir.display().to_string();
     let new = free_name(&dir);
-    let to = |purpose: &str, words: &[&str]| format!("{purpose}:\n  {}", command_line(words));
+    let to = |purpose: &str, command: String| format!("{purpose}:\n  {command}");
     let advice = match newest_checkpoint(&dir) {
         // Only its curves tell whether more training would help.
-        Ok(Some((_, manifest))) if is_finished(&manifest) => {
-            to("It has finished. To see how it went, and what to do next", &["status", &run])
-        }
+        Ok(Some((_, manifest))) if is_finished(&manifest) => to(
+            "It has finished. To see how it went, and what to do next",
+            command_line(["status", &run]),
+        ),
         _ if pool_directory(&dir).is_some() => {
-            "To continue it, repeat the `pool start` that began it, with --resume-or-start".into()
+            format!(
+                "To continue it, repeat the `pool start` that began it, with {}",
+                named("resume_or_start")
+            )
         }
         _ if has_checkpoint(&RunDir::new(&dir)) => {
-            to("To continue it", &["train", "--resume", &run])
+            to("To continue it", command_with(&["train"], &[named("resume").with(quote(&run))]))
         }
-        _ => to("To start it again", &["train", "--out", &run, "--resume-or-start"]),
+        _ => to("To start it again", start_again(&dir)),
     };
-    let remedy = format!("for a new one, use --out {}. {advice}", quote(&new));
+    let remedy = format!("for a new one, use {out} {}. {advice}", quote(&new), out = named("out"));
     Error::RunExists { dir, remedy }
 }
 

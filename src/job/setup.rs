@@ -4,6 +4,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::diagnostic::{Diagnostic, Section};
+use neuroshard_base::naming::named;
 use neuroshard_data::{Corpus, Dataset, TOKENIZER_CONFIG};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::checkpoint::Attachment;
@@ -47,7 +48,10 @@ pub(super) fn for_pool(config: &RunConfig) -> Result<RunConfig, Error> {
     }
     let layout = ["parallel.stages", "parallel.memory_gib"];
     if let Some(key) = layout.into_iter().find(|key| config.given.contains(*key)) {
-        return Err(Error::invalid(key, "a pool chooses its stages; limit memory with --memory"));
+        return Err(Error::invalid(
+            key,
+            format!("a pool chooses its stages; limit memory with {}", named("memory_bytes")),
+        ));
     }
     let mut config = config.clone();
     let parallel = &mut config.parallel;
@@ -69,7 +73,7 @@ pub fn check_vocab(vocab: usize, dataset: &Dataset) -> Result<(), Error> {
     let data = dataset.corpus().dir().display();
     let needed = dataset.vocab_size();
     let message = format!("model.vocab: {vocab}, but the tokenizer of {data} has {needed} tokens");
-    let remedy = format!("use --set model.vocab={needed} or more");
+    let remedy = format!("use {} or more", named("model.vocab").with(needed));
     Err(Diagnostic::new(message).with_remedy(remedy).see(Section::Tokenizer).into())
 }
 

@@ -180,7 +180,8 @@ fn bad_input_gives_typed_errors() {
     assert!(!dir.exists());
 
     open(&config(&dir)).unwrap().train(|_| {}).unwrap();
-    assert!(matches!(open(&config(&dir)), Err(Error::RunExists { .. })));
+    let Err(Error::RunExists { remedy, .. }) = open(&config(&dir)) else { panic!("no error") };
+    assert!(remedy.contains("use `out") && !remedy.contains("--"), "{remedy}");
     assert!(matches!(open(&resume.set("run.seed", 2)), Err(Error::SettingsChanged { .. })));
     let beyond = RunAuditOptions { segments: Segments::Step(13), ..RunAuditOptions::default() };
     let audit = Job::audit_run(&dir, beyond);

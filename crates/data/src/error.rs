@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::KeyError;
 use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, OtherVersion, Section};
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use thiserror::Error;
 
 use crate::input::{SAVE_AS_UTF8, is_damage};
@@ -37,8 +38,8 @@ pub enum DataError {
     },
     /// Too many records cannot be read.
     #[error(
-        "{bad} of {records} records cannot be read:{places}\nfix them, or skip them with `prepare \
-         --max-bad-records {bad}`"
+        "{bad} of {records} records cannot be read:{places}\nfix them, or skip them with {option}",
+        option = named("max_bad_records").with(bad).in_command("prepare")
     )]
     BadRecords {
         /// Number of lines, rows and text files that cannot be read.
@@ -99,8 +100,12 @@ pub enum DataError {
     )]
     RepeatedInput { number: usize, datasets: [usize; 2] },
     /// The output directory is not empty.
-    #[error("{} exists and is not an empty directory that can be replaced; choose another --out or \
-         remove it", path.display())]
+    #[error(
+        "{} exists and is not an empty directory that can be replaced; choose another {out} or \
+         remove it",
+        path.display(),
+        out = named("out")
+    )]
     OutputExists { path: PathBuf },
     /// A number is out of range.
     #[error("{key} = {value}: must be {bounds}")]
@@ -109,14 +114,16 @@ pub enum DataError {
     #[error(
         "the text is too short to train on: it has {tokens} tokens, and sequences of {seq_len} \
          need at least {least}; add text{}",
-        if *seq_len > MIN_DEFAULT_SEQ_LEN { ", or lower --seq-len" } else { "" }
+        if *seq_len > MIN_DEFAULT_SEQ_LEN { format!(", or lower {}", named("seq_len")) }
+        else { String::new() }
     )]
     TooLittleText { tokens: u64, seq_len: u64, least: u64 },
     /// The sequences are longer than the blocks of the corpus.
     #[error(
         "seq_len = {seq_len}, but the blocks of {} allow at most {max}; lower \
-         train.seq_len or prepare the data again with --seq-len {seq_len}",
-        path.display()
+         train.seq_len or prepare the data again with {seq_len_option} {seq_len}",
+        path.display(),
+        seq_len_option = named("seq_len")
     )]
     SequenceTooLong {
         path: PathBuf,
@@ -159,7 +166,10 @@ pub enum DataError {
         count: u64,
     },
     /// The settings name no dataset.
-    #[error("there is no dataset; name one with --set data.dir=DIR")]
+    #[error(
+        "there is no dataset; name one with {set}",
+        set = named("data.dir").with("DIR")
+    )]
     NoDataset,
 }
 

@@ -5,6 +5,7 @@ use std::io;
 use neuroshard_base::crypto::KeyError;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_train::collective;
 
 use crate::p2p;
@@ -15,7 +16,8 @@ pub enum PoolError {
     /// A machine has never reached the leader at these addresses, for this reason.
     #[error(
         "the pool's leader does not respond at {0}. Check that it is running and that its port is \
-         open; if its addresses are private, it needs --advertise"
+         open; if its addresses are private, it needs {advertise}",
+        advertise = named("advertise")
     )]
     NoLeader(String),
     /// The leader does not admit this machine, or no longer, for this reason.

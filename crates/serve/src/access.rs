@@ -6,6 +6,7 @@ use hyper::header::{
     ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_REQUEST_HEADERS, HOST, HeaderValue, ORIGIN, VARY,
 };
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
+use neuroshard_base::naming::named;
 
 use super::ApiError;
 use super::api::{JSON, error_response, response};
@@ -27,15 +28,18 @@ impl AccessPolicy {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or("");
         let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
         let is_known = self.host_names.iter().any(|known| known.eq_ignore_ascii_case(name));
-        let refuse = |status, message| Some(error_response(&ApiError::new(status, message)));
+        let refuse = |status, message: &str| Some(error_response(&ApiError::new(status, message)));
         if !is_known && !is_address(host) {
             let message = "call this server by its IP address, such as http://127.0.0.1:8000, or \
                            by a name allowed with `neuroshard serve --host-name`";
             return refuse(StatusCode::MISDIRECTED_REQUEST, message);
         }
         if self.allowed_origin(headers).is_none() && !is_same_origin(headers, host) {
-            let message = "cross-origin requests are forbidden; allow a page with --allow-origin";
-            return refuse(StatusCode::FORBIDDEN, message);
+            let message = format!(
+                "cross-origin requests are forbidden; allow a page with {}",
+                named("origins")
+            );
+            return refuse(StatusCode::FORBIDDEN, &message);
         }
         let is_preflight = request.method() == Method::OPTIONS;
         is_preflight.then(|| response(StatusCode::NO_CONTENT, JSON, Bytes::new()))

@@ -1,5 +1,6 @@
 //! The defaults of the sequence length, the batch, its shards and the number of steps.
 
+use neuroshard_base::naming::named;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_train::defaults::{Choice, OptimizerRules, is_small_model};
 use neuroshard_train::parallel::{
@@ -194,7 +195,8 @@ impl Derivation<'_> {
             let reason = format!(
                 "Fewer batch shards give the GPU larger micro-batches, but the run cannot resume \
                  on more data-parallel GPUs than it has shards. For more, set it to {automatic} \
-                 now, or continue with --from later."
+                 now, or continue with {} later.",
+                named("from")
             );
             Choice::announced(shards, reason)
         } else if !can_divide_shards(ranks, automatic) && batch.is_multiple_of(ranks) {
@@ -272,7 +274,7 @@ impl Derivation<'_> {
         let for_tokens = steps_for_tokens(&self.config, first, batches, round)?;
         let choice = match (for_tokens, self.steps_for_chats(batches, round), federation) {
             (Some(steps), ..) if epochs.is_some() => {
-                Choice::new(steps, "It follows from --epochs.")
+                Choice::new(steps, format!("It follows from {}.", named("epochs")))
             }
             (Some(steps), ..) => Choice::new(steps, "This many steps use up train.tokens."),
             _ if self.continued().is_some() => match self.steps_after_finished_parent() {

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use neuroshard_base::naming::named;
 use neuroshard_data::{Manifest, WeightedDir};
 use neuroshard_train::defaults::Choice;
 use neuroshard_train::model::{self, Dims, PRESETS};
@@ -66,7 +67,7 @@ impl Derivation<'_> {
             }
             size = next;
         }
-        self.apply_size(size, reason + " --size chooses another.");
+        self.apply_size(size, format!("{reason} {} chooses another.", named("size")));
     }
 
     fn apply_size(&mut self, size: model::Config, reason: String) {
@@ -113,7 +114,10 @@ impl Derivation<'_> {
         };
         let counted = if self.text.is_some() { "" } else { " It counts the scarcest corpus." };
         let reason = reason + counted;
-        let choice = Choice::announced(tokens as f64, reason + " --tokens chooses another budget.");
+        let choice = Choice::announced(
+            tokens as f64,
+            format!("{reason} {} chooses another budget.", named("tokens")),
+        );
         self.choices.apply("train.tokens", &mut self.config.train.tokens, choice.some());
     }
 

@@ -238,11 +238,11 @@ impl RunAudit {
             let skipped = describe_steps(*all.start()..=self.steps().start() - 1);
             report.not_checked(skipped, "there is no checkpoint before them", None);
         } else if all != self.steps() && self.options.segments == Segments::Random {
-            let every = named("segments").with("All").to_string();
+            let every = named("Segments::All").to_string();
             report.not_checked("the other steps", "this is a spot check", Some(every));
         } else if all != self.steps() {
             let all = describe_steps(all);
-            let every = named("segments").with("All");
+            let every = named("Segments::All");
             report.limit(format!("This is a spot check of {all}. {every} replays every step."));
         }
         self.compare_checkpoints(&mut report)?;

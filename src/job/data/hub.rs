@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
+use neuroshard_base::naming::named;
 use neuroshard_base::units::format_si;
 use neuroshard_data::{self as data, HubFiles, HubSource, InputEntry, TextOptions};
 
@@ -24,12 +25,12 @@ pub struct HubSelection {
 impl HubSelection {
     /// Refuses a subset or a split for text that is not on the Hub.
     pub(super) fn check_is_unused(&self) -> Result<(), Error> {
-        let flag = match self {
-            Self { subset: Some(_), .. } => "--subset",
-            Self { split: Some(_), .. } => "--split",
+        let option = match self {
+            Self { subset: Some(_), .. } => named("subset"),
+            Self { split: Some(_), .. } => named("split"),
             _ => return Ok(()),
         };
-        Err(Error::invalid(flag, "applies only to a dataset on the Hub, named as OWNER/DATASET"))
+        Err(Error::invalid(&option, "applies only to a dataset on the Hub, named as OWNER/DATASET"))
     }
 }
 
@@ -114,8 +115,9 @@ pub(super) fn download_sample(
     if sample.rows.is_none() && paths.len() < all_files {
         tracing::warn!(
             "the first {} of the {all_files} files of {name} have less text than their sizes \
-             suggest, so the run may repeat it; `prepare` with more --tokens takes more files",
-            paths.len()
+             suggest, so the run may repeat it; `prepare` with more {tokens} takes more files",
+            paths.len(),
+            tokens = named("tokens")
         );
     }
     Ok((sample, paths))
@@ -200,7 +202,8 @@ fn check_is_small(name: &HubName, split: &DatasetSplit) -> Result<(), Diagnostic
     let billions = total_bytes.div_ceil(1_000_000_000);
     Err(Diagnostic::new(format!("{what} has {size} in {} files", split.files.len())).with_remedy(
         format!(
-            "say how much to download: --tokens 100M for a sample, or --tokens {billions}B for all"
+            "say how much to download: {tokens} 100M for a sample, or {tokens} {billions}B for all",
+            tokens = named("tokens")
         ),
     ))
 }

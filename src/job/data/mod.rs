@@ -17,6 +17,7 @@ mod unrecorded;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_data::{
     self as data, InputList, Manifest, Options, Preparation, PrepareProgress, Recipe, TextOptions,
 };
@@ -64,7 +65,7 @@ pub(super) fn find_tokenizer(name: &Path) -> Result<PathBuf, Error> {
     } else if name.is_file() || name.extension().is_some_and(|it| it == "json") {
         Ok(name.to_owned())
     } else {
-        tokenizer_of("--tokenizer", name)
+        tokenizer_of(&named("tokenizer"), name)
     }
 }
 
@@ -99,9 +100,10 @@ fn restore(
         }
         let reason = format!(
             "{} has been deleted, and preparing {} again gives other tokens; restore it from a \
-             backup, or continue in a new run with --from",
+             backup, or continue in a new run with {from}",
             dir.display(),
-            names(inputs)
+            names(inputs),
+            from = named("from")
         );
         Err(Error::invalid("DATA", reason))
     })?;
@@ -117,7 +119,7 @@ pub(crate) fn check_text_options(text: &TextOptions, dataset: Option<&Path>) -> 
             let recipe = Manifest::load(dir)?.recipe;
             check_same_text_options(text, &recipe, &InputList::load(dir, &recipe)?)
         }
-        None => Err(Error::invalid(TEXT_FLAGS, "they apply to raw files; name those as DATA")),
+        None => Err(Error::invalid(&text_options(), "they apply to raw files; name those as DATA")),
     }
 }
 
@@ -135,7 +137,7 @@ fn check_same_text_options(
     }
     let reason = "the dataset is already prepared in another way; leave them out, or start a new \
                   run on the raw files";
-    Err(Error::invalid(TEXT_FLAGS, reason))
+    Err(Error::invalid(&text_options(), reason))
 }
 
 /// The `tokenizer.json` of the `model` that `flag` names.
@@ -163,4 +165,8 @@ pub(super) fn names(paths: &[PathBuf]) -> String {
     data::list_names(paths.iter().map(|path| path.display()))
 }
 
-const TEXT_FLAGS: &str = "--field, --chat-columns and --keep-duplicates";
+/// The names of the [`TextOptions`], for a message.
+fn text_options() -> String {
+    let (text, chats) = (named("Columns::Text"), named("Columns::QuestionAndAnswer"));
+    format!("{text}, {chats} and {}", named("keep_duplicates"))
+}

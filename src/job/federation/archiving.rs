@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_base::units::format_bytes;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
@@ -93,11 +94,16 @@ impl NodeDir {
 impl ArchiveSpace {
     /// The error of a founding in which nobody decides.
     pub fn refusal(&self) -> Diagnostic {
-        Diagnostic::new(self).with_remedy(
-            "name a --dir on a larger disk, or choose a smaller --size or fewer --tokens. With \
-             --archive you keep it anyway. With --no-archive, an audit of the model needs another \
+        Diagnostic::new(self).with_remedy(format!(
+            "name a {dir} on a larger disk, or choose a smaller {size} or fewer {tokens}. With \
+             {archive} you keep it anyway. With {no_archive}, an audit of the model needs another \
              member's archive",
-        )
+            dir = named("dir"),
+            size = named("size"),
+            tokens = named("tokens"),
+            archive = named("archive"),
+            no_archive = named("no_archive")
+        ))
     }
 }
 
@@ -124,9 +130,10 @@ pub(crate) fn warn_of_missing_history(dir: &Path, origin: &FederationOrigin) {
     }
     tracing::warn!(
         "{} does not keep the federation's whole history, which an audit of this export needs. \
-         Ask a founder for its archive, and name that with `audit --data` \
+         Ask a founder for its archive, and name that with {option} \
          (docs/train/audit-a-run.md#publish-an-archive)",
-        dir.display()
+        dir.display(),
+        option = named("data").in_command("audit")
     );
 }
 

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic};
+use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::{diloco, history, member, spool};
 use neuroshard_node::invitation::InvitationError;
@@ -40,8 +41,10 @@ pub enum FederationError {
     /// The genesis file does not list the node.
     #[error(
         "the genesis file has no member with the key {key} of {dir}; name your key's directory \
-         with --dir, or ask a member for an invitation. For a successor, pass --continue OLD_DIR \
-         and a new --dir"
+         with {dir_option}, or ask a member for an invitation. For a successor, pass {previous} \
+         OLD_DIR and a new {dir_option}",
+        dir_option = named("dir"),
+        previous = named("previous_dir")
     )]
     NotAFounder {
         /// The node's public key.
@@ -78,7 +81,10 @@ pub enum FederationError {
     #[error("this machine cannot volunteer for this run: {}; see above", .0.join(", "))]
     CannotVolunteer(Vec<&'static str>),
     /// A volunteer trusts its host with its key's seat, so that must not be an invited member's.
-    #[error("the key in {0} is that of an invited member; volunteer with a new --dir")]
+    #[error(
+        "the key in {0} is that of an invited member; volunteer with a new {dir}",
+        dir = named("dir")
+    )]
     InvitedKey(PathBuf),
     /// The host has revoked a volunteer's personal code.
     #[error("the host has revoked this volunteer's address; ask it for a new one")]
@@ -87,7 +93,10 @@ pub enum FederationError {
     #[error("this release cannot take part in the host's run; install the host's: {0}")]
     UnusableRun(String),
     /// A volunteer uses more memory than its limit, although the forecast was below it.
-    #[error("this run needs more memory than --memory allows")]
+    #[error(
+        "this run needs more memory than {memory} allows",
+        memory = named("memory_bytes")
+    )]
     MemoryLimit,
     /// The node has failed, is not running, or has rejected a transaction.
     #[error(transparent)]
@@ -144,15 +153,18 @@ pub enum FederationError {
     /// A private dataset was not prepared with the federation's tokenizer file.
     #[error(
         "{}: prepared with another tokenizer than the federation's; prepare it again with \
-         --tokenizer {}",
-        .0.display(), quote(.1)
+         {tokenizer} {}",
+        .0.display(),
+        quote(.1),
+        tokenizer = named("tokenizer")
     )]
     OtherTokenizer(PathBuf, PathBuf),
     /// The model has grown to this many parameters and no longer fits.
     #[error(
         "the model of the federation has grown to {0} parameters, and these ranks cannot hold it: \
-         {1}\nRun `federation start --only trainer` on more ranks. Without a trainer, the node \
-         still takes part in consensus and serves data."
+         {1}\nRun {trainer} on more ranks. Without a trainer, the node \
+         still takes part in consensus and serves data.",
+        trainer = named("TrainerRole::Trainer").in_command("federation start")
     )]
     Outgrown(u64, Box<Error>),
     /// The chain of an archive is not valid.
@@ -218,7 +230,8 @@ pub enum ChainError {
     /// It begins after genesis, with a ledger that too few founders have signed.
     #[error(
         "the chain begins after block {0}, and too few of the founders' votes have signed its \
-         first ledger; get the whole chain from a node that runs with --archive"
+         first ledger; get the whole chain from a node that runs with {archive}",
+        archive = named("archive")
     )]
     UnknownStart(u64),
     /// A block lacks a valid commit certificate.

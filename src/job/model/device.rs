@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use neuroshard_base::naming::named;
 use neuroshard_kernels::backend::{self, DeviceKind, Unavailable};
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::model::KvCache;
@@ -31,8 +32,11 @@ impl DeviceNeeds<'_> {
                 tracing::warn!("running on the CPU although there is a GPU: {}", why.reason);
             }
             Err(why) => {
-                let reason =
-                    format!("{}; --set device.kind=cpu gives the same results", why.reason);
+                let reason = format!(
+                    "{}; {set} gives the same results",
+                    why.reason,
+                    set = named("device.kind").with("cpu")
+                );
                 return Err(Unavailable { key: "device.kind", reason });
             }
         }
@@ -53,8 +57,9 @@ impl DeviceNeeds<'_> {
             let needed = self.bytes().div_ceil(1 << 20);
             let free = free_bytes >> 20;
             format!(
-                "has {free} MiB free, and the model needs {needed} MiB; --set device.kind=cuda \
-                 tries it"
+                "has {free} MiB free, and the model needs {needed} MiB; {} \
+                 tries it",
+                named("device.kind").with("cuda")
             )
         } else {
             return verify_device(gpu, &on_gpu, Profile::Grid).map(Some);

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
+use neuroshard_base::naming::named;
 use neuroshard_data::DataError;
 use neuroshard_kernels::backend::Unavailable;
 use neuroshard_kernels::ops::OpError;
@@ -39,8 +40,9 @@ pub enum Error {
     /// A token ID (first field) is not below the vocabulary size (second).
     #[error(
         "token {0} is outside the vocabulary of {1}; if it is a special token without an \
-         embedding, remove it from the text, or spell it out with the --split-special-tokens of \
-         `chat` or `prepare`"
+         embedding, remove it from the text, or spell it out with the {split} of \
+         `chat` or `prepare`",
+        split = named("split_special_tokens")
     )]
     UnknownToken(u32, usize),
     /// The text to score has this many tokens, fewer than two.

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::naming::named;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::export::{BaseModelName, ExportDtype, ExportSummary};
 use neuroshard_train::train::provenance::{ExportFormat, ExportManifest, Lineage};
@@ -25,7 +26,10 @@ impl Model {
         if text.is_some_and(|text| has_private_tokenizer(run_of(self.path()), text)) {
             let problem = "this private run has learned its tokenizer from its text, so an export \
                            would spell out words of it, whatever its epsilon";
-            let remedy = "train it again, or pass --reveal-tokenizer if they may be known";
+            let remedy = format!(
+                "train it again, or pass {} if they may be known",
+                named("export_revealing_tokenizer")
+            );
             return Err(Diagnostic::new(problem).with_remedy(remedy).into());
         }
         self.export_revealing_tokenizer(out, format)
@@ -48,7 +52,9 @@ impl Model {
         {
             let problem = "the run has changed the base model's RoPE or norm_eps, which an adapter \
                            cannot record, so it would answer differently";
-            return Err(Diagnostic::new(problem).with_remedy("use --format hf").into());
+            return Err(Diagnostic::new(problem)
+                .with_remedy(format!("use {}", named("ExportFormat::HuggingFace")))
+                .into());
         }
         let profile = self.config.numerics.profile;
         let manifest = ExportManifest::for_model(self.weights(), format, profile)?;

@@ -5,7 +5,9 @@ use std::{fs, io};
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::naming::named;
 use neuroshard_base::nearest::nearest;
+use neuroshard_base::shell::quote;
 use neuroshard_data as data;
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::export::{HfListing, HfPart};
@@ -13,6 +15,7 @@ use neuroshard_train::{checkpoint, collective};
 
 use super::{ModelError, StoredModel};
 use crate::job::command_line;
+use crate::job::error::command_with;
 
 /// Opens the checkpoint `dir` or, if `dir` is a run directory, its latest complete checkpoint.
 pub fn find_checkpoint(dir: &Path) -> Result<SavedCheckpoint, ModelError> {
@@ -73,7 +76,8 @@ pub fn explain(dir: &Path, error: checkpoint::Error) -> Diagnostic {
         ))
         .with_remedy("name a run")
     } else if RunDir::new(dir).has_run() {
-        let command = command_line(["train", "--out", &name, "--resume-or-start"]);
+        let command =
+            command_with(&["train"], &[named("out").with(quote(dir)), named("resume_or_start")]);
         Diagnostic::new(format!("the run {name} has no checkpoint yet"))
             .with_remedy(format!("to resume it:\n  {command}"))
     } else if StoredModel::list(dir).contains(&StoredModel::HuggingFace) {

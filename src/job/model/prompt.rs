@@ -3,6 +3,7 @@
 use std::cell::Cell;
 
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::naming::named;
 use neuroshard_data::{Chat, ChatMessage, ChatTemplate, OutputParser, Tokenizer};
 
 use super::{Model, ModelError, TextKind};
@@ -48,12 +49,12 @@ impl Model {
         let kind = if template.is_some() { TextKind::DocumentsOrChats } else { TextKind::Prompt };
         self.check_text_settings(kind)?;
         Chat::check_variables(&format.template_variables)
-            .map_err(|why| Diagnostic::new(why).at(VARIABLES_FLAG))?;
-        let system = format.system.as_ref().map(|_| "--system");
-        let variables = format.template_variables.is_object().then_some(VARIABLES_FLAG);
-        if let Some(flag) = system.or(variables).filter(|_| template.is_none()) {
-            return Err(Diagnostic::new(format!("{flag}: the model has no chat template"))
-                .with_remedy(format!("omit {flag}, or fine-tune the model on chats first"))
+            .map_err(|why| Diagnostic::new(why).at(named("template_variables")))?;
+        let system = format.system.as_ref().map(|_| named("system"));
+        let variables = format.template_variables.is_object().then(|| named("template_variables"));
+        if let Some(option) = system.or(variables).filter(|_| template.is_none()) {
+            return Err(Diagnostic::new(format!("{option}: the model has no chat template"))
+                .with_remedy(format!("omit {option}, or fine-tune the model on chats first"))
                 .into());
         }
         let format = format.clone();
@@ -109,18 +110,22 @@ impl PromptEncoder<'_> {
         let variables = self.format.template_variables.clone();
         let prompt = template.prompt(self.tokenizer, &Chat { variables, ..messages.into() })?;
         if system.is_some() && prompt.omitted.contains("messages[0]") {
-            return Err(Diagnostic::new("--system: the model's chat template drops this message")
-                .with_remedy("put its text into the prompt")
-                .into());
+            return Err(Diagnostic::new(format!(
+                "{}: the model's chat template drops this message",
+                named("system")
+            ))
+            .with_remedy("put its text into the prompt")
+            .into());
         }
         if !self.has_rendered.replace(true) {
             let omitted = prompt.omitted.iter();
             for name in omitted.filter_map(|it| it.strip_prefix("chat_template_kwargs.")) {
-                tracing::warn!("{VARIABLES_FLAG}: the chat template does not read {name:?}");
+                tracing::warn!(
+                    "{}: the chat template does not read {name:?}",
+                    named("template_variables")
+                );
             }
         }
         Ok(prompt.tokens)
     }
 }
-
-const VARIABLES_FLAG: &str = "--chat-template-kwargs";

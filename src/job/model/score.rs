@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::naming::named;
 use neuroshard_data::{Dataset, Tokenizer};
 use neuroshard_train::export::TOKENIZER_FILE;
 use neuroshard_train::model::MicroBatch;
@@ -89,8 +90,10 @@ pub fn check_tokenizer_of(
         let message =
             format!("{}: prepared with another tokenizer than the model's", dir.display());
         let model = neuroshard_base::shell::quote(checkpoint);
-        let remedy =
-            format!("name the raw files instead, or prepare them with --tokenizer {model}");
+        let remedy = format!(
+            "name the raw files instead, or prepare them with {} {model}",
+            named("tokenizer")
+        );
         return Err(Diagnostic::new(message).with_remedy(remedy).into());
     }
     let end = corpus.tokenizer().end_of_text();
@@ -99,9 +102,10 @@ pub fn check_tokenizer_of(
     if !stops && corpus.chat_settings().is_none() {
         tracing::warn!(
             "{}: documents end with token {end}, at which the model does not stop; prepare them \
-             with its EOS token: --end-token {:?}",
+             with its EOS token: {end_token} {:?}",
             dir.display(),
-            ours.token_text(ours.end_of_text()).unwrap_or_default()
+            ours.token_text(ours.end_of_text()).unwrap_or_default(),
+            end_token = named("end_token")
         );
     }
     Ok(())

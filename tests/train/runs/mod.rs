@@ -344,7 +344,7 @@ fn an_occupied_dir_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
     run(temp.path(), &["train.stop_after=1"], StartMode::New).unwrap();
     let refused = run(temp.path(), &[], StartMode::New).unwrap_err();
-    assert!(refused.to_string().contains("--resume"), "{refused}");
+    assert!(refused.to_string().contains("`resume"), "{refused}");
 }
 
 #[test]

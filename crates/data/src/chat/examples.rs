@@ -6,6 +6,9 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::LazyLock;
+
+use neuroshard_base::naming::named;
 
 use super::json::JsonExt;
 use super::marks::Rendered;
@@ -29,7 +32,7 @@ pub struct ChatExamples {
 impl ChatExamples {
     /// The warning, if any, that a part of an answer is lost, so that a model would learn it wrong.
     pub fn loss(&self) -> Option<&'static str> {
-        self.warnings.get(NO_ARGUMENTS).copied()
+        self.warnings.get(NO_ARGUMENTS.as_str()).copied()
     }
 }
 
@@ -49,8 +52,11 @@ impl ChatTemplate {
         let whole = renderer.render(Variant::Finished(chat.messages.len()))?;
         let has_calls = chat.messages.iter().any(|message| !message.tool_calls.is_empty());
         if has_calls && !renderer.capabilities.prints_calls() {
-            let reason = "has no format for \"tool_calls\"; use a --chat-template that prints them";
-            return Err(self.error(None, reason.into()));
+            let reason = format!(
+                "has no format for \"tool_calls\"; use a {} that prints them",
+                named("chat_template")
+            );
+            return Err(self.error(None, reason));
         }
         let unused_fields = renderer.unused_fields(&whole.text, |it| renderer.finished(it));
         let mut found = ChatExamples { unused_fields, ..ChatExamples::default() };
@@ -68,7 +74,7 @@ impl ChatTemplate {
             for (_, value) in arguments.filter(|(name, _)| !shows(reply.text(), name)) {
                 // Some templates print only the value of the one argument of a built-in tool.
                 let has_value = shows(reply.text(), &value.to_text());
-                found.warnings.insert(if has_value { NO_ARGUMENT_NAMES } else { NO_ARGUMENTS });
+                found.warnings.insert(if has_value { &NO_ARGUMENT_NAMES } else { &NO_ARGUMENTS });
             }
             if !examples.iter_mut().any(|example| example.try_add(message, &reply)) {
                 let answers = vec![(message, reply.answer)];
@@ -146,9 +152,12 @@ impl<'a> Example<'a> {
                 is_target[turn].fill(true);
             }
             let masked = masked_bytes(message, &text[answer.clone()]).ok_or_else(|| {
-                let reason = "rewrites an answer of which a part is switched off; switch off the \
-                              whole turn, or use another --chat-template";
-                template.error(None, reason.into())
+                let reason = format!(
+                    "rewrites an answer of which a part is switched off; switch off the whole \
+                     turn, or use another {}",
+                    named("chat_template")
+                );
+                template.error(None, reason)
             })?;
             for range in masked {
                 is_target[answer.clone()][range].fill(false);
@@ -221,13 +230,14 @@ fn check_context(
     let fail = |what: &str| {
         let reason = format!(
             "drops {what}, so the model would never see it; move its text into the user's \
-             message, or use another --chat-template"
+             message, or use another {}",
+            named("chat_template")
         );
         Err(renderer.template.error(None, reason))
     };
     for dropped in renderer.dropped_messages(index) {
         match &messages[dropped].role[..] {
-            "assistant" => _ = found.warnings.insert(CHANGED_CONTEXT),
+            "assistant" => _ = found.warnings.insert(&CHANGED_CONTEXT),
             role => return fail(&format!("message {dropped}, of the role {role}")),
         }
     }
@@ -248,7 +258,7 @@ fn check_context(
         };
         if !(message.parts.iter().all(is_shown) && (is_answer || shows(prompt, &message.reasoning)))
         {
-            found.warnings.insert(CHANGED_CONTEXT);
+            found.warnings.insert(&CHANGED_CONTEXT);
         }
     }
     Ok(())
@@ -259,12 +269,26 @@ const OTHER_HEADER: &str = "an answer does not begin as the template's generatio
     \"chat_template_kwargs\" as it will be at inference, or add the reasoning";
 const NOT_MARKED: &str = "a part of an answer is outside the template's {% generation %} blocks, \
     and does not count in the loss; widen or remove the blocks";
-const NO_ARGUMENTS: &str =
-    "the template omits arguments of a tool call; use a --chat-template that prints them";
-const NO_ARGUMENT_NAMES: &str = "the template omits the name of an argument of a tool call; if the \
-    tool needs it, use a --chat-template that prints it";
-const CHANGED_CONTEXT: &str = "the template changes or omits text before an answer, as it will at \
-    inference; if the answers need that text, use another --chat-template";
+static NO_ARGUMENTS: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "the template omits arguments of a tool call; use a {} that prints them",
+        named("chat_template")
+    )
+});
+static NO_ARGUMENT_NAMES: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "the template omits the name of an argument of a tool call; if the tool needs it, use a {} \
+         that prints it",
+        named("chat_template")
+    )
+});
+static CHANGED_CONTEXT: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "the template changes or omits text before an answer, as it will at inference; if the \
+         answers need that text, use another {}",
+        named("chat_template")
+    )
+});
 const ANSWERS_PER_LENGTH_CHECK: usize = 16;
 /// Enough for 250 answers in a chat of 128,000 tokens.
 const MAX_TOTAL_BYTES: usize = 64 << 20;

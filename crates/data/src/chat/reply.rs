@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use neuroshard_base::naming::named;
 use serde_json::Value as Json;
 
 use super::ChatMessage;
@@ -121,7 +122,8 @@ fn question_ends(
         end.map(|&(_, at)| at).ok_or_else(|| {
             let reason = format!(
                 "drops message {question}, or does not show where the answer to it begins; remove \
-                 the message, or use another --chat-template"
+                 the message, or use another {}",
+                named("chat_template")
             );
             renderer.template.error(None, reason)
         })
@@ -157,10 +159,7 @@ fn answer_start(message: &ChatMessage, header: &str, turn: &str) -> (usize, bool
 }
 
 /// The part of `message` that its rendering `answer` lacks, and the remedy.
-pub(super) fn missing_part(
-    message: &ChatMessage,
-    answer: &str,
-) -> Option<(&'static str, &'static str)> {
+pub(super) fn missing_part(message: &ChatMessage, answer: &str) -> Option<(&'static str, String)> {
     let pieces = message.parts.iter().flat_map(|part| part.split(END_THINK));
     let mut pieces = pieces.flat_map(|piece| piece.split(THINK));
     let has_all_calls = |name: &str| {
@@ -168,13 +167,22 @@ pub(super) fn missing_part(
         answer.matches(name).count() >= calls.count()
     };
     if !shows(answer, &message.reasoning) {
-        let remedy = "write it into \"content\", turn thinking on with the record's \
-                      \"chat_template_kwargs\", or use a --chat-template that prints it";
+        let remedy = format!(
+            "write it into \"content\", turn thinking on with the record's \
+             \"chat_template_kwargs\", or use a {} that prints it",
+            named("chat_template")
+        );
         Some(("the reasoning", remedy))
     } else if !pieces.all(|piece| shows(answer, piece)) {
-        Some(("the text", "remove what the template cuts, or use another --chat-template"))
+        Some((
+            "the text",
+            format!("remove what the template cuts, or use another {}", named("chat_template")),
+        ))
     } else if !message.tool_calls.iter().all(|call| has_all_calls(&call.name)) {
-        Some(("a tool call", "give each call its own message, or use another --chat-template"))
+        Some((
+            "a tool call",
+            format!("give each call its own message, or use another {}", named("chat_template")),
+        ))
     } else {
         None
     }

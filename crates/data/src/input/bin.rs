@@ -7,6 +7,8 @@ use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::naming::named;
+
 use super::{Item, Visit, megatron_index};
 use crate::DataError;
 
@@ -102,6 +104,14 @@ impl TokenType {
 /// end of the file; otherwise there is an error.
 pub type DocumentEnds = Box<dyn Iterator<Item = Result<u64, DataError>>>;
 
+fn unknown_vocabulary() -> String {
+    format!(
+        "contains tokens of an unknown vocabulary; pass the tokenizer.json that produced them with \
+         {} (that of gpt2 for GPT-2 tokens)",
+        named("tokenizer")
+    )
+}
+
 /// Reads a token file. A document ends where the index says so, at the separator of `tokens`, and
 /// at the end of the file.
 pub fn read(
@@ -111,11 +121,7 @@ pub fn read(
     visit: Visit<'_>,
 ) -> Result<(), DataError> {
     let fail = |reason: String| DataError::Input { path: path.to_path_buf(), reason };
-    let Some((separator, vocab_size)) = tokens else {
-        let reason = "contains tokens of an unknown vocabulary; pass the tokenizer.json that \
-                      produced them with --tokenizer (that of gpt2 for GPT-2 tokens)";
-        return Err(fail(reason.into()));
-    };
+    let (separator, vocab_size) = tokens.ok_or_else(|| fail(unknown_vocabulary()))?;
     let mut file = File::open(path).map_err(DataError::read(path))?;
     let length = file.metadata().map_err(DataError::read(path))?.len();
     let unindexed = |(bytes, tokens)| -> (_, DocumentEnds) {

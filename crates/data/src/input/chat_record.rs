@@ -1,5 +1,6 @@
 //! The chat in a record, in the layouts of docs/internals/datasets.md, section 10.
 
+use neuroshard_base::naming::named;
 use serde_json::Value as Json;
 
 use crate::chat::json::JsonExt;
@@ -119,10 +120,12 @@ fn parse_standard(mut record: Json) -> Result<(Chat, Vec<String>), InvalidChat> 
 /// Rejects a record that would teach something other than what it means.
 fn check_supported(record: &Json) -> Result<(), InvalidChat> {
     if let Some((field, _)) = record.find(&REJECTED) {
-        let reason = "this is a preference pair, and preference training such as DPO is not \
-                      supported; to train on the chosen answer, name it with --chat-columns, or \
-                      keep only that, in \"messages\"";
-        return Err(InvalidChat::new(field, reason));
+        let reason = format!(
+            "this is a preference pair, and preference training such as DPO is not supported; to \
+             train on the chosen answer, name it with {}, or keep only that, in \"messages\"",
+            named("Columns::QuestionAndAnswer")
+        );
+        return Err(InvalidChat::new(field, &reason));
     }
     for (name, value) in record.fields() {
         if record_switch(name, value) == Some(false) {

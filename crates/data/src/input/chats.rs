@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use neuroshard_base::naming::named;
 use rayon::prelude::*;
 use serde_json::Value;
 
@@ -45,8 +46,9 @@ enum ChatError {
     #[error(transparent)]
     Template(#[from] DataError),
     #[error(
-        "no answer begins within the first {0} tokens; raise --seq-len (in a federation, \
-         train.seq_len), or check that the template prints the answer"
+        "no answer begins within the first {0} tokens; raise {seq_len} (in a federation, \
+         train.seq_len), or check that the template prints the answer",
+        seq_len = named("seq_len")
     )]
     LateAnswer(u64),
     #[error("{0}")]
@@ -289,10 +291,13 @@ impl Input {
 
     /// The error if its chats cannot be rendered.
     pub(crate) fn lacks_template(&self) -> DataError {
-        let reason = "has chats, but the tokenizer has no chat template; prepare them with \
-                      `prepare --chat-template chatml`, or with a Jinja file, or read \
-                      one column as plain text with --field";
-        DataError::Input { path: self.path.clone(), reason: reason.into() }
+        let reason = format!(
+            "has chats, but the tokenizer has no chat template; prepare them with {option}, or \
+             with a Jinja file, or read one column as plain text with {field}",
+            option = named("chat_template").with("chatml").in_command("prepare"),
+            field = named("Columns::Text")
+        );
+        DataError::Input { path: self.path.clone(), reason }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use neuroshard_base::naming::named;
 use rayon::prelude::*;
 use serde::{Deserialize, Serialize};
 
@@ -146,9 +147,12 @@ pub(crate) fn choose_columns(
         (None, _) if options.chat_template.is_some() && options.text.columns.is_none() => {
             let warn = |input: &Input| {
                 format!(
-                    "{} has no chats for --chat-template, and is read as plain text; name them \
-                     with --chat-columns, or confirm with --field {DEFAULT_FIELD}",
-                    input.name
+                    "{} has no chats for {template}, and is read as plain text; name them \
+                     with {columns}, or confirm with {field} {DEFAULT_FIELD}",
+                    input.name,
+                    template = named("chat_template"),
+                    columns = named("Columns::QuestionAndAnswer"),
+                    field = named("Columns::Text")
                 )
             };
             return Ok(inputs.iter().find(|input| input.columns.is_some()).map(warn));
@@ -193,8 +197,10 @@ impl Input {
             _ => return Ok(Some(Columns::Text(text.clone()))),
         };
         fail(format!(
-            "has both {text:?} and answers; read chats with --chat-columns {pair}, or plain text \
-             without a loss mask with --field {text}"
+            "has both {text:?} and answers; read chats with {columns} {pair}, or plain text \
+             without a loss mask with {field} {text}",
+            columns = named("Columns::QuestionAndAnswer"),
+            field = named("Columns::Text")
         ))
     }
 }

@@ -3,6 +3,8 @@
 use std::io::Read;
 use std::path::Path;
 
+use neuroshard_base::naming::named;
+
 use super::bin::{TokenFormat, headerless_fault};
 use super::encoding::SAVE_AS_UTF8;
 use super::fields::JsonSample;
@@ -90,7 +92,7 @@ fn detect_tokens(
     }
     let fault = match read_options.tokens {
         Some((_, vocab_size)) => headerless_fault(start, vocab_size),
-        None => Some("uint16 tokens without a header need --tokenizer".into()),
+        None => Some(format!("uint16 tokens without a header need {}", named("tokenizer"))),
     };
     let Some(fault) = fault else { return tokens(TokenFormat::Headerless) };
     let reason = format!(

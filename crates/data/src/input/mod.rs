@@ -53,6 +53,7 @@ use guards::{Guarded, HoleGuard};
 pub use json_member::unpack_records;
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::error_chain::abbreviate;
+use neuroshard_base::naming::named;
 use neuroshard_base::nearest::nearest;
 pub(super) use notes::RecordNotes;
 use parquet_decoder::Query;
@@ -395,9 +396,13 @@ impl std::fmt::Display for Missing {
         let same = all().find(|known| last(known) == name.to_lowercase());
         let near = same.or_else(|| nearest(name, all()));
         let hint = near.map(|near| format!("; did you mean {near:?}?")).unwrap_or_default();
-        let pair =
-            if known.len() > 1 { ", or --chat-columns QUESTION,ANSWER for chats" } else { "" };
-        let remedy = format!("`train` and `prepare` take --field NAME{pair}{hint}");
+        let pair = if known.len() > 1 {
+            format!(", or {} QUESTION,ANSWER for chats", named("Columns::QuestionAndAnswer"))
+        } else {
+            String::new()
+        };
+        let remedy =
+            format!("`train` and `prepare` take {} NAME{pair}{hint}", named("Columns::Text"));
         write!(f, "no {what} {name:?}; it has {listed}{more} ({remedy})")
     }
 }

@@ -1,5 +1,7 @@
 //! Refuses plain text that a chat template has already rendered.
 
+use neuroshard_base::naming::named;
+
 use super::detect::FileEnding;
 use super::{FileKind, Input, Item, ReadOptions};
 use crate::{ChatTemplate, DataError, Tokenizer};
@@ -34,10 +36,14 @@ pub(crate) fn check_rendered_chats(
         });
     }
     let Some(input) = chats.first().filter(|_| 2 * chats.len() > documents) else { return Ok(()) };
-    let reason = "looks like chats that a template has already rendered. As plain text they get no \
-                  loss mask, so the model would also learn to write the questions; give them as \
-                  \"messages\" or with --chat-columns, or confirm with --field text";
-    Err(DataError::Input { path: input.path.clone(), reason: reason.into() })
+    let reason = format!(
+        "looks like chats that a template has already rendered. As plain text they get no loss \
+         mask, so the model would also learn to write the questions; give them as \"messages\" or \
+         with {columns}, or confirm with {field} text",
+        columns = named("Columns::QuestionAndAnswer"),
+        field = named("Columns::Text")
+    );
+    Err(DataError::Input { path: input.path.clone(), reason })
 }
 
 /// Whether `text` has the turns of a chat, in the model's own format or in a common one.

@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 
+use neuroshard_base::naming::named;
 use rayon::prelude::*;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -135,10 +136,13 @@ impl PrivacyUnits {
             count = dataset.num_train_sequences(seq_len)?;
         }
         if unit == PrivacyUnit::Document && count != dataset.num_privacy_units(unit, seq_len)? {
-            let reason = "an end-of-text token within a document divides it, so epsilon would not \
-                          cover it whole; prepare it again with --private";
+            let reason = format!(
+                "an end-of-text token within a document divides it, so epsilon would not cover it \
+                 whole; prepare it again with {}",
+                named("private")
+            );
             let path = dataset.corpus().dir().to_owned();
-            return Err(DataError::Input { path, reason: reason.into() });
+            return Err(DataError::Input { path, reason });
         }
         Ok(Self { layout, seq_len, count, ends })
     }

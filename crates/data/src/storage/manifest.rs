@@ -6,6 +6,7 @@ use neuroshard_base::crypto::{Domain, Hash, Hasher, PeerId, PeerSignature, Signi
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
 use neuroshard_base::format::{self, Evidence, Fields};
+use neuroshard_base::naming::named;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -156,7 +157,8 @@ impl Manifest {
         (self.is_masked() && (seq_len as u64) < packed).then(|| {
             format!(
                 "the chats are packed for train.seq_len = {packed}, so some answers would be cut \
-                 off from their questions; prepare them with --seq-len {seq_len}"
+                 off from their questions; prepare them with {} {seq_len}",
+                named("seq_len")
             )
         })
     }

@@ -9,6 +9,7 @@ use std::path::Path;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::format::Format;
+use neuroshard_base::naming::named;
 use serde::{Deserialize, Serialize};
 
 use super::shard::read_bounded;
@@ -152,8 +153,16 @@ impl Report {
 
     fn add_held_out_files(&mut self, manifest: &Manifest, entries: &[InputEntry], names: &[&str]) {
         let splits = [
-            (NamedSplit::Validation, manifest.split.validation_tokens, "the held-out set"),
-            (NamedSplit::Test, manifest.split.test_tokens, "only for `eval --split test`"),
+            (
+                NamedSplit::Validation,
+                manifest.split.validation_tokens,
+                "the held-out set".to_owned(),
+            ),
+            (
+                NamedSplit::Test,
+                manifest.split.test_tokens,
+                format!("only for {}", named("split").with("test").in_command("eval")),
+            ),
         ];
         let remarks = self.remarks.len();
         for (split, tokens, purpose) in splits.into_iter().filter(|(_, tokens, _)| *tokens > 0) {
@@ -166,8 +175,11 @@ impl Report {
             self.add(&split.to_string(), format!("{tokens} tokens, {purpose}: {names}"));
         }
         if self.remarks.len() > remarks {
-            let how = "(recognized by their names; `prepare --ignore-splits` trains on them)";
-            self.add("", how.into());
+            let how = format!(
+                "(recognized by their names; {} trains on them)",
+                named("ignore_splits").in_command("prepare")
+            );
+            self.add("", how);
         }
     }
 }
@@ -186,12 +198,16 @@ fn describe(FilterEntry { name, dropped, .. }: &FilterEntry, manifest: &Manifest
             format!("{dropped} {unit}{s} that the validation or test files also have")
         }
         FilterEntry::DUPLICATE => {
-            format!("{dropped} duplicate {unit}{s}; --keep-duplicates keeps repeated {unit}s")
+            format!(
+                "{dropped} duplicate {unit}{s}; {} keeps repeated {unit}s",
+                named("keep_duplicates")
+            )
         }
         FilterEntry::UNREADABLE => format!("{dropped} record{s} that cannot be read"),
         FilterEntry::TRUNCATED => format!(
-            "the end{s} of {dropped} chat{s} of more than {} tokens; --seq-len keeps more",
-            manifest.split.block_tokens.saturating_sub(1)
+            "the end{s} of {dropped} chat{s} of more than {} tokens; {seq_len} keeps more",
+            manifest.split.block_tokens.saturating_sub(1),
+            seq_len = named("seq_len")
         ),
         _ => format!("{dropped} ({name})"),
     }

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use neuroshard_base::naming::named;
+
 use super::supported::MAX_ADDED_TOKEN_BYTES;
 use super::tokenizer::MAX_VOCAB;
 use crate::DataError;
@@ -37,13 +39,20 @@ pub(crate) enum Unusable {
          add_prefix_space), or lacks bytes; a byte-level BPE is needed"
     )]
     Lossy,
-    #[error("has no token {0:?} (--end-token)")]
+    #[error(
+        "has no token {0:?} ({end_token})",
+        end_token = named("end_token")
+    )]
     NoSuchToken(String),
-    #[error("its token {0:?} is ordinary text; name a special token with --end-token")]
+    #[error(
+        "its token {0:?} is ordinary text; name a special token with {end_token}",
+        end_token = named("end_token")
+    )]
     OrdinaryEndToken(String),
     #[error(
-        "has no known end-of-document token; name one with prepare --end-token TEXT, or as \
-         eos_token in a tokenizer_config.json next to the file. Its special tokens: {0:?}"
+        "has no known end-of-document token; name one with prepare {end_token} TEXT, or as \
+         eos_token in a tokenizer_config.json next to the file. Its special tokens: {0:?}",
+        end_token = named("end_token")
     )]
     NoEndToken(Vec<String>),
     #[error("{0} next to it is not valid JSON: {1}; restore it")]

@@ -198,7 +198,7 @@ fn sequences_longer_than_the_text_are_rejected() {
     let tokens = manifest.training_tokens() as usize;
     assert!(Loader::new(dataset.clone(), 1, tokens - 1, 1).is_ok());
     let error = Loader::new(dataset.clone(), 1, tokens, 1).unwrap_err();
-    assert!(error.to_string().contains("lower --seq-len"), "{error}");
+    assert!(error.to_string().contains("lower `seq_len`"), "{error}");
     assert!(Loader::new(dataset.clone(), 1, 0, 1).is_err());
     assert!(Loader::new(dataset, 1, 16, 0).is_err());
 }

@@ -265,10 +265,10 @@ fn invalid_inputs_are_reported() {
             assert!(error.contains(word), "no `{word}` in: {error}");
         }
     };
-    check("f1.jsonl", b"{\"txt\": \"a\"}\n", &["line 1", "\"text\"", "\"txt\"", "--field"]);
+    check("f1.jsonl", b"{\"txt\": \"a\"}\n", &["line 1", "\"text\"", "\"txt\"", "`Columns::Text`"]);
     check("f2.jsonl", &b"{\"text\": \"caf\xe9\"}\n".repeat(11), &["line 1", "UTF-8", "13"]);
     let many = [&good[..], &b"{\"text\": \"cut\n".repeat(11)].concat();
-    check("f3.jsonl", &many, &["11 of 611 records", "line 601: truncated", "--max-bad-records 11"]);
+    check("f3.jsonl", &many, &["11 of 611 records", "line 601: truncated", "max_bad_records=11"]);
     check("f4.jsonl", b"", &["empty"]);
     check("f5.csv", b"id,txt\n1,a", &["a table", "\"id\", \"txt\"", "did you mean \"txt\""]);
     check("f6.txt", b"%PDF-1.4", &["pdftotext"]);
@@ -434,7 +434,7 @@ fn records_before_corruption_are_usable() {
             prepare(&paths, &base.path(&format!("{name}-{max}")), &options, &|_| {})
         };
         let error = run("50%").unwrap_err().to_string();
-        for words in [name, "truncated", "--max-bad-records 1"] {
+        for words in [name, "truncated", "max_bad_records=1"] {
             assert!(error.contains(words), "no `{words}` in: {error}");
         }
         let manifest = run("1").unwrap();
@@ -466,7 +466,7 @@ fn corruption_that_hides_many_records_is_not_skipped_by_default() {
         ("hole.csv", format!("text,note\n{}{hole}", rows.repeat(20)), "a block of NUL"),
     ] {
         let error = base.refused(name, text.as_bytes());
-        assert!(error.contains(reason) && error.contains("--max-bad-records 1"), "{error}");
+        assert!(error.contains(reason) && error.contains("max_bad_records=1"), "{error}");
     }
 }
 
@@ -585,7 +585,7 @@ fn token_files_are_imported_unchanged() {
 
     let error =
         prepare(&[base.path("t.bin")], &base.path("o"), &options(None), &|_| {}).unwrap_err();
-    assert!(error.to_string().contains("--tokenizer"), "{error}");
+    assert!(error.to_string().contains("`tokenizer`"), "{error}");
     let bad = |bytes: &[u8], word: &str| {
         let error = base.refused("bad.bin", bytes);
         assert!(error.contains(word), "{error}");

@@ -64,5 +64,5 @@ fn a_document_gives_one_sequence_that_no_other_document_affects() {
     let parsing = Options { split_special_tokens: false, ..options };
     let divided = prepared(temp.path(), "divided", &letters, &parsing);
     let error = PrivacyUnits::new(&divided, PrivacyUnit::Document, SEQ_LEN).unwrap_err();
-    assert!(error.to_string().contains("--private"), "{error}");
+    assert!(error.to_string().contains("`private`"), "{error}");
 }

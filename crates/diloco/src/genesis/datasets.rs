@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_data::{Corpus, DataError, Dataset, Manifest, SETTINGS_FILES, TOKENIZER_CONFIG};
 use neuroshard_protocol::{DataSource, Seat};
@@ -25,8 +26,9 @@ impl Genesis {
             |dir: &Path| files::read(&dir.join(Manifest::TOKENIZER_FILE)).ok().flatten();
         if let Some(original) = original.filter(|original| tokenizer(original) != tokenizer(dir)) {
             let reason = format!(
-                "prepared with another tokenizer; prepare it again with --tokenizer {}",
-                quote(original.join(Manifest::TOKENIZER_FILE))
+                "prepared with another tokenizer; prepare it again with {tokenizer} {}",
+                quote(original.join(Manifest::TOKENIZER_FILE)),
+                tokenizer = named("tokenizer")
             );
             return Err(DataError::Input { path: dir.to_owned(), reason });
         }
@@ -75,9 +77,11 @@ fn check_settings_size(dir: &Path, original: &Path) -> Result<(), DataError> {
 fn other_settings(path: PathBuf, original: &Path) -> DataError {
     let reason = format!(
         "a contribution cannot change the federation's chat template or its settings; prepare \
-         it again with --tokenizer {} and without --chat-template. A federation whose first \
+         it again with {tokenizer} {} and without {template}. A federation whose first \
          dataset has no template cannot train on chats",
-        quote(original.join(Manifest::TOKENIZER_FILE))
+        quote(original.join(Manifest::TOKENIZER_FILE)),
+        tokenizer = named("tokenizer"),
+        template = named("chat_template")
     );
     DataError::Input { path, reason }
 }

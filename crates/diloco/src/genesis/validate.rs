@@ -1,6 +1,7 @@
 //! Validation of a genesis file.
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::naming::named;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_protocol::MAX_SPAN_ROUNDS;
 use neuroshard_train::train::Profile;
@@ -62,8 +63,10 @@ impl Genesis {
     /// Checks the dataset and the initial model.
     fn validate_inputs(&self) -> Result<(), ValidationErrors> {
         let mut errors = ValidationErrors::new();
-        let reason =
-            "a federation starts with one dataset; add more with `federation propose --data`";
+        let reason = format!(
+            "a federation starts with one dataset; add more with {}",
+            named("data").in_command("federation propose")
+        );
         errors.require(self.data.mixture.is_empty(), "data.mixture", reason);
         // Nodes fetch the model's bundles without checking them as datasets.
         let data = self.federation.data_bundle;

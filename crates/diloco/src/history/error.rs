@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion};
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_base::validation::ValidationErrors;
 
 use crate::codec;
@@ -72,8 +73,12 @@ pub enum Error {
 impl Diagnose for Error {
     fn diagnose(&self) -> Diagnostic {
         match self {
-            Self::NoBaseModel => Diagnostic::new("LoRA needs a trained model")
-                .with_remedy("name one with `federation create --from MODEL`"),
+            Self::NoBaseModel => {
+                Diagnostic::new("LoRA needs a trained model").with_remedy(format!(
+                    "name one with {}",
+                    named("Founder::model").with("MODEL").in_command("federation create")
+                ))
+            }
             Self::Genesis(errors) => {
                 Diagnostic::new(format!("the genesis file is not valid\n  {errors:#}"))
             }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic};
+use neuroshard_base::naming::named;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_base::{files, format};
 use neuroshard_protocol::SpanId;
@@ -65,10 +66,10 @@ impl Diagnose for Error {
     fn diagnose(&self) -> Diagnostic {
         match self {
             Self::BecamePrivate => Diagnostic::new("this member trains on private text now")
-                .with_remedy("restart with --private-text DIR"),
+                .with_remedy(format!("restart with {} DIR", named("private_text"))),
             Self::BecamePublic => {
                 Diagnostic::new("this member trains on the federation's text now")
-                    .with_remedy("restart without --private-text")
+                    .with_remedy(format!("restart without {}", named("private_text")))
             }
             Self::OtherPrivateText { path } => Diagnostic::new(format!(
                 "{}: it belongs to another text or another secret",

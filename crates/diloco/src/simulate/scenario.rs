@@ -1,6 +1,7 @@
 //! What a simulation trains: the job of a genesis file, and the members that attack or are late.
 
 use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_base::naming::named;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::Manifest;
 use neuroshard_protocol::{MAX_MEMBERS, Rules};
@@ -88,15 +89,26 @@ impl Scenario {
     /// If there are more of them than members, or a parameter of their fault is invalid.
     pub fn with_faulty(self, faulty: FaultyMembers) -> Result<Self, ValidationErrors> {
         let mut errors = ValidationErrors::new();
-        errors.require_within("--faulty", faulty.count, 1..=self.genesis.members.len());
+        errors.require_within(
+            &*named("FaultyMembers"),
+            faulty.count,
+            1..=self.genesis.members.len(),
+        );
         match &faulty.fault {
             MemberFault::Attack(attack) => {
-                let reason = "at least one member must be honest; use fewer, or more --members";
-                errors.require(faulty.count != self.genesis.members.len(), "--faulty", reason);
+                let reason = format!(
+                    "at least one member must be honest; use fewer, or more {}",
+                    named("members")
+                );
+                errors.require(
+                    faulty.count != self.genesis.members.len(),
+                    &*named("FaultyMembers"),
+                    reason,
+                );
                 errors.merge(attack.validate());
             }
             MemberFault::Late { rounds } => {
-                errors.require_within("--late", *rounds, 1..=MAX_LATE_ROUNDS);
+                errors.require_within(&*named("MemberFault::Late"), *rounds, 1..=MAX_LATE_ROUNDS);
             }
         }
         errors.into_result()?;
@@ -183,12 +195,15 @@ fn check_supported(genesis: &Genesis) -> Result<(), ValidationErrors> {
     errors.require(
         genesis.federation.initial_weights.is_none(),
         "federation.initial_weights",
-        "a simulation starts from random weights; create a genesis file without --from",
+        format!(
+            "a simulation starts from random weights; create a genesis file without {}",
+            named("Founder::model")
+        ),
     );
     errors.require(
         genesis.max_growths() == 0,
         "federation.max_growths",
-        "a simulated model cannot grow; add --set federation.max_growths=0",
+        format!("a simulated model cannot grow; add {}", named("federation.max_growths").with("0")),
     );
     errors.require(
         genesis.private_members().is_empty(),
@@ -205,7 +220,10 @@ fn check_dataset(genesis: &Genesis) -> Result<(), Error> {
     let reason = match &genesis.data.dir {
         Some(dir) if genesis.is_dataset(&Manifest::load(dir)?) => return Ok(()),
         Some(dir) => format!("{} is not the dataset that federation.dataset names", dir.display()),
-        None => "the genesis file does not say where its dataset is; add --set data.dir=DIR".into(),
+        None => format!(
+            "the genesis file does not say where its dataset is; add {}",
+            named("data.dir").with("DIR")
+        ),
     };
     Err(ValidationErrors::single("data.dir", reason).into())
 }

@@ -15,6 +15,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::files::DirLock;
+use neuroshard_base::naming::named;
 use neuroshard_protocol::{Amount, Seat};
 use neuroshard_serve::{ApiError, Billing, Charge};
 use serde_json::{Value, json};
@@ -65,7 +66,8 @@ impl Sales {
         let account = account.filter(|it| !it.is_removed).ok_or_else(|| {
             format!(
                 "the key {seller} is not that of a current member, so it cannot be paid; omit \
-                 --price"
+                 {}",
+                named("price")
             )
         })?;
         check_not_lost(dir, &account.payments)?;

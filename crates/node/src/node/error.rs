@@ -7,6 +7,7 @@ use neuroshard_base::crypto::{Hash, KeyError, PeerId};
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion};
 use neuroshard_base::files;
 use neuroshard_base::limits::THREAD_REMEDY;
+use neuroshard_base::naming::named;
 use neuroshard_diloco::{history, spool};
 use neuroshard_protocol::consensus::ConsensusError;
 use neuroshard_protocol::{Offence, Refusal, SnapshotError};
@@ -218,10 +219,11 @@ impl Diagnose for Error {
                 "an amendment has replaced this member's key with {new_key}, so this node cannot \
                  run any more"
             ))
-            .with_remedy(
+            .with_remedy(format!(
                 "ask a validator that you trust for an invitation, and pass it to `neuroshard \
-                 join` with the --dir of the new key. Keep the old key: it may own NEURO",
-            ),
+                 join` with the {} of the new key. Keep the old key: it may own NEURO",
+                named("dir")
+            )),
             Self::NotValidator => Diagnostic::new("this member has no votes, so it cannot invite")
                 .with_remedy("ask a validator for the invitation"),
             Self::CodeName => Diagnostic::new(

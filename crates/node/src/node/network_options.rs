@@ -10,6 +10,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_base::format::Format;
+use neuroshard_base::naming::named;
 use serde::{Deserialize, Serialize};
 
 use super::Error;
@@ -51,9 +52,10 @@ pub struct BindAddress {
 /// A text is not a [`BindAddress`].
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error(
-    "expected a port, or an IP address of this machine with a port, such as 192.0.2.7:4919 or \
-     [2001:db8::7]:4919; host names and public addresses belong in --advertise"
-)]
+        "expected a port, or an IP address of this machine with a port, such as 192.0.2.7:4919 or \
+         [2001:db8::7]:4919; host names and public addresses belong in {advertise}",
+        advertise = named("advertise")
+    )]
 pub struct BindAddressError;
 
 impl FromStr for BindAddress {

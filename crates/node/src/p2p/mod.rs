@@ -67,6 +67,7 @@ pub use meter::TrafficMeter;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::error_chain::one_line;
+use neuroshard_base::naming::named;
 use peer::Peer;
 pub use peer::{PeerInfo, Route};
 use protocols::Protocols;
@@ -139,15 +140,19 @@ impl StartError {
 }
 
 /// iroh reports the operating system's error only as text.
-fn listen_remedy(reason: &str) -> &'static str {
+fn listen_remedy(reason: &str) -> String {
     let is = |errno: rustix::io::Errno| reason.contains(&io::Error::from(errno).to_string());
     if is(rustix::io::Errno::ACCESS) {
-        "a port below 1024 needs CAP_NET_BIND_SERVICE; or forward it to a higher one"
+        "a port below 1024 needs CAP_NET_BIND_SERVICE; or forward it to a higher one".into()
     } else if is(rustix::io::Errno::ADDRNOTAVAIL) {
-        "this machine has no such address; a gateway's belongs in --advertise, and --listen \
-         replaces that of an earlier start"
+        format!(
+            "this machine has no such address; a gateway's belongs in {advertise}, and {listen} \
+             replaces that of an earlier start",
+            advertise = named("advertise"),
+            listen = named("listen")
+        )
     } else {
-        "choose another port with --listen, or stop what uses it"
+        format!("choose another port with {}, or stop what uses it", named("listen"))
     }
 }
 

@@ -15,6 +15,7 @@ use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::error_chain::one_line;
+use neuroshard_base::naming::named;
 use neuroshard_protocol::Amount;
 use neuroshard_serve::{
     AccessPolicy, ApiError, CLIENT_ID_HEADER, ClientIds, EVENT_STREAM, JSON, LIMITS,
@@ -153,8 +154,11 @@ impl RemoteServer {
             return CustomerKey::payer(key, self.id, 0).map(|_| sent.cloned());
         };
         let Some(payer) = token.and_then(|token| payer.key_for(token)) else {
-            let message = "this proxy spends its owner's credit, so the API key must be the \
-                           contents of the file proxy-secret in the directory of its --key";
+            let message = format!(
+                "this proxy spends its owner's credit, so the API key must be the contents of the \
+                 file proxy-secret in the directory of its {}",
+                named("key")
+            );
             return Err(ApiError::new(StatusCode::UNAUTHORIZED, message));
         };
         let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());

@@ -17,6 +17,7 @@ use std::time::Duration;
 use std::{env, fs, thread};
 
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 
 use super::fallback::Notices;
 use super::hosts::Hosts;
@@ -66,8 +67,9 @@ fn warn_of_interactive_step() -> Option<Sender<()>> {
         if connected.recv_timeout(WARNING_DELAY) == Err(RecvTimeoutError::Timeout) {
             tracing::warn!(
                 "waiting for the other tasks of this Slurm step of {ranks}. In a shell started by \
-                 `srun --pty`, they never come: pass --ranks 1 (or more) to run in this process, \
-                 or start all tasks with `srun --overlap neuroshard ...`"
+                 `srun --pty`, they never come: pass {} (or more) to run in this process, \
+                 or start all tasks with `srun --overlap neuroshard ...`",
+                named("Rank::threads").with(1)
             );
         }
     };

@@ -1,5 +1,6 @@
 //! The `adapter_config.json` of an export, which keeps the keys of an imported adapter's.
 
+use neuroshard_base::naming::named;
 use serde_json::{Map, Value};
 
 use super::kept::{KeptFile, SOURCE_ADAPTER};
@@ -48,8 +49,10 @@ fn warn_of_changes(source: &Map<String, Value>, config: &Map<String, Value>) {
     if non_null(config, BASE_KEYS[0]).is_none() {
         tracing::warn!(
             "the adapter names no base model, because that is not in the Hugging Face format. \
-             Export the base model to BASE with --dtype master, and then BASE+ADAPTER with \
-             --format adapter"
+             Export the base model to BASE with {master}, and then BASE+ADAPTER with \
+             {adapter}",
+            adapter = named("ExportFormat::Adapter"),
+            master = named("ExportedWeights::Master")
         );
     }
 }

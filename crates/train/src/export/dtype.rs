@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use half::{bf16, f16};
+use neuroshard_base::naming::named;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
 
@@ -34,7 +35,11 @@ impl ExportDtype {
         };
         if let Some(value) = values.iter().find(|x| x.is_nan() || x.abs() > largest) {
             let what = format!("tensor {name}: {value} does not fit the data type");
-            return Err(Error::rejected(path, what, "export with --dtype f32"));
+            return Err(Error::rejected(
+                path,
+                what,
+                format!("export with {}", named("ExportDtype::F32")),
+            ));
         }
         Ok(match self {
             Self::Bf16 => values.iter().flat_map(|&x| bf16::from_f32(x).to_le_bytes()).collect(),

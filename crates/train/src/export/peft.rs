@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files::{check_link, create_dir};
+use neuroshard_base::naming::named;
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 use serde::{Deserialize, Serialize};
@@ -195,7 +196,12 @@ pub fn write_adapter<E: From<Error>>(
     weights: &AdapterWeights<'_, E>,
 ) -> Result<ExportSummary, E> {
     let Some(lora) = dims.lora else {
-        return Err(Error::rejected(out, "the model has no LoRA adapter", "use --format hf").into());
+        return Err(Error::rejected(
+            out,
+            "the model has no LoRA adapter",
+            format!("use {}", named("ExportFormat::HuggingFace")),
+        )
+        .into());
     };
     let mut tensors = weights.saved.read(dims, weights.base)?;
     let has_source_targets = export_factors(dims, weights, files, &mut tensors)?;
@@ -210,7 +216,12 @@ pub fn write_adapter<E: From<Error>>(
         tensors.iter().find(|it| it.name.contains(".lora_") && weights.saved.contains(&it.name))
     {
         let what = format!("{} belongs to one of the adapter's modules_to_save", it.name);
-        return Err(Error::rejected(out, what, "use --format hf").into());
+        return Err(Error::rejected(
+            out,
+            what,
+            format!("use {}", named("ExportFormat::HuggingFace")),
+        )
+        .into());
     }
     write_files(out, lora, base, modules, &tensors, files, has_source_targets)?;
     let tensor_bytes = tensors.iter().map(|it| 4 * it.values.len() as u64).sum();

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use neuroshard_base::files::{self, StagedDir};
+use neuroshard_base::naming::named;
 use neuroshard_data::TOKENIZER_CONFIG;
 use safetensors::Dtype;
 use serde_json::{Map, Value};
@@ -73,7 +74,11 @@ pub fn write(
         ExportDtype::Bf16 => (Dtype::BF16, "bfloat16"),
         ExportDtype::F16 => (Dtype::F16, "float16"),
         ExportDtype::Q8_0 => {
-            return Err(Error::rejected(out, "only GGUF has q8_0", "choose another --dtype"));
+            return Err(Error::rejected(
+                out,
+                "only GGUF has q8_0",
+                format!("choose another {}", named("ExportDtype")),
+            ));
         }
     };
     files::create_dir(out, 0o777)?;

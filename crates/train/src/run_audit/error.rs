@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 
 use crate::train;
 
@@ -27,7 +28,10 @@ pub enum Error {
     #[error("{0}: no segment has been completed yet")]
     NoSegments(PathBuf),
     /// The step (first field) is outside the steps that the receipts cover.
-    #[error("--at {0}: the receipts cover steps {1} to {2}")]
+    #[error(
+        "{at} {0}: the receipts cover steps {1} to {2}",
+        at = named("Segments::Step")
+    )]
     StepNotCovered(u64, u64, u64),
     /// The settings differ from those of the receipts; one entry per setting.
     #[error("the receipts are for another job: {}", .0.join("; "))]

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, OtherVersion, Section};
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_data::DataError;
 use neuroshard_kernels::ops::OpError;
 
@@ -121,10 +122,11 @@ impl Diagnose for Error {
                 "step {step}: the first value that is not finite is in {place}. Repeating the step \
                  gave the same bits, so the cause is the data or the optimizer"
             ))
-            .with_remedy(
+            .with_remedy(format!(
                 "resuming would fail alike, so start a new run with a lower optim.lr or \
-                 optim.clip. It can start --from any checkpoint of this one",
-            )
+                 optim.clip. It can start {} any checkpoint of this one",
+                named("from")
+            ))
             .see(Section::Nan),
             Self::Hardware(fault) => Diagnostic::new(fault)
                 .with_remedy("resume without that hardware, and have it tested")
@@ -154,8 +156,10 @@ impl Diagnose for Error {
             Self::RunExists { path } => {
                 Diagnostic::new(format!("{} holds a run already", path.display()))
                     .with_remedy(format!(
-                        "continue it with --resume {}, or name a new run with --out",
-                        path.display()
+                        "continue it with {resume} {}, or name a new run with {out}",
+                        path.display(),
+                        resume = named("resume"),
+                        out = named("out")
                     ))
                     .see(Section::Resume)
             }
@@ -176,17 +180,22 @@ impl Diagnose for Error {
                 path.display(),
                 differences.join("; ")
             ))
-            .with_remedy("undo the change, or start a new run from it with --from")
+            .with_remedy(format!(
+                "undo the change, or start a new run from it with {}",
+                named("from")
+            ))
             .see(Section::Resume),
             Self::NoValidCheckpoint { path, source } => source
                 .diagnose()
                 .context(format!("none of the checkpoints in {} is complete", path.display()))
                 .with_remedy("restore one, or remove them all to start over")
                 .see(Section::Resume),
-            Self::Exchange { step, source } => source
-                .diagnose()
-                .at(format!("step {step}"))
-                .with_remedy("the checkpoints are intact: start again with --resume"),
+            Self::Exchange { step, source } => {
+                source.diagnose().at(format!("step {step}")).with_remedy(format!(
+                    "the checkpoints are intact: start again with {}",
+                    named("resume")
+                ))
+            }
             Self::Collective(error) => error.diagnose(),
             Self::RankFailed(failure) => failure.clone(),
             Self::RanksDiffer { what, remedy, ranks, alike } => {

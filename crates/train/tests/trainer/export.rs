@@ -180,7 +180,7 @@ fn a_failed_export_leaves_nothing() {
         ExportDtype::Bf16,
     );
     assert!(error.contains("model.embed_tokens.weight: 340282350000"), "{error}");
-    assert!(error.contains("--dtype f32"), "{error}");
+    assert!(error.contains("ExportDtype::F32"), "{error}");
     assert_eq!(std::fs::read_dir(temp.path()).unwrap().count(), 0);
     std::fs::create_dir(&dir).unwrap();
     std::fs::write(dir.join("mine"), "x").unwrap();

@@ -377,7 +377,7 @@ fn take_archive(data: &mut Vec<PathBuf>) -> Result<(PathBuf, PathKind), Error> {
     let [(index, kind)] = Vec::from_iter(archives)[..] else {
         let reason = format!(
             "besides the text, name one archive of the federation, or a member that runs with {}",
-            named("archiving").with("On")
+            named("Archiving::On")
         );
         return Err(Error::invalid(&named("data"), reason));
     };

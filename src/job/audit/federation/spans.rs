@@ -296,7 +296,7 @@ impl Audit<'_> {
                     "they are not in the sample".to_owned(),
                 ),
             };
-            self.report.not_checked(what, why, Some(named("sample").with("None").to_string()));
+            self.report.not_checked(what, why, Some(named("sample(None)").to_string()));
         }
         Ok(chosen)
     }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::naming::named;
 use neuroshard_data::{Dataset, Loader, Manifest, WeightedDir};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
@@ -73,7 +74,7 @@ impl FederatedJob {
         if genesis.privacy.is_on()
             && let Some(problem) = dataset.corpus().manifest().split_chats()
         {
-            return Err(Error::invalid("--private-text", problem));
+            return Err(Error::invalid(&named("private_text"), problem));
         }
         if dataset.tokenizer().hash() != self.dataset.tokenizer().hash() {
             let file = self.dataset.corpus().dir().join(Manifest::TOKENIZER_FILE);
@@ -81,7 +82,7 @@ impl FederatedJob {
         }
         let seq_len = self.plan.train.seq_len;
         if let Some(problem) = dataset.corpus().manifest().cut_chats(seq_len) {
-            return Err(Error::invalid("--private-text", problem));
+            return Err(Error::invalid(&named("private_text"), problem));
         }
         let loader = self.plan.loader(dataset.clone())?;
         if genesis.privacy.is_on() {

@@ -1,5 +1,6 @@
 //! What the founder of a federation is told about its text.
 
+use neuroshard_base::naming::named;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_train::train::provenance::TrainingTexts;
@@ -15,8 +16,9 @@ pub(super) fn warn_of_epochs(genesis: &Genesis, dataset_tokens: u64, asked: Opti
     let epochs = tokens / dataset_tokens as f64;
     if let Some(asked) = asked.filter(|asked| epochs > 1.2 * asked) {
         tracing::warn!(
-            "--epochs {asked}: a federation trains whole rounds, which makes {epochs:.1} epochs; \
-             lower train.batch_sequences or outer.inner_steps"
+            "{} {asked}: a federation trains whole rounds, which makes {epochs:.1} epochs; \
+             lower train.batch_sequences or outer.inner_steps",
+            named("epochs")
         );
     } else if epochs > 10.0 {
         tracing::warn!(

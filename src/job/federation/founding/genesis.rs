@@ -396,7 +396,7 @@ fn use_stories(
 
 /// Grants shares in proportion to `speeds`; the slowest member gets one.
 fn set_shares(members: &mut [GenesisMember], speeds: &[(String, f64)]) -> Result<(), Error> {
-    let invalid = || Error::invalid("--member", "give a speed above 0, once for each member");
+    let invalid = || Error::invalid(&named("speeds"), "give a speed above 0, once for each member");
     let is_valid = |(_, speed): &(String, f64)| speed.is_finite() && *speed > 0.0;
     if speeds.len() != members.len() || !speeds.iter().all(is_valid) {
         return Err(invalid());

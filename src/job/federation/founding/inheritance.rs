@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_protocol::Amount;
 
@@ -27,7 +28,7 @@ pub(super) fn largest_balances(
             Amount(*largest)
         );
         if !may_drop {
-            let remedy = "to found it without them, pass --drop-small-balances";
+            let remedy = format!("to found it without them, pass {}", named("drop_small_balances"));
             return Err(Diagnostic::new(loss).with_remedy(remedy));
         }
         tracing::warn!("{loss}");

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::verify_blob;
 use neuroshard_node::node::MemberList;
@@ -123,7 +124,10 @@ impl Predecessor {
         let described = self.describe(member);
         let Some(exclusion) = self.exclusion(member) else { return Ok(described) };
         let GenesisMember { name, key, .. } = described;
-        let remedy = format!("leave it out, or admit it anew with --member {name}={key}");
+        let remedy = format!(
+            "leave it out, or admit it anew with {} {name}={key}",
+            named("GenesisConfig::members")
+        );
         Err(Diagnostic::new(format!("{name} {exclusion}")).with_remedy(remedy).into())
     }
 
@@ -206,10 +210,11 @@ impl Predecessor {
             return KeptLimit::new(dir.path()).exhaust_after(self.dir.path());
         }
         Err(Diagnostic::new(format!("{message} of this private member"))
-            .with_remedy(
+            .with_remedy(format!(
                 "have it founded with the old settings, from a directory that has the last block. \
-                 To spend a second budget, copy only your key, and join without --continue",
-            )
+                 To spend a second budget, copy only your key, and join without {}",
+                named("previous_dir")
+            ))
             .into())
     }
 

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::naming::named;
 use neuroshard_protocol::{
     Amendment, ByzantineFraction, Economy, LearningRate, Ledger, MemberChange,
 };
@@ -90,7 +91,7 @@ fn next_size(ledger: &Ledger) -> Result<u8, Error> {
     let size = ledger.charter().model_size.saturating_add(1);
     if usize::from(size) >= ledger.rules().growth.sizes.len() {
         let reason = "federation.max_growths in the genesis file allows no further growth";
-        return Err(Error::invalid("--grow", reason));
+        return Err(Error::invalid(&named("grow"), reason));
     }
     Ok(size)
 }
@@ -100,7 +101,7 @@ fn restore_point(view: &LedgerView<'_>, round: u64) -> Result<u64, Error> {
     let open = view.ledger.open_round();
     if round > open {
         let reason = format!("round {round} is in the future; this node is in round {open}");
-        return Err(Error::invalid("--rollback", reason));
+        return Err(Error::invalid(&named("rollback"), reason));
     }
     let points = view.stored_restore_points();
     choose_restore_point(&points, round, view.ledger.rules().snapshot_rounds)
@@ -112,9 +113,14 @@ fn choose_restore_point(points: &[u64], round: u64, snapshot_rounds: u64) -> Res
     let mut snapshots = points.iter().copied().filter(|point| *point > 0);
     let found = snapshots.clone().rfind(|point| *point <= round);
     found.or((round < snapshot_rounds).then_some(0)).ok_or_else(|| {
-        let oldest = snapshots.next().map(|it| format!("its oldest is --rollback {it}, and "));
+        let oldest =
+            snapshots.next().map(|it| format!("its oldest is {} {it}, and ", named("rollback")));
         let message = format!("this node has no snapshot from round {round} or earlier");
-        let remedy = format!("{}--rollback 0 undoes all training", oldest.unwrap_or_default());
+        let remedy = format!(
+            "{}{rollback} undoes all training",
+            oldest.unwrap_or_default(),
+            rollback = named("rollback").with(0)
+        );
         Diagnostic::new(message).with_remedy(remedy).into()
     })
 }

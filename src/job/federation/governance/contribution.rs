@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_data::{self as data, Manifest, Options, PrepareProgress, Report};
 use neuroshard_diloco::history::BundleState;
 use neuroshard_node::node;
@@ -65,8 +66,10 @@ impl PreparedText {
             return Ok(Self { dir: text.to_owned(), is_temporary: false });
         }
         let Some(node) = node else {
-            let reason = "not a prepared dataset; to prepare text, add --dir with the \
-                directory of your node";
+            let reason = format!(
+                "not a prepared dataset; to prepare text, add {} with the directory of your node",
+                named("dir")
+            );
             return Err(Error::invalid("DATA", reason));
         };
         let dir = node.join("preparing");
@@ -127,7 +130,7 @@ impl MixtureFiles<'_> {
         match (sources.iter().position(is_same), weight) {
             (None, 0) => {
                 let reason = format!("{} is not in the mixture", text.display());
-                return Err(Error::invalid("--data", reason));
+                return Err(Error::invalid(&named("data"), reason));
             }
             (None, _) => {
                 readers_of_inputs([&prepared.dir]).restrict(self.dir.path())?;

@@ -2,6 +2,7 @@
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::naming::named;
 use neuroshard_node::node::{self, InvitationTerms, JoinAddress, JoinCodes, MemberList};
 use neuroshard_protocol::Grant;
 
@@ -84,8 +85,9 @@ impl NodeDir {
         if invitation.addresses.iter().chain(relays).all(NodeAddress::is_private) {
             tracing::warn!(
                 "this invitation has only private addresses ({}); for an invitee in another \
-                 network, restart the node with --advertise HOST:PORT and invite again",
-                NodeAddress::list(&invitation.addresses)
+                 network, restart the node with {advertise} HOST:PORT and invite again",
+                NodeAddress::list(&invitation.addresses),
+                advertise = named("advertise")
             );
         }
         Ok(invitation.to_text(&key))
@@ -125,7 +127,9 @@ impl NodeDir {
         if addresses.iter().all(NodeAddress::is_private) {
             tracing::warn!(
                 "this node has only private addresses; for volunteers in other networks, restart \
-                 it with --advertise HOST:PORT --relay 443"
+                 it with {advertise} HOST:PORT {relay} 443",
+                advertise = named("advertise"),
+                relay = named("relay")
             );
         }
         let host = self.signing_key()?.public_key();

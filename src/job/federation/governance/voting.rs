@@ -4,6 +4,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::naming::named;
 use neuroshard_diloco::aggregate::Clip;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
@@ -171,7 +172,9 @@ impl NodeDir {
         let fraud = self.live_status().and_then(|status| status.fraud);
         if fraud.is_some_and(|fraud| fraud.backed_rollbacks.contains(amendment)) {
             let failure = Diagnostic::new("your node backs this rollback by itself, after fraud");
-            return Err(failure.with_remedy("restart it with --no-rollback").into());
+            return Err(failure
+                .with_remedy(format!("restart it with {}", named("no_rollback")))
+                .into());
         }
         let payload = |height| Payload::Back {
             amendment: Box::new(amendment.clone()),

@@ -2,12 +2,14 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::LazyLock;
 use std::thread::sleep;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_node::node::{
     self, AdmissionProgress, Invitation, Invitee, KEY_FILE, NetworkOptions, Readiness, TrustCheck,
@@ -78,7 +80,7 @@ impl Joiner<'_> {
                 "the member in {} has written this invitation",
                 dir.display()
             ))
-            .with_remedy("name a new --dir for the invitee")
+            .with_remedy(format!("name a new {} for the invitee", named("dir")))
             .into());
         }
         (self.observer)(NodeEvent::Joining(&dir.join(KEY_FILE)));
@@ -177,10 +179,7 @@ fn check_machine(
         Err(_) if !has_copy && genesis.federation.data_bundle.is_some() => {
             Readiness::Good("will be fetched from the other members".into())
         }
-        Err(error) => Readiness::Bad(
-            error.to_string(),
-            "copy the dataset from another member, and pass --set data.dir=DIR",
-        ),
+        Err(error) => Readiness::Bad(error.to_string(), &COPY_DATASET),
     };
     let disk = Readiness::of_disk(dir, genesis, format, welcome.model_size as usize);
     let disk = disk.map_err(files::Error::new("find the free space of", dir))?;
@@ -188,3 +187,6 @@ fn check_machine(
 }
 
 const POLL_PERIOD: Duration = Duration::from_secs(1);
+static COPY_DATASET: LazyLock<String> = LazyLock::new(|| {
+    format!("copy the dataset from another member, and pass {}", named("data.dir").with("DIR"))
+});

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::naming::named;
 use neuroshard_node::node::{BindAddress, NetworkOptions, NodeStatus, StatusServer};
 use neuroshard_node::p2p::TrafficMeter;
 
@@ -108,7 +109,8 @@ pub(super) fn bind_dashboard(
     if !address.ip().is_loopback() {
         tracing::warn!(
             "anybody who reaches the dashboard at {address} sees the IP addresses of all members \
-             and volunteers, and paths on this machine; for a public page, use --publish DIR"
+             and volunteers, and paths on this machine; for a public page, use {} DIR",
+            named("publish")
         );
     }
     let mut bound = bind(address);

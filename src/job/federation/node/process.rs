@@ -10,6 +10,7 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock};
+use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::OuterSetup;
 use neuroshard_kernels::backend;
@@ -312,7 +313,7 @@ impl NodeConfig {
             match Predecessor::open_with(previous, crate::job::MemberWeights::Unchecked) {
                 Ok(predecessor) => predecessor.compare_with(&genesis, &self.dir)?,
                 Err(error) => {
-                    tracing::warn!("--continue: nothing was compared: {error}");
+                    tracing::warn!("{}: nothing was compared: {error}", named("previous_dir"));
                     KeptLimit::new(self.dir.path()).exhaust_after(previous.path())?;
                 }
             }
@@ -330,7 +331,10 @@ impl NodeConfig {
         if is_given && is_first_start && !self.archive && !self.no_archive {
             // An operator can free a disk later, but nobody can bring back a deleted round.
             self.dir.choose_archiving(None, &genesis, &|space| {
-                tracing::warn!("{space}; to keep none, use `federation start --no-archive`");
+                tracing::warn!(
+                    "{space}; to keep none, use {}",
+                    named("no_archive").in_command("federation start")
+                );
                 Ok(Archiving::On)
             })?;
         }
@@ -377,10 +381,11 @@ impl NodeConfig {
             {
                 let reason = format!(
                     "{} has another key already, which the genesis file does not list; name a new \
-                     --dir",
-                    self.dir.path().display()
+                     {dir}",
+                    self.dir.path().display(),
+                    dir = named("dir")
                 );
-                return Err(Error::invalid("--continue", reason));
+                return Err(Error::invalid(&named("previous_dir"), reason));
             }
             return Err(FederationError::NotAFounder { key, dir: self.dir.path().into() }.into());
         }
@@ -418,10 +423,11 @@ impl NodeConfig {
         let key = Arc::new(node::load_or_create_key(dir)?);
         if self.vote_at_once {
             NodeStatus::read(dir).ok_or_else(|| {
-                Diagnostic::new("--vote-at-once would vote again on old blocks").with_remedy(
-                    "first run without it, until `status` shows the same block as the other \
+                Diagnostic::new(format!("{} would vote again on old blocks", named("vote_at_once")))
+                    .with_remedy(
+                        "first run without it, until `status` shows the same block as the other \
                      members",
-                )
+                    )
             })?;
             node::vote_at_once(dir)?;
         }

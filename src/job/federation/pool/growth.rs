@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::atomic::Ordering;
 
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::naming::named;
 use neuroshard_base::units::format_quantity;
 use neuroshard_data::Dataset;
 use neuroshard_node::pool::{Candidate, NETWORK_BYTES};
@@ -81,13 +82,20 @@ pub(super) fn reliable_profiles(machines: &[Candidate]) -> Vec<MachineProfile> {
 /// Refuses a run that could never grow.
 pub(super) fn check_can_grow(config: &RunConfig) -> Result<(), Error> {
     let reason = if config.run.parent.is_some() {
-        "the run must begin with random weights; to grow another model, use --from with --size"
+        format!(
+            "the run must begin with random weights; to grow another model, use {from} with {size}",
+            from = named("from"),
+            size = named("size")
+        )
     } else if config.optim.is_decaying(0, config.train.steps) {
-        "new layers learn little while the learning rate falls; use --set optim.schedule=wsd"
+        format!(
+            "new layers learn little while the learning rate falls; use {}",
+            named("optim.schedule").with("wsd")
+        )
     } else {
         return Ok(());
     };
-    Err(Error::invalid("--grow", reason))
+    Err(Error::invalid(&named("grow"), reason))
 }
 
 impl PoolLeader {
@@ -150,10 +158,11 @@ impl fmt::Display for GrowthDecision {
             }
             Self::DoesNotPay(next) => write!(
                 f,
-                "the model keeps its size: growth to {} pays only while {} of its --tokens and a \
-                 third of the steps are left, and the learning rate has not begun to fall",
+                "the model keeps its size: growth to {} pays only while {} of its {} and a third \
+                 of the steps are left, and the learning rate has not begun to fall",
                 size(next),
-                format_quantity(least_tokens(next) as f64)
+                format_quantity(least_tokens(next) as f64),
+                named("tokens")
             ),
         }
     }

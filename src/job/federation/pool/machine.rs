@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_base::diagnostic::Diagnose;
+use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::TrainerRole;
 use neuroshard_kernels::backend;
@@ -59,7 +60,10 @@ impl LocalMachine {
         if bytes > free + free / 10 {
             let bytes = bytes >> 20;
             let free = free >> 20;
-            tracing::warn!("--memory offers {bytes} MiB, but only {free} MiB are free");
+            tracing::warn!(
+                "{} offers {bytes} MiB, but only {free} MiB are free",
+                named("memory_bytes")
+            );
         }
         let for_stage = |bytes: u64| bytes.saturating_sub(NETWORK_BYTES);
         let budget = match device {

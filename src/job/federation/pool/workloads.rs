@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::naming::named;
 use neuroshard_base::units::format_bytes;
 use neuroshard_data::ChoiceTask;
 use neuroshard_data::Manifest;
@@ -147,7 +148,7 @@ impl PoolLeader {
         report: &mut dyn FnMut(MemberEvent<'_>),
     ) -> Result<MemberEnding, Error> {
         if member.private_text.is_some() {
-            return Err(Error::invalid("--private-text", NO_PRIVACY_IN_POOL));
+            return Err(Error::invalid(&named("private_text"), NO_PRIVACY_IN_POOL));
         }
         let mut member = MemberRun { config: for_pool(&member.config)?, ..member.clone() };
         self.warn_of_disputes(&member);

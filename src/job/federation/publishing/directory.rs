@@ -9,6 +9,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 
 use crate::job::Error;
 
@@ -23,7 +24,8 @@ pub(crate) struct SiteDir {
 impl SiteDir {
     /// Creates or takes over the site in `path`, for the member in the directory `member`.
     pub fn claim(path: &Path, member: &Path) -> Result<Self, Error> {
-        let refuse = |why: &str| Error::invalid("--publish", format!("{} {why}", path.display()));
+        let refuse =
+            |why: &str| Error::invalid(&named("publish"), format!("{} {why}", path.display()));
         let path = resolve(path).map_err(files::Error::new("find the directory for", path))?;
         let member = member.canonicalize().map_err(files::Error::new("read", member))?;
         if path.starts_with(&member) || member.starts_with(&path) {
@@ -62,7 +64,7 @@ impl SiteDir {
     pub fn reopen(path: &Path, member: &Path) -> Result<Self, Error> {
         if !files::exists(&path.join(MARKER)) {
             let reason = format!("{} is not a site; to make it one, name it again", path.display());
-            return Err(Error::invalid("--publish", reason));
+            return Err(Error::invalid(&named("publish"), reason));
         }
         Self::claim(path, member)
     }

@@ -9,6 +9,7 @@ pub(crate) use directory::{SiteDir, make_public, replace_public, retain};
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
 use neuroshard_base::format::Format;
+use neuroshard_base::naming::named;
 use neuroshard_node::node;
 use serde::Deserialize;
 
@@ -67,7 +68,7 @@ impl NodeDir {
         node::access::create(self.path())?;
         let site = SiteDir::claim(path, self.path())?;
         let path = site.path().to_str().map(str::to_owned);
-        path.ok_or_else(|| Error::invalid("--publish", "the path must be valid UTF-8"))
+        path.ok_or_else(|| Error::invalid(&named("publish"), "the path must be valid UTF-8"))
     }
 
     /// The directory in which the node keeps its public site, if it has one.

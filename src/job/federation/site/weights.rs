@@ -11,6 +11,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_base::units::format_bytes;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
@@ -185,7 +186,7 @@ impl WeightsExport {
                 format_bytes(needed),
                 self.dir.display()
             );
-            return Err(Error::invalid("--publish", reason));
+            return Err(Error::invalid(&named("publish"), reason));
         }
         Ok(())
     }

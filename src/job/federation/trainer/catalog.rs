@@ -6,6 +6,7 @@ use std::sync::Arc;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::naming::named;
 use neuroshard_data::Loader;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, OuterSetup, OuterSource};
@@ -106,7 +107,7 @@ impl<'a> JobCatalog<'a> {
         if text.is_in_dataset(public)? || text.is_among(&earlier)? {
             let reason = "the federation's dataset, tokenizer or first model has read files of \
                           this text without noise; leave those out";
-            return Err(Error::invalid("--private-text", reason));
+            return Err(Error::invalid(&named("private_text"), reason));
         }
         check_inputs_are_known(&earlier, "the federation's first model")?;
         text.check_preparation(Some(job.plan().train.seq_len), Some(public))
@@ -291,7 +292,10 @@ impl JobSource for JobCatalog<'_> {
                 "its steps have {batches} batches, and these ranks lack the memory for a second \
                  copy of the gradients"
             ))
-            .with_remedy("run `federation start DIR --only auditor` with more memory or ranks")
+            .with_remedy(format!(
+                "run {} with more memory or ranks",
+                named("TrainerRole::Auditor").in_command("federation start DIR")
+            ))
             .into());
         }
         Ok(())

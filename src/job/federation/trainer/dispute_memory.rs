@@ -1,5 +1,6 @@
 //! The host memory that rank 0 needs for a move in a dispute.
 
+use neuroshard_base::naming::named;
 use neuroshard_base::units::format_bytes;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::train::Plan;
@@ -42,9 +43,10 @@ pub(crate) fn leader_budget_warning(plan: &Plan, budget_bytes: u64) -> Option<St
     let place = if plan.dims.lora.is_some() { "memory" } else { "disk space in $TMPDIR" };
     (budget_bytes < needed).then(|| {
         format!(
-            "in a dispute, the leader alone needs up to {}, whatever --memory says. A member that \
+            "in a dispute, the leader alone needs up to {}, whatever {memory} says. A member that \
              cannot move is slashed; keep that much {place} free, {AUDITOR_REMEDY}",
-            format_bytes(needed)
+            format_bytes(needed),
+            memory = named("memory_bytes")
         )
     })
 }

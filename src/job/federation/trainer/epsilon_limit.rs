@@ -11,6 +11,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_base::format::Format;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::naming;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::access::STATE;
 use neuroshard_train::privacy::{self, DpSgd};
@@ -77,8 +78,9 @@ impl KeptLimit {
              reveal your text",
         )
         .with_remedy(format!(
-            "ask for a federation with privacy.epsilon. To train without noise, add --max-epsilon \
-             {UNLIMITED}"
+            "ask for a federation with privacy.epsilon. To train without noise, add {} \
+             {UNLIMITED}",
+            naming::named("max_epsilon")
         ))
         .into())
     }
@@ -100,7 +102,10 @@ impl KeptLimit {
             None if genesis.privacy.is_on() && genesis.privacy.unit.is_none() => {
                 let problem = "this federation protects single sequences, and not whole documents";
                 return Err(Diagnostic::new(problem)
-                    .with_remedy("to accept that, name your budget with --max-epsilon")
+                    .with_remedy(format!(
+                        "to accept that, name your budget with {}",
+                        naming::named("max_epsilon")
+                    ))
                     .into());
             }
             None => DEFAULT,
@@ -119,8 +124,9 @@ impl KeptLimit {
         let enough = enough.map_or(EpsilonLimit::Unlimited, EpsilonLimit::AtMost);
         Err(Diagnostic::new(problem)
             .with_remedy(format!(
-                "ask for a federation with more noise. To spend that much, add --max-epsilon \
-                 {enough}"
+                "ask for a federation with more noise. To spend that much, add {} \
+                 {enough}",
+                naming::named("max_epsilon")
             ))
             .into())
     }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::event::Notice;
+use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{BundleState, History};
 use neuroshard_diloco::member::{
@@ -237,7 +238,10 @@ impl MemberRun {
         let Some(text) = &self.private_text else {
             let missing =
                 Diagnostic::new(format!("{} is a private member", self.genesis.member_name(&peer)))
-                    .with_remedy("pass its dataset with `federation start --private-text DIR`");
+                    .with_remedy(format!(
+                        "pass its dataset with {}",
+                        named("private_text").with("DIR").in_command("federation start")
+                    ));
             return rank.agree(if grant.is_private { Err(Error::from(missing)) } else { Ok(()) });
         };
         let receipt = rank.agree(rank.is_rank_zero().then(|| spool.receipt()).transpose())?;

@@ -1,9 +1,11 @@
 //! What a run costs a volunteer, and whether its machine is large, fast and exact enough.
 
 use std::sync::Arc;
+use std::sync::LazyLock;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::genesis::{Genesis, VolunteerForecast};
 use neuroshard_kernels::backend::malloc;
@@ -88,7 +90,7 @@ impl Costs {
         let limits = &config.limits;
         let mut checks = Checks::default();
         let disk = Room { free: disk_bytes(config), at_best: limits.disk_bytes };
-        checks.fit("disk", self.disk_bytes, disk, "free some, raise --disk, or use another --dir");
+        checks.fit("disk", self.disk_bytes, disk, &MORE_DISK);
         let mut host_bytes = self.forecast.cpu_bytes();
         if let Some(gpu) = kernels.memory() {
             let room = Room { free: gpu.free_bytes, at_best: None };
@@ -97,11 +99,11 @@ impl Costs {
         }
         let at_best = [limits.memory_bytes, total_bytes()].into_iter().flatten().min();
         let free = [at_best, available_bytes()].into_iter().flatten().min().unwrap_or(u64::MAX);
-        let remedy = "raise --memory, or close other programs";
+        let remedy = &MORE_MEMORY;
         checks.fit("memory", host_bytes, Room { free, at_best }, remedy);
         if let Some(limit) = limits.monthly_bytes {
             let room = Room { free: limit, at_best: Some(limit) };
-            checks.fit("data", self.bytes_to_start(&config.dir), room, "raise --monthly-data");
+            checks.fit("data", self.bytes_to_start(&config.dir), room, &MORE_DATA);
         }
         checks
     }
@@ -161,7 +163,7 @@ impl Costs {
         // A round waits an eighth of its time, and the next one counts a late update.
         let rounds = (compute_s + transfer_s) / round_s;
         if rounds >= 2.0 || transfer_s >= round_s {
-            Readiness::Bad(what, "too slow: no update would count; raise --threads or --mbit")
+            Readiness::Bad(what, &TOO_SLOW)
         } else if rounds > 1.125 {
             Readiness::Poor(what, "only every other round will count an update")
         } else {
@@ -218,3 +220,20 @@ pub(super) fn usable_disk_bytes(config: &VolunteerConfig) -> u64 {
 const CHAIN_BYTES: u64 = 256 << 20;
 /// The first one also touches the memory for the first time.
 const TRIAL_STEPS: usize = 2;
+static MORE_DISK: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "free some, raise {disk}, or use another {dir}",
+        disk = named("disk_bytes"),
+        dir = named("dir")
+    )
+});
+static MORE_MEMORY: LazyLock<String> =
+    LazyLock::new(|| format!("raise {}, or close other programs", named("memory_bytes")));
+static MORE_DATA: LazyLock<String> = LazyLock::new(|| format!("raise {}", named("monthly_bytes")));
+static TOO_SLOW: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "too slow: no update would count; raise {threads} or {mbit}",
+        threads = named("threads"),
+        mbit = named("bytes_per_second")
+    )
+});

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::{KeyError, SigningKey};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock};
+use neuroshard_base::naming::named;
 use neuroshard_diloco::history::OuterSource;
 use neuroshard_node::node::{self, JoinAddress, KEY_FILE, SPOOL, WORK_FILE};
 use neuroshard_protocol::Amount;
@@ -84,10 +85,11 @@ impl VolunteerDir {
                 "{} has files that are not a volunteer's",
                 self.path().display()
             ))
-            .with_remedy(
-                "name a new or an empty --dir. To restore a volunteer, put only the backup of its \
+            .with_remedy(format!(
+                "name a new or an empty {}. To restore a volunteer, put only the backup of its \
                  `key` into an empty one",
-            )
+                named("dir")
+            ))
             .into());
         }
         let own = self.path().join(OWN);
@@ -103,8 +105,9 @@ impl VolunteerDir {
             ))
             .with_remedy(format!(
                 "`neuroshard status {0}` shows it, and `neuroshard federation leave {0}` stops \
-                 it. A second one needs another --dir",
-                neuroshard_base::shell::quote(self.path())
+                 it. A second one needs another {dir}",
+                neuroshard_base::shell::quote(self.path()),
+                dir = named("dir")
             ))
         })?;
         files::remove_file(&self.own_file(LEAVE))?;
@@ -359,10 +362,11 @@ fn make_writable(path: &Path, depth: usize) {
 
 fn damaged_key(path: &Path) -> Diagnostic {
     Diagnostic::new(format!("{} is damaged, and has been left as it is", path.display()))
-        .with_remedy(
-            "restore it from your backup. Without one, name a new --dir: that gets a new key, \
-             without the old pay",
-        )
+        .with_remedy(format!(
+            "restore it from your backup. Without one, name a new {}: that gets a new key, without \
+             the old pay",
+            named("dir")
+        ))
 }
 
 const METRICS: &str = "metrics.jsonl";

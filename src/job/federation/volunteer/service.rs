@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_page::escape_html;
 
 use crate::job::Error;
@@ -104,10 +105,11 @@ impl Service {
             "{} is written, but `{command}` has failed: {why}",
             self.file.display()
         ))
-        .with_remedy(
+        .with_remedy(format!(
             "try again in a session of your own, not under su or sudo, or run the volunteer \
-             without --service",
-        ))
+             without {}",
+            named("Service")
+        )))
     }
 }
 

@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::naming::named;
 use neuroshard_base::units::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::BundleState;
@@ -132,8 +133,9 @@ impl Volunteer<'_> {
             let used = self.config.dir.used_bytes();
             if used > usable_disk_bytes(self.config) {
                 return Err(Diagnostic::new(format!(
-                    "the directory has reached {}, close to --disk or to half of its disk's room",
-                    format_si(used as f64, "B")
+                    "the directory has reached {}, close to {disk} or to half of its disk's room",
+                    format_si(used as f64, "B"),
+                    disk = named("disk_bytes")
                 ))
                 .into());
             }

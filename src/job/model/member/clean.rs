@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::naming::named;
 use neuroshard_protocol::{FalseUpdate, ModelHistory};
 use neuroshard_train::train::provenance::InheritedConviction;
 
@@ -33,14 +34,17 @@ pub(crate) fn last_clean_rounds(
     };
     if last == 0 && round > 0 {
         return Err(Diagnostic::new(format!("{problem}; no clean weights are left here"))
-            .with_remedy(format!("use a member that keeps an archive, or {TAKE_THEM}"))
+            .with_remedy(format!("use a member that keeps an archive, or {}", take_them()))
             .into());
     }
     let weights = match last {
         0 => "the initial ones".to_owned(),
         _ => format!("those after {last} of {end} rounds"),
     };
-    tracing::warn!("{problem}. Taking the last clean weights, which are {weights}; {TAKE_THEM}");
+    tracing::warn!(
+        "{problem}. Taking the last clean weights, which are {weights}; {}",
+        take_them()
+    );
     Ok(Some(first..last))
 }
 
@@ -74,11 +78,13 @@ impl MemberWeights {
             tracing::warn!("{problem}");
             return Ok(());
         }
-        Err(Diagnostic::new(problem).with_remedy(format!("{remedy}, or {TAKE_THEM}")).into())
+        Err(Diagnostic::new(problem).with_remedy(format!("{remedy}, or {}", take_them())).into())
     }
 }
 
-const TAKE_THEM: &str = "pass --unchecked for the newest weights as they are";
+fn take_them() -> String {
+    format!("pass {} for the newest weights as they are", named("MemberWeights::Unchecked"))
+}
 
 #[cfg(test)]
 mod tests {

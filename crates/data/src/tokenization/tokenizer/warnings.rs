@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Once};
 
+use neuroshard_base::naming::named;
+
 use super::Tokenizer;
 use crate::DataError;
 
@@ -65,7 +67,8 @@ impl Tokenizer {
     pub fn check_end_of_turn(&self) -> Result<(), DataError> {
         match &self.chat {
             Some((template, settings)) if settings["eot_token"].is_null() => {
-                let remedy = "or prepare the chats with --chat-template chatml";
+                let remedy =
+                    format!("or prepare the chats with {}", named("chat_template").with("chatml"));
                 Err(template.error(None, format!("{NO_END_OF_TURN}, {remedy}")))
             }
             _ => Ok(()),

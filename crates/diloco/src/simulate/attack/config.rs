@@ -1,5 +1,6 @@
 //! An attack with its parameters.
 
+use neuroshard_base::naming::named;
 use neuroshard_base::validation::ValidationErrors;
 
 use super::camouflage::{AttackPayload, Camouflage};
@@ -46,11 +47,15 @@ impl Config {
         let mut errors = ValidationErrors::new();
         let unused = |what| format!("{} has no {what}; leave it out", self.kind.name());
         if let Some(strength) = self.strength {
-            errors.require(self.kind.has_strength(), "--attack", unused("strength"));
-            errors.require(strength.is_finite(), "--attack", "the strength must be finite");
+            errors.require(self.kind.has_strength(), &*named("attack"), unused("strength"));
+            errors.require(strength.is_finite(), &*named("attack"), "the strength must be finite");
         }
         if self.payload.is_some() {
-            errors.require(self.kind == AttackKind::Camouflage, "--attack", unused("payload"));
+            errors.require(
+                self.kind == AttackKind::Camouflage,
+                &*named("attack"),
+                unused("payload"),
+            );
         }
         errors.into_result()
     }

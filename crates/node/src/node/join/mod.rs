@@ -35,6 +35,7 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::quorum::has_two_thirds;
 use neuroshard_protocol::{CertifiedLedger, Ledger, Rules, Validator};
@@ -141,8 +142,10 @@ pub enum JoinError {
     /// The inviter does not respond.
     #[error(
         "no member responds at {}; check that its node is running and its port is open. If its \
-         addresses are private, it needs --advertise; if UDP is blocked, a member needs --relay",
-        NodeAddress::list(.addresses)
+         addresses are private, it needs {advertise}; if UDP is blocked, a member needs {relay}",
+        NodeAddress::list(.addresses),
+        advertise = named("advertise"),
+        relay = named("relay")
     )]
     Unreachable { addresses: Vec<NodeAddress>, source: RequestError },
     /// The inviter rejects the invitee.
@@ -161,7 +164,8 @@ pub enum JoinError {
     #[error(
         "this invitation grants votes that the federation would need at once, but this directory \
          has no record of what its key has signed, so the node would abstain and halt the chain; \
-         join with a new --dir, which gets a new key, or ask for an invitation without votes"
+         join with a new {dir}, which gets a new key, or ask for an invitation without votes",
+        dir = named("dir")
     )]
     UnrecordedKey,
     /// A key that may have a seat to lose is offered a ledger that it cannot verify by itself.
@@ -169,21 +173,24 @@ pub enum JoinError {
         "a third or less of the votes that this node knows has signed the ledger that it is \
          offered, so the inviter could have forged it. Ask several validators, by another channel \
          than the invitation, for the fingerprint in their `neuroshard status DIR`, and rerun \
-         this command with `--trust FINGERPRINT`. Do not copy it from this node's output"
+         this command with `{trust}`. Do not copy it from this node's output",
+        trust = &*named("trust").with("FINGERPRINT")
     )]
     UnknownValidators,
     /// The validators do not have the expected fingerprint.
     #[error(
-        "the validators of the offered ledger do not have the fingerprint given with --trust. \
+        "the validators of the offered ledger do not have the fingerprint given with {trust}. \
          If the last block has changed them, use the fingerprint of its signers from `ledger \
-         show`, and an inviter that you trust. Otherwise the ledger is forged"
+         show`, and an inviter that you trust. Otherwise the ledger is forged",
+        trust = named("trust")
     )]
     OtherValidators,
     /// The directory keeps a chain that it did not adopt from the expected validators.
     #[error(
         "this directory keeps its chain, which it did not get from validators with the fingerprint \
-         given with --trust. Join with a new invitation from another member; omit --trust only if \
-         you do not doubt that chain"
+         given with {trust}. Join with a new invitation from another member; omit {trust} only if \
+         you do not doubt that chain",
+        trust = named("trust")
     )]
     UncheckedTrust,
     /// The inviter asks for votes for an amendment that does more than seat this key.

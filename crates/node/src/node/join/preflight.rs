@@ -3,9 +3,11 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::free_bytes;
+use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint, UpdateFormat};
 use neuroshard_diloco::history::frozen_file_bytes;
 use neuroshard_protocol::StorageBounds;
@@ -47,7 +49,7 @@ impl Readiness {
         let frozen = frozen_file_bytes(format.dims(size));
         let needed = needed_disk_bytes(genesis, format, size).saturating_add(frozen);
         let what = format!("{} free, about {} needed", gib(free), gib(needed));
-        let remedy = "free up space, or choose another disk with --dir";
+        let remedy = &MORE_SPACE;
         Ok(if free >= needed { Self::Good(what) } else { Self::Bad(what, remedy) })
     }
 }
@@ -69,3 +71,6 @@ pub fn needed_disk_bytes(genesis: &Genesis, format: &UpdateFormat, size: usize) 
 fn gib(bytes: u64) -> String {
     format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30))
 }
+
+static MORE_SPACE: LazyLock<String> =
+    LazyLock::new(|| format!("free up space, or choose another disk with {}", named("dir")));

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::event::Event;
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_base::units::{format_duration, format_si};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
@@ -123,7 +124,7 @@ impl NodeStatus {
             NodePhase::Removed if is_member => state("removed", Severity::Waiting).detail(REMOVED),
             NodePhase::Removed => state("no longer a member", Severity::Waiting),
             NodePhase::Abstaining => critical("abstaining")
-                .detail(ABSTAINING)
+                .detail(abstaining())
                 .fix_with(&format!("{} --vote-at-once", commands.node)),
             NodePhase::CatchingUp if self.missing_snapshot_bytes == 0 => {
                 state("catching up", Severity::Waiting).detail(format!("with round {open}"))
@@ -229,8 +230,14 @@ impl NodeStatus {
     }
 }
 
-const ABSTAINING: &str = "its files were lost, so it waits until it cannot vote twice; if the \
-    chain stays halted, --vote-at-once takes that risk";
+fn abstaining() -> String {
+    format!(
+        "its files were lost, so it waits until it cannot vote twice; if the chain stays halted, \
+         {} takes that risk",
+        named("vote_at_once")
+    )
+}
+
 const REMOVED: &str = "keep the node running: it stops by itself once no audit involves this \
     member, and the deposit is then paid out";
 const UNTRUSTED: &str = "the validators have changed too much since this node was last online: a \

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use neuroshard_base::naming::named;
 use neuroshard_base::units::format_duration;
 use neuroshard_protocol::quorum::includes_honest;
 
@@ -43,8 +44,9 @@ impl NodeStatus {
         }
         causes.push(format!(
             "if their nodes run, one side needs an open UDP port, which here is {}; where UDP is \
-             blocked, one member needs --relay",
-            self.port
+             blocked, one member needs {relay}",
+            self.port,
+            relay = named("relay")
         ));
         Fact { command: firewall_command(self.port), ..state.detail(causes.join("; ")) }
     }

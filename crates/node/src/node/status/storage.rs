@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use neuroshard_base::naming::named;
 use neuroshard_base::units::format_bytes;
 use serde::{Deserialize, Serialize};
 
@@ -46,9 +47,10 @@ impl NodeStatus {
         let archive = self.archive.filter(|it| it.needed_bytes > it.free_bytes)?;
         let detail = format!(
             "it will grow by about {}, and only {} are free; make room, or restart the node with \
-             --no-archive, which deletes what an audit of the model needs",
+             {no_archive}, which deletes what an audit of the model needs",
             format_bytes(archive.needed_bytes),
-            format_bytes(archive.free_bytes)
+            format_bytes(archive.free_bytes),
+            no_archive = named("no_archive")
         );
         let fact = Fact::new("archive", "will fill the disk");
         Some(fact.detail(detail).with_severity(Severity::Warning))

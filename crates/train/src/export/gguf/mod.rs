@@ -13,6 +13,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use format::{ALIGNMENT, Metadata, TensorInfo, type_codes};
+use neuroshard_base::naming::named;
 use neuroshard_data::{ChatTemplate, Tokenizer};
 
 use super::model_type::ModelType;
@@ -58,7 +59,7 @@ pub fn write_gguf(
     let info = |name, shape: &[usize]| TensorInfo::new(name, shape, contents.dtype);
     let mut infos = Vec::new();
     for HfTensor { name, shape } in all.iter().flat_map(|weight| &weight.parts) {
-        let unknown = || Error::rejected(out, format!("GGUF has no tensor {name}"), USE_HF);
+        let unknown = || Error::rejected(out, format!("GGUF has no tensor {name}"), use_hf());
         infos.push(info(tensor_name(name).ok_or_else(unknown)?, shape));
     }
     infos.extend(divisors.iter().map(|all| info("rope_freqs.weight".into(), &[all.len()])));
@@ -101,11 +102,11 @@ fn model_metadata(out: &Path, contents: &GgufContents<'_>) -> Result<Metadata, E
             "llama.cpp's {architecture} has no RoPE scaling like Llama 3's, and YaRN only with the \
              default beta_fast, beta_slow and truncate"
         );
-        return Err(Error::rejected(out, what, USE_HF));
+        return Err(Error::rejected(out, what, use_hf()));
     }
     if architecture == "qwen2" && dims.heads_width() != dims.width {
         let what = "with model.qkv_bias, llama.cpp needs heads * head_dim = width";
-        return Err(Error::rejected(out, what, USE_HF));
+        return Err(Error::rejected(out, what, use_hf()));
     }
     metadata.add("general.architecture", architecture);
     // llama.cpp changes how it tokenizes for some names, such as "phi3", so no author chooses it.
@@ -163,4 +164,6 @@ fn tensor_name(name: &str) -> Option<String> {
     Some(format!("{prefix}{module}.{kind}"))
 }
 
-const USE_HF: &str = "export with --format hf instead";
+fn use_hf() -> String {
+    format!("export with {} instead", named("ExportFormat::HuggingFace"))
+}

@@ -10,7 +10,7 @@ use neuroshard_data::TOKENIZER_CONFIG;
 use serde_json::Value;
 
 use super::format::Metadata;
-use super::{GgufContents, USE_HF};
+use super::{GgufContents, use_hf};
 use crate::export::side_files::{SPECIAL_TOKENS_MAP, chat_templates, object, token_text};
 use crate::export::{CONFIG_FILE, Error, GENERATION_CONFIG, KeptFile};
 
@@ -22,7 +22,7 @@ pub(super) fn add(
     let GgufContents { tokenizer, template, dims, .. } = contents;
     let lacks = |what: &str| {
         let what = format!("llama.cpp has no equivalent of {what} in tokenizer.json");
-        Error::rejected(out, what, USE_HF)
+        Error::rejected(out, what, use_hf())
     };
     let json: Value = serde_json::from_slice(tokenizer.json()).unwrap_or_default();
     let added = json["added_tokens"].as_array().map_or(&[][..], Vec::as_slice);

@@ -7,6 +7,7 @@
 use std::fmt;
 use std::ops::AddAssign;
 
+use neuroshard_base::naming::named;
 use neuroshard_data::{Batch, token_id};
 
 /// How often a model stops where the answers of a dataset do.
@@ -35,10 +36,13 @@ impl AnswerEndings {
         if 4 * self.ended < self.answers {
             tracing::warn!(
                 "the model may not stop: it chooses its stop token after only {} of {} held-out \
-                 answers. Train it for more --steps or with a higher --lr; if it has an adapter, \
-                 try it without --lora, or start from an instruction-tuned model",
+                 answers. Train it for more {steps} or with a higher {lr}; if it has an adapter, \
+                 try it without {lora}, or start from an instruction-tuned model",
                 self.ended,
-                self.answers
+                self.answers,
+                steps = named("steps"),
+                lr = named("optim.lr"),
+                lora = named("model.lora_rank")
             );
         }
     }

@@ -10,6 +10,7 @@ use crate::export::{
 use crate::train::Error;
 use crate::train::provenance::{StageRecord, TrainingTexts};
 use neuroshard_base::format::{self, Format};
+use neuroshard_base::naming::named;
 use serde::de::DeserializeOwned;
 
 /// Adds the files of `saved`, the checkpoint that a run of `seq_len` starts from, to its `own`; see
@@ -87,7 +88,8 @@ pub fn warn_of_adapter_context(base: usize, adapter: usize) {
     if (1..adapter).contains(&base) {
         tracing::warn!(
             "the adapter is trained on {adapter} tokens, but PEFT takes the context length of \
-             {base} from the base model; export with --format hf to keep the longer one"
+             {base} from the base model; export with {} to keep the longer one",
+            named("ExportFormat::HuggingFace")
         );
     }
 }
@@ -99,7 +101,8 @@ pub fn warn_of_adapter_stop_tokens(base: Vec<Attachment>, adapter: Vec<Attachmen
     if !known.is_empty() && stops.iter().any(|token| !known.contains(token)) {
         tracing::warn!(
             "PEFT takes the stop tokens from the base model, but the adapter is taught \
-             another; pass eos_token_id={stops:?} to generate(), or export with --format hf"
+             another; pass eos_token_id={stops:?} to generate(), or export with {}",
+            named("ExportFormat::HuggingFace")
         );
     }
 }

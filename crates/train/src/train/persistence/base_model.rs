@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::error_chain;
 use neuroshard_base::files::{self, StagedDir, Storage, StoredFile};
 use neuroshard_base::metrics::RunDir;
+use neuroshard_base::naming::named;
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View};
 
@@ -70,7 +71,8 @@ impl BaseModel {
         if self.is_reconfigured()? {
             tracing::warn!(
                 "the run has changed the base model's RoPE or norm_eps, which an adapter cannot \
-                 record, so this export will answer differently; use --format hf"
+                 record, so this export will answer differently; use {}",
+                named("ExportFormat::HuggingFace")
             );
         }
         warn_of_adapter_context(context_length(&self.saved)?, context_length(adapter)?);

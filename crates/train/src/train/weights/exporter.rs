@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::naming::named;
 use neuroshard_data::Tokenizer;
 use neuroshard_kernels::ops::Precision;
 
@@ -156,7 +157,8 @@ impl<'a> Exporter<'a> {
         if model.lineage()?.has_merged_adapter {
             tracing::warn!(
                 "an earlier adapter was merged into the base model, so this one does not fit the \
-                 original model; use --format hf"
+                 original model; use {}",
+                named("ExportFormat::HuggingFace")
             );
         }
         let base = match &self.base_name {

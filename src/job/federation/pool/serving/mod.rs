@@ -15,6 +15,7 @@ use std::thread;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_kernels::ops::attention::CACHE_BLOCK;
 use neuroshard_node::pool::{
     Candidate, FailureOrigin, FileAccess, Formation, describe_unreliable, without_unreliable,
@@ -201,8 +202,9 @@ fn pin_checkpoint(model: &Model, pinned: &Path) -> Result<PathBuf, Error> {
     for (name, file) in saved.model_files() {
         if let Err(why) = file.hard_link(&pinned.join(name)) {
             tracing::warn!(
-                "cannot link {} into the pool's --dir ({why}); it must stay while the pool serves",
-                checkpoint.display()
+                "cannot link {} into the pool's {dir} ({why}); it must stay while the pool serves",
+                checkpoint.display(),
+                dir = named("dir")
             );
             return Ok(checkpoint.to_owned());
         }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::naming::named;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_node::pool::{Candidate, MIN_MACHINE_BYTES, NETWORK_BYTES};
 use neuroshard_train::model::{BlockParams, Dims, KvCache};
@@ -44,7 +45,7 @@ impl ServingCosts {
         if budget < needed {
             let reason =
                 format!("the embedding and the head need {} MiB on this machine", mib(needed));
-            return Err(Error::invalid("--memory", reason));
+            return Err(Error::invalid(&named("memory_bytes"), reason));
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use chrono::{Local, NaiveDateTime, NaiveTime, Timelike};
 use data_volume::DataVolume;
+use neuroshard_base::naming::named;
 use neuroshard_base::units::format_si;
 use neuroshard_node::p2p::TrafficMeter;
 use sensors::{IdleWatch, is_on_battery};
@@ -104,7 +105,10 @@ impl Limiter {
         let [needed, rest] = [bytes, left].map(|bytes| format_si(bytes as f64, "B"));
         let until = until_next_month(Local::now().naive_local());
         (left < bytes).then(|| {
-            format!("paused {until}: a start needs {needed}, and {rest} of --monthly-data are left")
+            format!(
+                "paused {until}: a start needs {needed}, and {rest} of {} are left",
+                named("monthly_bytes")
+            )
         })
     }
 
@@ -124,22 +128,26 @@ impl Drop for Limiter {
 /// The reason that lasts longest comes first.
 fn reason_to_pause(when: &[Condition], readings: Readings) -> Option<String> {
     if readings.bytes_left == Some(0) {
-        return Some(format!("{}: --monthly-data is used up", until_next_month(readings.time)));
+        return Some(format!(
+            "{}: {monthly} is used up",
+            until_next_month(readings.time),
+            monthly = named("monthly_bytes")
+        ));
     }
     let now = readings.time.time().num_seconds_from_midnight() / 60;
     let waits = when.iter().filter_map(|condition| condition.minutes_until_start(now));
     if let Some(minutes) = waits.min().filter(|minutes| *minutes > 0) {
         let start = clock_time((now + minutes) % DAY_MINUTES);
         let wait = about(Duration::from_secs(60 * u64::from(minutes)));
-        return Some(format!("until {start}, in {wait} (--when)"));
+        return Some(format!("until {start}, in {wait} ({})", named("when")));
     }
     if readings.is_on_battery {
-        return Some("until this machine is plugged in (--when)".into());
+        return Some(format!("until this machine is plugged in ({})", named("when")));
     }
     let minutes = sensors::QUIET_TIME.as_secs() / 60;
     readings
         .is_in_use
-        .then(|| format!("until this machine has been idle for {minutes} min (--when)"))
+        .then(|| format!("until this machine has been idle for {minutes} min ({})", named("when")))
 }
 
 fn until_next_month(now: NaiveDateTime) -> String {
@@ -227,10 +235,10 @@ mod tests {
             assert_eq!(reason("22-7", at(time)), "", "{time}");
             assert_eq!(reason("0-24", at(time)), "", "{time}");
         }
-        assert_eq!(reason("22-7", at("07:00")), "until 22:00, in about 15 h (--when)");
-        assert_eq!(reason("22-7,12:30-14", at("12:10")), "until 12:30, in about 20 min (--when)");
+        assert_eq!(reason("22-7", at("07:00")), "until 22:00, in about 15 h (`when`)");
+        assert_eq!(reason("22-7,12:30-14", at("12:10")), "until 12:30, in about 20 min (`when`)");
         assert_eq!(reason("22-7,12:30-14", at("13:00")), "");
-        assert_eq!(reason("18-24", at("00:00")), "until 18:00, in about 18 h (--when)");
+        assert_eq!(reason("18-24", at("00:00")), "until 18:00, in about 18 h (`when`)");
     }
 
     #[test]

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::{self, free_bytes};
+use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_base::units::format_si;
 use neuroshard_data::{DataError, Manifest};
@@ -77,7 +78,8 @@ struct Transfer {
 enum TransferError {
     #[error(
         "it needs {0}, but the disk has only {1} to spare; free up space, or cancel other \
-         downloads with `federation vote --withdraw ID`"
+         downloads with {option}",
+        option = named("withdraw_vote").with("ID").in_command("federation vote")
     )]
     DiskFull(String, String),
     #[error(transparent)]

@@ -1,6 +1,7 @@
 //! The events that concern only one node and its operator.
 
 use neuroshard_base::event::{Event, Notice};
+use neuroshard_base::naming::named;
 use neuroshard_base::units::format_si;
 use neuroshard_diloco::history::BundleState;
 use neuroshard_protocol::{Amount, Offence};
@@ -59,7 +60,10 @@ impl Event for LocalEvent {
                 "this directory has a key, but no record of what it signed: the node abstains \
                  until the others have committed a few blocks",
             )
-            .detail("if they cannot without its vote, let it catch up, and use --vote-at-once")
+            .detail(format!(
+                "if they cannot without its vote, let it catch up, and use {}",
+                named("vote_at_once")
+            ))
             .detail("contradicting a lost vote is slashed"),
             Self::VotesAgain { height } => {
                 Notice::info(format!("this node stops abstaining at block {height}"))
@@ -75,9 +79,10 @@ impl Event for LocalEvent {
             Self::FetchingBundle { name, state, needs_copy } => {
                 let notice = Notice::info(format!("fetching {name}: {state}"));
                 match needs_copy {
-                    true => {
-                        notice.detail("a member with a copy must start with --set data.dir=DIR")
-                    }
+                    true => notice.detail(format!(
+                        "a member with a copy must start with {}",
+                        named("data.dir").with("DIR")
+                    )),
                     false => notice,
                 }
             }

@@ -6,11 +6,13 @@ pub(super) mod version_3;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
+use std::sync::LazyLock;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
 use neuroshard_base::format::{self, Evidence};
+use neuroshard_base::naming::named;
 use neuroshard_data::{DatasetIdentity, InputLists};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -322,10 +324,9 @@ impl ExportManifest {
         match &self.origin {
             _ if self.writer().is_none() => Some("this release does not write the same files"),
             ModelOrigin::Private { .. } => Some("its data and its noise are private"),
-            ModelOrigin::Run(run) if run.planned("numerics.profile") == "bf16" => Some(
-                "only the same kind of GPU repeats the profile bf16. To avoid that, train with \
-                 --set numerics.profile=grid",
-            ),
+            ModelOrigin::Run(run) if run.planned("numerics.profile") == "bf16" => {
+                Some(&ONLY_SAME_GPU)
+            }
             ModelOrigin::Run(run) if run.datasets.is_empty() => {
                 Some("the run's dataset is gone, has changed, or is too old to have a recipe")
             }
@@ -441,3 +442,9 @@ const VERSIONS: Evidence<ExportManifest> = Evidence(&[
     (3, version_3::read),
     (4, |bytes| serde_json::from_slice(bytes)),
 ]);
+static ONLY_SAME_GPU: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "only the same kind of GPU repeats the profile bf16. To avoid that, train with {}",
+        named("numerics.profile").with("grid")
+    )
+});
