@@ -232,6 +232,10 @@ fn entries(dir: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
 #[test]
 fn reading_a_members_model_changes_nothing_in_its_directory() {
     let store = Store::unpack(SECOND);
+    // The model needs the tokenizer of its dataset, and none of the tokens.
+    let bundles = entries(&store.path("anna/spool/history/bundles"));
+    let is_shard = |path: &&PathBuf| path.extension().is_some_and(|it| it == "tokens");
+    assert!(bundles.keys().filter(is_shard).map(|it| fs::remove_file(it).unwrap()).count() > 0);
     let before = ["anna", "volunteer"].map(|name| entries(&store.path(name)));
     for line in [
         "chat anna the --tokens 2",

@@ -74,7 +74,7 @@ impl Corpus {
         Ok(Self { dir, remote, ..Self::open_without_shards(copy.path())? })
     }
 
-    fn open_without_shards(dir: &Path) -> Result<Self, DataError> {
+    pub(super) fn open_without_shards(dir: &Path) -> Result<Self, DataError> {
         let manifest = Manifest::load(dir)?;
         let path = dir.join(Manifest::TOKENIZER_FILE);
         let tokenizer = Tokenizer::load(&path)?;
@@ -310,7 +310,8 @@ impl Corpus {
         let mut start = start;
         let mut rest = out;
         while !rest.is_empty() {
-            let Some(entry) = self.manifest.shards.get(index) else {
+            let is_open = self.remote.is_some() || index < self.shards.len();
+            let Some(entry) = self.manifest.shards.get(index).filter(|_| is_open) else {
                 return Err(DataError::Manifest {
                     path: self.dir.join(Manifest::FILE),
                     reason: format!("there is no token {start}"),

@@ -13,7 +13,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::corpus::Corpus;
-use super::mixture::{MixtureSource, WeightedDir, interleave, mixture_hash, open_sources};
+use super::mixture::{
+    CorpusOpener, MixtureSource, WeightedDir, interleave, mixture_hash, open_sources,
+};
 use super::permutation::Permutation;
 use super::positions::{MixtureIdentity, ReadPosition, ReadPositions};
 use super::weights::read_mixture;
@@ -106,15 +108,25 @@ impl From<Corpus> for Dataset {
 impl Dataset {
     /// Opens the directory, or those of the mixture.
     pub fn open(config: &Config) -> Result<Self, DataError> {
+        Self::open_with(config, &|dir| config.open_corpus(dir))
+    }
+
+    /// Opens only the manifests and the tokenizer, which describe a model's text. The shards need
+    /// not exist, and reading a sequence fails.
+    pub fn open_without_shards(config: &Config) -> Result<Self, DataError> {
+        Self::open_with(config, &Corpus::open_without_shards)
+    }
+
+    fn open_with(config: &Config, open: CorpusOpener<'_>) -> Result<Self, DataError> {
         let source = match (&config.dir, &config.mixture[..]) {
             (Some(dir), [_, ..]) => {
                 let reason = "data.dir and data.mixture are both set; set only one".into();
                 return Err(DataError::Input { path: dir.clone(), reason });
             }
             (Some(dir), []) | (None, [WeightedDir { dir, weight: 1.. }]) => {
-                return Ok(config.open_corpus(dir)?.into());
+                return Ok(open(dir)?.into());
             }
-            (None, [_, ..]) => Source::Mixture(open_sources(config)?),
+            (None, [_, ..]) => Source::Mixture(open_sources(config, open)?),
             (None, []) => return Err(DataError::NoDataset),
         };
         Ok(Self { source })

@@ -4,13 +4,14 @@
 //! section 7). Any window of as many positions as the weights add up to has each source exactly
 //! `weight` times.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::corpus::Corpus;
 use super::labels::Labels;
 use crate::{Config, DataError, Dataset};
 
@@ -35,8 +36,14 @@ pub struct MixtureSource {
     pub dataset: Arc<Dataset>,
 }
 
+/// Opens the prepared dataset in a directory.
+pub(super) type CorpusOpener<'a> = &'a dyn Fn(&Path) -> Result<Corpus, DataError>;
+
 /// Opens the datasets of a mixture, and checks that they have the same tokenizer.
-pub(crate) fn open_sources(config: &Config) -> Result<Vec<MixtureSource>, DataError> {
+pub(crate) fn open_sources(
+    config: &Config,
+    open: CorpusOpener<'_>,
+) -> Result<Vec<MixtureSource>, DataError> {
     let mut sources: Vec<MixtureSource> = Vec::new();
     let mut labels = Labels::default();
     for WeightedDir { dir, weight } in &config.mixture {
@@ -44,7 +51,7 @@ pub(crate) fn open_sources(config: &Config) -> Result<Vec<MixtureSource>, DataEr
         if *weight == 0 {
             return invalid("its weight is 0; raise it, or remove it from data.mixture".into());
         }
-        let mut corpus = config.open_corpus(dir)?;
+        let mut corpus = open(dir)?;
         if let Some(first) = sources.first() {
             corpus.share_tokenizer_of(first.dataset.corpus())?;
         }

@@ -297,10 +297,10 @@ fn open_rounds(
     Ok(OuterReader::new(&setup, history, rounds.start, rounds.end)?)
 }
 
-/// The datasets of `config`, which have the tokenizer. A single one must be that of `genesis`.
+/// The datasets of `config`, for their tokenizer. A single one must be that of `genesis`.
 pub(super) fn open_dataset(genesis: &Genesis, config: &RunConfig) -> Result<Dataset, Error> {
     genesis.require_stored_text()?;
-    let dataset = Dataset::open(&config.data)?;
+    let dataset = Dataset::open_without_shards(&config.data)?;
     let found = dataset.hash();
     match genesis.federation.dataset.filter(|_| config.data.dir.is_some()) {
         Some(expected) if expected != found => {
