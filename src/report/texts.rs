@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use neuroshard_base::units::format_number;
-use neuroshard_data::{Config, DatasetIdentity, Manifest, corpus_label};
+use neuroshard_data::{ChoiceTask, Config, DatasetIdentity, Manifest, corpus_label};
 use serde_json::Value;
 
 use super::settings::{DATA, DATA_HASH, FlatSettings, path_ending};
@@ -59,6 +59,9 @@ impl RunTexts {
             });
         }
         let evaluated = |path: &Path| {
+            if let Ok(Some(task)) = ChoiceTask::open_in(&data.storage, path) {
+                return NamedText { identity: format!("task {}", task.id()), name: task.name };
+            }
             let name = corpus_label(path);
             match Manifest::load(path) {
                 Ok(it) => NamedText { name, identity: format!("all {}", it.recipe.inputs.hash) },

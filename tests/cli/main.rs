@@ -79,6 +79,7 @@ mod real_parents;
 mod report;
 mod resolution;
 mod round_trip;
+mod scores;
 mod serve;
 mod serve_clients;
 mod settings;
