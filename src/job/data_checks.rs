@@ -53,6 +53,11 @@ impl JobInputs {
             let corpus = text.corpus();
             let usage = "the losses on data.validation are recorded without noise";
             check_is_public(corpus.dir(), corpus.manifest(), usage)?;
+            // Of a dataset that the run trains on, only the held-out text is scored.
+            let hash = corpus.manifest().dataset_hash();
+            if dataset.corpora().all(|it| it.manifest().dataset_hash() != hash) {
+                self.warn_if_parent_has_read(&set.name, corpus)?;
+            }
         }
         for corpus in dataset.corpora() {
             // The end of the run says it too, which is enough for a tiny text or a user's choice.

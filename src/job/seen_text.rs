@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use neuroshard_data::{InputEntry, InputList, Manifest, NamedSplit};
+use neuroshard_data::{Corpus, InputEntry, InputList, Manifest, NamedSplit};
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::train::provenance::{SharedText, TrainingTexts};
 
@@ -31,6 +31,22 @@ impl JobInputs {
             }
         }
         self.edit_settings(|config| config.data.seen.extend(seen.iter().cloned()));
+        Ok(())
+    }
+
+    /// Warns if an ancestor has been trained on the evaluation text `name`. That is no mistake if
+    /// the run is to show what the model forgets.
+    pub(super) fn warn_if_parent_has_read(&self, name: &str, text: &Corpus) -> Result<(), Error> {
+        let Some(saved) = self.open_parent()? else { return Ok(()) };
+        let Manifest { recipe, split, .. } = text.manifest();
+        let scored =
+            if split.has_validation_files() { NamedSplit::Validation } else { NamedSplit::Train };
+        let texts = self.parent_texts(&saved)?;
+        let shared = texts.sharing_inputs(&InputList::load(text.dir(), recipe)?)?;
+        let mut inputs = shared.iter().flat_map(|earlier| &earlier.inputs);
+        if inputs.any(|(theirs, ours)| theirs.split.is_train() && ours.split == scored) {
+            tracing::warn!("the parent has been trained on {name}, so that loss is not held out");
+        }
         Ok(())
     }
 

@@ -76,6 +76,8 @@ fn raw_corpora_share_a_tokenizer_that_an_audit_learns_again() {
     let mut hashes = dataset_hashes(&dir.join("child"));
     hashes.reverse();
     assert_eq!(hashes, dataset_hashes(&dir.join("r")));
+    let other = run(dir, "train wiki.txt --eval corp/novels --from r --out other --steps 1").ok();
+    assert!(other.stderr.contains("parent has been trained on novels"), "{}", other.stderr);
     let config = JobConfig::new(dir.join("library")).eval(dir.join("wiki.txt")).steps(1);
     let config = config.corpus(dir.join("lang=rs.txt"), 0.5).corpus(dir.join("corp/novels"), 0.25);
     let job = Job::open(&config.seq_len(32), JobOptions::default()).unwrap();
@@ -150,7 +152,6 @@ fn corpora_that_do_not_fit_together_are_refused() {
     for arguments in [
         "corp/novels=0.7 wiki.txt",
         "corp/novels=0.7 wiki.txt=0",
-        "corp/novels=0.7 wikki.txt=0.3",
         "novels=1 wiki=1",
         "novels=1 wiki.txt=1 --from parent",
         "rows.jsonl=1 wiki.txt=1 --field txet",
@@ -160,6 +161,7 @@ fn corpora_that_do_not_fit_together_are_refused() {
     ] {
         run(dir, &format!("train {arguments} --out r")).refused(1);
     }
+    run(dir, "train corp/novels=0.7 wikki.txt=0.3 --out r").refused(2);
     assert!(!dir.join("r").exists());
 }
 
