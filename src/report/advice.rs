@@ -84,7 +84,7 @@ impl Advice {
                 self.headline = "Keep the earlier model";
                 self.chat = parent.map(|parent| chat("try the earlier model", &parent));
             }
-            None if verdict != Verdict::Overfitting => {}
+            _ if verdict != Verdict::Overfitting => {}
             _ if run.condition.lacks_checkpoint => {}
             _ => self.chat = Some(chat("try the model", &run.dir)),
         }
@@ -237,5 +237,5 @@ fn after_the_end(run: &TrainingRun, verdict: Verdict, losses: Option<&Losses<'_>
 
 /// A learning rate that is to have another effect must differ by this factor.
 const RATE_STEP: f64 = 3.0;
-/// Up to this many epochs, a repeated text is nearly as good as a new one.
-const SAFE_EPOCHS: f64 = 4.0;
+/// Beyond about this many epochs, even a small model learns its text by heart.
+const SAFE_EPOCHS: f64 = 8.0;

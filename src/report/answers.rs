@@ -81,7 +81,10 @@ pub(super) fn action(run: &TrainingRun, advice: &Advice, findings: &[Finding]) -
     }
     let command = command.filter(|_| run.is_finished());
     match findings.first() {
-        Some(it) => Answer { command, ..answer(ACTION, it.headline, &it.text, Severity::Warning) },
+        Some(finding) => {
+            let detail = format!("{} {}", finding.text, advice.text);
+            Answer { command, ..answer(ACTION, finding.headline, detail.trim(), Severity::Warning) }
+        }
         None if run.is_finished() => {
             let invitation = if command.is_some() { "Try the model:" } else { "" };
             let detail = format!("{} {invitation}", advice.text);
@@ -136,7 +139,7 @@ pub(super) fn of_comparison(
     } else {
         let names = Vec::from_iter(troubled.iter().map(|fact| fact.name.as_str()));
         let detail =
-            format!("The warnings below say what to do about {}.", list(&names, MAX_NAMES));
+            format!("The warnings below say what to do about these: {}.", list(&names, MAX_NAMES));
         let verdict = format!("Look at {}", share(names.len(), runs.len()));
         answer(ACTION, &verdict, &detail, Severity::Warning)
     };

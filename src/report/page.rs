@@ -21,7 +21,7 @@ pub(super) fn of_run(run: &TrainingRun, title: &str) -> Page {
     let judgment = run.judgment();
     let findings = diagnose(run, judgment.verdict);
     let action = answers::action(run, &Advice::new(run, judgment.verdict), &findings);
-    let unmentioned = findings.iter().filter(|finding| finding.text != action.detail);
+    let unmentioned = findings.iter().filter(|finding| !action.detail.contains(&finding.text));
     let warnings = warnings(run, unmentioned);
     let samples = SampleLog::read(&run.dir);
     let missing_samples =

@@ -384,7 +384,7 @@ fn a_sweep_is_ranked_by_the_held_out_loss_of_its_finished_runs() {
         assert_eq!(Vec::from_iter(names), ["good", "by-heart", "slow", "wild", "unfinished"]);
     }
     let svg = page.render_svg();
-    assert!(svg.contains("good: lr=0.01") && svg.contains("viewBox=\"0 0 440 "), "{svg}");
+    assert!(svg.contains("good: steps=150 lr=0.01") && svg.contains("viewBox=\"0 0 440 "), "{svg}");
 }
 
 /// Trains a tiny model for 60 steps.

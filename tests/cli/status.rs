@@ -49,9 +49,11 @@ fn a_sweep_has_one_table_in_the_terminal_in_json_and_in_csv() {
     let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    let text = |seed: u32| String::from_iter((0..3000).map(|i| format!("w{} ", i * i * seed % 97)));
-    for (file, seed) in [("book.txt", 1), ("copy.txt", 1), ("other.txt", 2)] {
-        fs::write(dir.join(file), text(seed)).unwrap();
+    let text = include_str!("../../LICENSE");
+    for (file, text) in
+        [("book.txt", text), ("copy.txt", text), ("other.txt", &text.to_lowercase())]
+    {
+        fs::write(dir.join(file), text).unwrap();
     }
     for run in [
         "book.txt --out sweep/a --lr 0.001",
@@ -59,7 +61,7 @@ fn a_sweep_has_one_table_in_the_terminal_in_json_and_in_csv() {
         "book.txt --out sweep/paused --lr 0.02 --set train.stop_after=29",
         "other.txt --out other --lr 0.01",
     ] {
-        let tiny = "--steps 30 --seq-len 8 --batch 4 --set model.width=16 --set model.layers=1 \
+        let tiny = "--steps 30 --seq-len 8 --batch 4 --set model.width=48 --set model.layers=1 \
                     --set device.threads=1";
         run_in(dir, &Vec::from_iter(format!("train {run} {tiny}").split_whitespace())).ok();
     }

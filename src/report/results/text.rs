@@ -108,9 +108,9 @@ impl ResultsTable {
 
 fn conclude(rows: &[ResultRow]) -> Option<String> {
     let best = rows.iter().find(|row| row.is_best)?;
-    let start = format!("On {}, {}", best.text.name, best.model);
+    let start = format!("On {}, model {}", best.text.name, best.model);
     let Some(metric) = rows.iter().find_map(|row| Some(row.to_best?.metric)) else {
-        return Some(format!("{start} is the only model with a final score."));
+        return Some(format!("{start} is the only one with a final score."));
     };
     let value = format_nats(best.score.get(metric)?.value);
     let extreme = if metric.is_lower_better() { "lowest" } else { "highest" };

@@ -69,7 +69,9 @@ impl<'a> Figure<'a> {
         let has_cells = self.grid.as_ref().is_some_and(|grid| grid.overview.rounds_each == 1);
         let offset = if has_cells { 0.5 } else { 0.0 };
         let mut out = String::new();
-        for (index, tick) in self.x.ticks(6).into_iter().enumerate() {
+        // The labels of a logarithmic axis are longer.
+        let count = if self.x.is_log() { 4 } else { 6 };
+        for (index, tick) in self.x.ticks(count).into_iter().enumerate() {
             let x = 100.0 * self.x.position(tick + offset);
             if has_cells && x == 100.0 {
                 continue;
