@@ -171,6 +171,19 @@ swept() {
     [ "$(state_hash "runs/sweep-$job/1" 20)" != "$(state_hash "runs/sweep-$job/2" 20)" ]
 }
 
+# As in docs/train/run-an-experiment.md. The tasks prepare the same raw corpora at the same time.
+launched_array() {
+  local job task
+  mkdir books code && cp "$project"/docs/start/*.md books && cp "$project"/crates/kernels/src/ops/*.rs code &&
+    cp "$project/docs/internals/consensus.md" wiki.txt && printf 'optim.lr=%s\n' 0.003 0.01 > rates.txt || return
+  job=$("$NEUROSHARD" launch --array rates.txt train books=0.7 code=0.3 --eval wiki.txt --size 1m --steps 4 --seq-len 32 \
+    --set train.eval_sequences=4 --out array | sed -n 's/^submitted job //p') || return
+  for task in 1 2; do
+    within 90 ended "${job}_$task" && is "${job}_$task" COMPLETED || return
+  done
+  "$NEUROSHARD" status array --out table.csv > /dev/null && [ "$(grep -c ',wiki,finished,' table.csv)" = 2 ]
+}
+
 chained() {
   local job next
   job=$(SCRIPTS=$project/slurm LINKS=3 submit --time=17 "$project/slurm/resume.sbatch") &&
@@ -261,6 +274,7 @@ for launch in pmix mpirun; do
 done
 check "launch inside an interactive job, with an odd path: the same state" launched
 check "array-sweep.sbatch: a run for each line" swept
+check "launch --array on corpora by name: one table of its runs" launched_array
 check "resume.sbatch: a chain of jobs ends at the same state" chained
 check "bench.sbatch: 1, 2, 4 ranks, the same state" benched
 check "trainer.sbatch: requeued with a delay when idle, and at once after SIGUSR1; a launched auditor replays it" federated
