@@ -43,6 +43,7 @@ const CFG: &[&str] = &[
     "src/job/audit/mod.rs",
     "src/job/conversion.rs",
     "src/job/error.rs",
+    "src/job/inspect/kind.rs",
     "src/job/mod.rs",
     "src/job/model/mod.rs",
     "src/job/model/source.rs",

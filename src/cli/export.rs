@@ -88,7 +88,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         tracing::warn!("{warning}");
     }
     if let (ModelOrigin::Federation(origin), Some(_)) = (&manifest.origin, model.rounds()) {
-        crate::job::warn_of_missing_history(&args.model, origin);
+        super::federation::warn_of_missing_history(&args.model, origin);
     }
     // `ExportAudit::open` would refuse a name that only an auditor has to distrust.
     if let Some(found) = FoundExport::find(&args.out)?

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::crypto::{KEY_FILE, PeerId, SigningKey};
+use neuroshard_train::train::provenance::FederationOrigin;
 
 use super::Failure;
 use crate::config::RunConfig;
@@ -17,6 +18,8 @@ pub fn load_or_create_key(dir: &Path) -> Result<PeerId, Failure> {
     let key = if file.exists() { SigningKey::load(&file) } else { SigningKey::create(&file) };
     Ok(key?.public_key())
 }
+
+pub fn warn_of_missing_history(_dir: &Path, _origin: &FederationOrigin) {}
 
 pub mod status {
     use std::path::Path;

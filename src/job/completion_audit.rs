@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::{
     AuditOutcome, AuditReport, AuditSubject, DeviceConfig, MAX_TOKENS, Model, ModelOptions,
+    load_served,
 };
 
 /// Checks that `model` generates the response `text`, which is from the file `path`.
@@ -34,7 +35,7 @@ pub(crate) fn audit_completion(
     report.named(format!("the model {}", model.display()));
     let model = Model::open_as_recorded(model, &options)?;
     model.check_is_grid("audits")?;
-    let model = Arc::new(model.load_served(positions.max(1))?);
+    let model = Arc::new(load_served(&model, positions.max(1))?);
     let signer = saved.receipt.signer();
     let signer = signer.ok_or_else(|| format!("{place}: the receipt's signature is invalid"))?;
     let started = Instant::now();

@@ -30,9 +30,6 @@ mod device_links;
 mod error;
 #[cfg(feature = "federation")]
 pub mod federation;
-#[cfg(not(feature = "federation"))]
-#[path = "no_federation.rs"]
-mod federation;
 mod inherit;
 mod inputs;
 mod inspect;
@@ -55,12 +52,14 @@ mod run_target;
 mod sample;
 mod seen_text;
 mod self_test;
+mod served;
 mod setup;
 mod speed;
 mod stored_config;
 mod train;
 mod weights_view;
 
+pub use api::run_worker;
 pub use arguments::{JobConfig, ResumeMode};
 pub(crate) use arithmetic::{SET_GRID, check_gpu_heads, check_new_run, check_plan};
 #[cfg(feature = "federation")]
@@ -83,7 +82,6 @@ pub(crate) use device::{open_device, select_device, verify_device};
 pub use error::Error;
 #[cfg(feature = "federation")]
 pub use federation::FederationError;
-pub(crate) use federation::warn_of_missing_history;
 #[cfg(feature = "federation")]
 #[doc(hidden)]
 pub use federation::{Task as PoolTask, errors::ChainError, verify_chain};
@@ -124,10 +122,13 @@ pub use ranks::{Rank, RankMesh};
 pub(crate) use request::{Request, check_data};
 pub(crate) use resolve::PreparationLevel;
 pub use resolved::ResolvedJob;
-pub use self_test::run_worker;
 pub(crate) use self_test::{
-    COUNTS_VARIABLE, EntryStatus, GpuReportEntry, describe_driver, describe_gpu, diagnose_gpu,
+    COUNTS_VARIABLE, EntryStatus, GPU_WORKER, GpuReportEntry, TRAIN_WORKER, describe_driver,
+    describe_gpu, diagnose_gpu,
 };
+#[doc(hidden)]
+pub use served::load_served;
+pub(crate) use served::to_served;
 pub(crate) use setup::{
     attachments, check_vocab, deadline, memory_of_ranks, place_in_memory, place_layers, plan_for,
     plan_without_data,

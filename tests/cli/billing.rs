@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
-use neuroshard::job::Model;
+use neuroshard::job::{Model, load_served};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_serve::{
@@ -61,7 +61,7 @@ fn send_request(address: SocketAddr, body: &Value) -> TcpStream {
 
 #[test]
 fn a_client_that_never_reads_pays_the_reported_usage_too() {
-    let model = Model::open("tests/golden/text-run").unwrap().load_served(256).unwrap();
+    let model = load_served(&Model::open("tests/golden/text-run").unwrap(), 256).unwrap();
     let (address, bills) = start_server(model);
     let post = |body: &Value| {
         let mut stream = send_request(address, body);
@@ -88,7 +88,7 @@ fn a_client_that_never_reads_pays_the_reported_usage_too() {
 
 #[test]
 fn a_schema_is_billed_only_if_it_is_enforced() {
-    let load = || Model::open("tests/golden/text-run").unwrap().load_served(64).unwrap();
+    let load = || load_served(&Model::open("tests/golden/text-run").unwrap(), 64).unwrap();
     let (address, bills) = start_server(load());
     let post = |schema: Value| {
         let body = json!({ "response_format": { "type": "json_object", "schema": schema } });
@@ -105,7 +105,7 @@ fn a_schema_is_billed_only_if_it_is_enforced() {
 #[test]
 fn a_pool_without_its_layers_bills_nothing() {
     let model = Model::open("tests/golden/text-run").unwrap();
-    let mut served = model.load_served(8).unwrap();
+    let mut served = load_served(&model, 8).unwrap();
     let read = |_: &str, shape: &[usize]| Ok::<_, ModelError>(Tensor::zeros(DType::F32, shape));
     let kernels = served.kernels.as_ref();
     served.packed =

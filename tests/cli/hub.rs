@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use neuroshard::job::Model;
+use neuroshard::job::{Model, load_served};
 use serde_json::{Value, json};
 
 use crate::fine_tuning::pretrained;
@@ -238,7 +238,7 @@ fn a_model_is_named_as_its_user_knows_it() {
         ("my book/checkpoints", "my-book"),
         ("my book/checkpoints/00000002", "my-book"),
     ] {
-        assert_eq!(Model::open(dir.join(path)).unwrap().load_served(8).unwrap().name, name);
+        assert_eq!(load_served(&Model::open(dir.join(path)).unwrap(), 8).unwrap().name, name);
     }
 }
 

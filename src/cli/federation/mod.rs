@@ -41,6 +41,7 @@ pub use train::member_config;
 
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
+pub(super) use crate::job::federation::warn_of_missing_history;
 use crate::job::federation::{NodeDir, PeerId};
 
 #[derive(Debug, clap::Subcommand)]

@@ -69,8 +69,3 @@ fn member_dir(text: &str, usual: &str) -> Option<NodeDir> {
         .find(|dir| invitation.is_redeemed_in(dir.path()))
         .or_else(|| dirs.into_iter().find(|dir| !dir.has_genesis() || can_rejoin(dir)))
 }
-
-/// Whether `text` has an invitation of any kind, from any release.
-pub fn has_invitation(text: &str) -> bool {
-    InvitationKind::detect(text).is_ok()
-}

@@ -54,7 +54,7 @@ pub use governance::{
     Agenda, Ballot, Changes, DatasetEvent, FaultTolerance, InvitationConfig, OpenProposal,
     ToleranceChange, ToleratedFaults, VoteOutcome, Withdrawal,
 };
-pub(crate) use invitation::{AnyInvitation, has_invitation};
+pub(crate) use invitation::AnyInvitation;
 pub use neuroshard_base::address::NodeAddress;
 pub use neuroshard_base::crypto::PeerId;
 pub use neuroshard_data::{PrepareProgress, PrepareStage};

@@ -3,19 +3,19 @@
 //! Only the names in a directory and the two ends of a file are read. A damaged thing keeps its
 //! kind wherever possible, so that its own reader can say what is wrong with it.
 
-use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::{fmt, fs};
+use std::{fmt, fs, io};
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
+#[cfg(feature = "federation")]
+use neuroshard_node::invitation::InvitationKind;
 use neuroshard_train::export::{HfListing, HfPart};
 use serde::Serialize;
 
-use crate::job::model::did_you_mean;
-use crate::job::model::{ModelSource, StoredModel, checkpoints_of, similar_run};
+use crate::job::model::{ModelSource, StoredModel, checkpoints_of, did_you_mean, similar_run};
 use crate::job::{Error, ModelError, command_line};
 
 /// What a path holds.
@@ -74,6 +74,17 @@ pub enum PathKind {
 }
 
 impl PathKind {
+    /// The error for `path`, which holds this part of a federation.
+    #[cfg(not(feature = "federation"))]
+    #[doc(hidden)]
+    pub fn needs_federation(self, path: &Path) -> Diagnostic {
+        Diagnostic::new(format!(
+            "{} is {self}, which needs the cargo feature `federation`",
+            path.display()
+        ))
+        .with_remedy("rebuild without --no-default-features")
+    }
+
     /// The error of an operation that does not apply to `path`, which holds this. `problem` says
     /// why, as a relative clause.
     pub(crate) fn refuse(self, path: &Path, problem: &str) -> Diagnostic {
@@ -323,8 +334,11 @@ fn file_kind(path: &Path, size_bytes: u64) -> io::Result<PathKind> {
 /// Whether a line begins an invitation of any kind.
 fn is_invitation(line: &str) -> bool {
     let is_code = |text: &str| text.len() > 32 && text.bytes().all(|it| it.is_ascii_alphanumeric());
+    #[cfg(feature = "federation")]
+    if line.split_whitespace().count() == 1 && InvitationKind::detect(line).is_ok() {
+        return true;
+    }
     line.trim().strip_prefix("neuroshard").is_some_and(is_code)
-        || line.split_whitespace().count() == 1 && crate::job::federation::has_invitation(line)
 }
 
 /// Up to [`SAMPLE_BYTES`] of a regular file, from `offset` on.

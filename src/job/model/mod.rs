@@ -20,6 +20,7 @@ mod evaluate;
 mod evaluate_task;
 mod export;
 mod generate;
+mod generation_config;
 pub(super) mod initial_state;
 mod loader;
 mod locate;
@@ -29,7 +30,6 @@ mod member_weights;
 mod pretrained;
 mod prompt;
 mod score;
-mod serve;
 mod source;
 mod store;
 mod stored;
@@ -288,7 +288,7 @@ impl Model {
         Ok(self.weights().chat_template()?)
     }
 
-    fn read_tokenizer(&self) -> Result<Tokenizer, ModelError> {
+    pub(crate) fn read_tokenizer(&self) -> Result<Tokenizer, ModelError> {
         self.check_has_tokenizer()?;
         let read = |name: &str| Ok::<_, ModelError>(self.weights().attachment(name)?);
         let path = self.path().join(TOKENIZER_FILE);
@@ -325,7 +325,7 @@ impl Model {
     }
 
     /// The end-of-document token, and the stop tokens of a chat model.
-    fn stop_tokens(&self) -> Result<Vec<u32>, ModelError> {
+    pub(crate) fn stop_tokens(&self) -> Result<Vec<u32>, ModelError> {
         Ok(self.weights().stop_tokens(self.tokenizer()?)?)
     }
 
@@ -337,7 +337,7 @@ impl Model {
         Ok(self.dense.insert(model))
     }
 
-    fn load_packed(&self, positions: usize) -> Result<PackedModel, ModelError> {
+    pub(crate) fn load_packed(&self, positions: usize) -> Result<PackedModel, ModelError> {
         // Parsing the tokenizer has left many free pages, which packed weights would not reuse.
         backend::malloc::release_free_pages();
         self.loader().load_packed(positions)

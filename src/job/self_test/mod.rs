@@ -33,7 +33,8 @@ use neuroshard_train::train::{Numerics, Profile};
 pub use report::{EntryStatus, GpuReportEntry};
 use tasks::{CaseResults, GpuTask};
 pub use tasks::{describe_driver, describe_gpu};
-pub use worker::run_worker;
+pub use train_run::TRAIN_WORKER;
+pub use worker::GPU_WORKER;
 use worker::{GpuWorker, TaskError};
 
 /// Names the file to which the stand-in driver appends the counted work of each launch. Its tensor

@@ -4,7 +4,7 @@
 //! process. So tasks run in a [`Worker`], which reads one [`GpuTask`] per line
 //! and answers with [`Message`]s. It never joins the other ranks, and exits with its parent.
 //!
-//! An executable that does not call [`run_worker`] uses a thread instead. That still turns a hang
+//! An executable that does not call `run_worker` uses a thread instead. That still turns a hang
 //! into an error, but the GPU stays blocked, so no other kernel can be tried.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -15,33 +15,12 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::timeout::outage_limit;
 use neuroshard_data::worker::{self, Worker, WorkerRole};
-use neuroshard_data::{PARQUET_WORKER, TEMPLATE_WORKER};
 use neuroshard_kernels::backend;
-use neuroshard_serve::GRAMMAR_WORKER;
 use rustix::process::Signal;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::tasks::{GpuTask, TaskRunner};
-use super::train_run::TRAIN_WORKER;
-
-/// Call this first in `main`, and return at once if the result is true.
-///
-/// NeuroShard starts the running executable again for work that may hang or exhaust the memory:
-/// the self-test of a GPU, chat templates, schemas and Parquet files. In such a worker, this
-/// function does the work and returns true. Otherwise it records that the executable can be one.
-///
-/// Without this call, the work runs in the calling process. A GPU kernel that hangs is then still
-/// reported as an error, but it cannot be replaced by a simpler one.
-pub fn run_worker() -> bool {
-    WorkerRole::dispatch(&[
-        GPU_WORKER,
-        TRAIN_WORKER,
-        GRAMMAR_WORKER,
-        PARQUET_WORKER,
-        TEMPLATE_WORKER,
-    ])
-}
 
 /// Why a task has no result.
 #[derive(Debug, thiserror::Error, Serialize, Deserialize)]
@@ -192,7 +171,7 @@ fn serve(input: impl Read, output: impl Write + Copy) -> io::Result<()> {
     Ok(())
 }
 
-const GPU_WORKER: WorkerRole = WorkerRole { argument: "--gpu-worker", main: run_gpu_worker };
+pub const GPU_WORKER: WorkerRole = WorkerRole { argument: "--gpu-worker", main: run_gpu_worker };
 /// For a part of a task: a case of the self-test takes milliseconds, and a step some seconds.
 const PART_LIMIT: Duration = Duration::from_secs(60);
 const START_LIMIT: Duration = Duration::from_secs(240);

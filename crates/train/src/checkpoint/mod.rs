@@ -25,6 +25,7 @@ mod losses;
 mod manifest;
 mod pin;
 mod read;
+mod record;
 mod retention;
 mod roots;
 mod seal;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use neuroshard::job::{Model, ModelOptions};
+use neuroshard::job::{Model, ModelOptions, load_served};
 use neuroshard_train::checkpoint::{
     Manifest, SavedCheckpoint, TensorGroup, UNSEALED, hash_bytes, seal,
 };
@@ -36,7 +36,7 @@ pub fn manifest(path: &Path) -> Outcome {
     saved.verify(single_rank().as_ref())?;
     let mut options = ModelOptions::default();
     options.device.threads = 1;
-    Ok(Model::open_with(dir_of(path), &options)?.load_served(8).map(drop)?)
+    Ok(load_served(&Model::open_with(dir_of(path), &options)?, 8).map(drop)?)
 }
 
 pub fn weights(path: &Path) -> Outcome {

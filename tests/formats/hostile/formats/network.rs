@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use neuroshard::job::{Model, PoolTask};
+use neuroshard::job::{Model, PoolTask, load_served};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_data::{ChatTemplate, DataError};
@@ -39,7 +39,7 @@ pub type FileAnswer = Result<u64, FileFailure>;
 static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Builder::new_current_thread().enable_time().build().unwrap());
 pub static MODEL: LazyLock<Arc<ServedModel>> = LazyLock::new(|| {
-    Arc::new(Model::open("tests/golden/text-run").unwrap().load_served(64).unwrap())
+    Arc::new(load_served(&Model::open("tests/golden/text-run").unwrap(), 64).unwrap())
 });
 
 /// Signatures cover encodings, so a value must have only one.
@@ -248,7 +248,7 @@ pub fn tool_request(path: &Path) -> Outcome {
         let read = |name: &str| Ok::<_, DataError>(name.ends_with(".jinja").then(|| source.into()));
         let run = Path::new("tests/golden/text-run");
         let chat = ChatTemplate::from_files(run, read).unwrap();
-        ServedModel { chat, ..Model::open(run).unwrap().load_served(512).unwrap() }
+        ServedModel { chat, ..load_served(&Model::open(run).unwrap(), 512).unwrap() }
     });
     let body = fs::read(path)?;
     Ok(CompletionRequest::parse(ApiEndpoint::ChatCompletions, &body, &CHAT_MODEL, 8).map(drop)?)

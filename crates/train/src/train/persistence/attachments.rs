@@ -1,17 +1,16 @@
 //! Files that are carried from checkpoint to checkpoint, including those of an imported model.
 
-use std::path::Path;
+use neuroshard_base::format::{self, Format};
+use neuroshard_base::naming::named;
+use serde::de::DeserializeOwned;
 
-use crate::checkpoint::{self, Attachment, SavedCheckpoint};
+use crate::checkpoint::{Attachment, SavedCheckpoint};
 use crate::collective;
 use crate::export::{
     BaseModelName, CONFIG_FILE, KeptFile, TOKENIZER_FILE, side_files, trained_context,
 };
 use crate::train::Error;
 use crate::train::provenance::{StageRecord, TrainingTexts};
-use neuroshard_base::format::{self, Format};
-use neuroshard_base::naming::named;
-use serde::de::DeserializeOwned;
 
 /// Adds the files of `saved`, the checkpoint that a run of `seq_len` starts from, to its `own`; see
 /// [`merge`]. If only one side has a tokenizer, they describe other tokens, and the files about
@@ -118,32 +117,3 @@ fn edit<T>(files: &mut Vec<Attachment>, change: impl FnOnce(&mut Vec<KeptFile>) 
     files.extend(kept.into_iter().map(|KeptFile { name, bytes }| Attachment { name, bytes }));
     result
 }
-
-impl SavedCheckpoint {
-    /// The program's own record in the attachment `name`, if there is one.
-    pub(crate) fn json_attachment<T: DeserializeOwned>(
-        &self,
-        name: &str,
-    ) -> Result<Option<T>, checkpoint::Error> {
-        let parse = |bytes: Vec<u8>| parse_json(&bytes, &self.path().join(name));
-        self.attachment(name)?.map(parse).transpose()
-    }
-}
-
-impl Attachment {
-    /// The program's own record in it.
-    pub(crate) fn parse_json<T: DeserializeOwned>(&self) -> Result<T, checkpoint::Error> {
-        parse_json(&self.bytes, self.name.as_ref())
-    }
-}
-
-fn parse_json<T: DeserializeOwned>(bytes: &[u8], path: &Path) -> Result<T, checkpoint::Error> {
-    let path = path.to_owned();
-    RECORD.parse(bytes).map_err(|error| match error {
-        format::Error::Version(versions) => checkpoint::Error::Version { path, versions },
-        format::Error::Damaged(why) => checkpoint::Error::Malformed { path, why: why.to_string() },
-    })
-}
-
-/// Version 1 is written without its number, because the hash of a federation covers these bytes.
-const RECORD: Format = Format::json(1, &[]);

@@ -32,7 +32,7 @@ use super::leader::POLL_PERIOD;
 use super::sizes::ids;
 use super::workloads::checkpoint_files;
 use super::{PoolLeader, Task, TaskKind};
-use crate::job::{Error, Model};
+use crate::job::{Error, Model, to_served};
 
 /// What the machines of a formation serve.
 #[derive(Clone, Serialize, Deserialize)]
@@ -77,7 +77,7 @@ impl<'a> ServingPool<'a> {
         let packed = PackedModel::with_pipeline(kernels, dims, precision, context, &read)?;
         let pipeline = packed.pipeline().cloned().unwrap_or_default();
         let cache_bytes = KvCache::size_bytes(&packed, tokens);
-        let served = model.served(packed, context)?;
+        let served = to_served(model, packed, context)?;
         let checkpoint = pin_checkpoint(model, &pool.dir.join(PINNED))?;
         let original = model.checkpoint().map_or(checkpoint.as_path(), |saved| saved.path());
         let base = BaseModel::path_for(original);

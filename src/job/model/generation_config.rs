@@ -1,50 +1,13 @@
-//! Loads a model for serving, or for auditing a served completion.
+//! A model's `generation_config.json`, and whether generation can follow it.
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_serve::{ModelIdentity, ServedModel, TokenTrie};
 use neuroshard_train::export::GENERATION_CONFIG;
 use neuroshard_train::generation::GenerationConfig;
-use neuroshard_train::model::{PackedModel, Sampling};
+use neuroshard_train::model::Sampling;
 
 use super::{Model, ModelError, TextKind};
 
 impl Model {
-    /// Loads the model for at most `context` tokens of prompt and completion together.
-    #[doc(hidden)]
-    pub fn load_served(&self, context: usize) -> Result<ServedModel, ModelError> {
-        self.served(self.load_packed(context)?, context)
-    }
-
-    /// The model for serving, with these weights.
-    pub(crate) fn served(
-        &self,
-        packed: PackedModel,
-        context: usize,
-    ) -> Result<ServedModel, ModelError> {
-        let stop_tokens = self.stop_tokens()?;
-        let tokenizer = self.read_tokenizer()?;
-        let weights = self.weights().hash()?;
-        let identity = ModelIdentity {
-            precision: self.config.numerics.precision(),
-            dims: &self.dims,
-            weights,
-            text: tokenizer.hash(),
-            stop_tokens: &stop_tokens,
-        };
-        Ok(ServedModel {
-            name: default_name(&self.name()),
-            hash: identity.hash(),
-            packed,
-            kernels: self.kernels.clone(),
-            chat: self.chat_template()?,
-            generation: self.generation_config()?,
-            tokenizer,
-            stop_tokens,
-            context,
-            token_trie: TokenTrie::default(),
-        })
-    }
-
     /// Checks that a server can follow the model's settings, for a request that changes none.
     pub(crate) fn check_can_serve(&self) -> Result<(), ModelError> {
         self.check_text_settings(TextKind::Prompt)?;
@@ -79,10 +42,4 @@ impl Model {
             .with_remedy(format!("to generate without it, remove it from {copy} of the model"))
             .into())
     }
-}
-
-/// The model's `name`, in characters that need no quoting.
-fn default_name(name: &str) -> String {
-    let name = name.replace(|c: char| !(c.is_ascii_alphanumeric() || "._-/".contains(c)), "-");
-    if name.is_empty() { "neuroshard".into() } else { name }
 }
