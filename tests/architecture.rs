@@ -207,6 +207,7 @@ fn long_running_code_retries_file_errors() {
         "crates/diloco/src/history/",
         "crates/diloco/src/member/",
         "crates/diloco/src/spool/",
+        "crates/http/src/",
         "crates/node/src/",
         "crates/serve/src/",
         "crates/train/src/checkpoint/",

@@ -3,7 +3,8 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
 use neuroshard_base::shell::quote;
-use neuroshard_serve::{AccessPolicy, ServedModel, Server, ServerOptions, http, parse_origin};
+use neuroshard_http as http;
+use neuroshard_serve::{AccessPolicy, ServedModel, Server, ServerOptions, parse_origin};
 use neuroshard_train::train::StopSignal;
 use serde_json::json;
 

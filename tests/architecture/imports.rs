@@ -12,12 +12,13 @@ pub const CRATES: &[(&str, &[&str])] = &[
     ("base", &[]),
     ("data", &["base"]),
     ("diloco", &["base", "data", "kernels", "protocol", "train"]),
+    ("http", &[]),
     ("kernels", &["base"]),
     ("mpi", &["train"]),
-    ("node", &["base", "data", "diloco", "kernels", "page", "protocol", "serve", "train"]),
+    ("node", &["base", "data", "diloco", "http", "kernels", "page", "protocol", "serve", "train"]),
     ("page", &["base"]),
     ("protocol", &["base"]),
-    ("serve", &["base", "data", "kernels", "train"]),
+    ("serve", &["base", "data", "http", "kernels", "train"]),
     ("train", &["base", "data", "kernels"]),
 ];
 
@@ -90,7 +91,7 @@ fn crates_depend_only_on_those_below() {
 fn only_the_servers_have_an_async_runtime() {
     for (name, _) in CRATES {
         let has_tokio = dependencies(name).iter().any(|it| it == "tokio");
-        assert_eq!(has_tokio, ["node", "serve"].contains(name), "crates/{name}");
+        assert_eq!(has_tokio, ["http", "node", "serve"].contains(name), "crates/{name}");
     }
     for path in sources("src", "rs") {
         assert!(!read(&path).contains("tokio::"), "{}", path.display());

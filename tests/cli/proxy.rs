@@ -13,9 +13,10 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::{Request, Response};
 use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_http as http;
 use neuroshard_node::billing::CustomerKey;
 use neuroshard_node::p2p::StreamListener;
-use neuroshard_serve::{LIMITS, http};
+use neuroshard_serve::LIMITS;
 use serde_json::{Value, json};
 
 use crate::process::{neuroshard, train};

@@ -7,10 +7,10 @@ use hyper::header::{
 };
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use neuroshard_base::naming::named;
+use neuroshard_http::{is_address, is_same_origin};
 
 use super::ApiError;
 use super::api::{JSON, error_response, response};
-use crate::http::{is_address, is_same_origin};
 
 /// The exceptions to the defenses against DNS rebinding and cross-origin requests.
 #[derive(Clone, Debug)]

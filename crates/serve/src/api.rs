@@ -10,6 +10,7 @@ use hyper::header::{
 };
 use hyper::{Method, Request, Response, StatusCode};
 use neuroshard_base::crypto::SigningKey;
+use neuroshard_http::{ClientAddress, collect_body};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -19,7 +20,6 @@ use super::engine::Engine;
 use super::request::{ApiEndpoint, CompletionRequest, check_name};
 use super::response::{CompletionResponse, ResponseBody, ResponseMetadata};
 use super::{AccessPolicy, ApiError, ServedModel, ServerOptions};
-use crate::http::{ClientAddress, collect_body};
 
 /// Bills completions to the client that an API key identifies.
 pub trait Billing: Send + Sync {

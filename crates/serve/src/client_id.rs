@@ -3,9 +3,8 @@
 use std::hash::{BuildHasher, RandomState};
 
 use hyper::Request;
+use neuroshard_http::ClientAddress;
 use neuroshard_train::model::CacheScope;
-
-use crate::http::ClientAddress;
 
 /// Derives pseudonyms for clients. The hash has a random key, so they reveal no API key, and
 /// nobody can construct a collision.

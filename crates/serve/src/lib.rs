@@ -12,8 +12,6 @@
 //! * `client_id` keeps the prefix caches of clients apart.
 //! * `logprobs` formats the scores of tokens.
 //! * `saved_completion` parses a saved response; `verify` replays it and writes it again.
-//! * [`http`] is the bounded HTTP server underneath, which a node's dashboard also uses.
-//! * [`slots`] shares a port's connections fairly among clients, here and in the node.
 //!
 //! The server knows nothing about federations. Other crates attach payments through [`Billing`],
 //! an encrypted tunnel through [`Transport`], and a pool through the model in a [`ServedModel`].
@@ -27,7 +25,6 @@ mod engine;
 mod error;
 mod fields;
 mod grammar;
-pub mod http;
 mod logprobs;
 mod model;
 mod output_options;
@@ -36,7 +33,6 @@ mod request;
 mod response;
 mod saved_completion;
 mod server;
-pub mod slots;
 mod transport;
 mod verify;
 

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::crypto::SigningKey;
+use neuroshard_http as http;
+use neuroshard_http::{Limits, wait_until};
 use tokio::runtime::Runtime;
 
 use super::api::Api;
 use super::blocking::BLOCKING_THREADS;
 use super::engine::Engine;
 use super::{AccessPolicy, Billing, ConnectionHandler, ServedModel, Transport};
-use crate::http;
-use crate::http::{Limits, wait_until};
 
 /// The settings of a server.
 pub struct ServerOptions {

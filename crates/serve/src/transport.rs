@@ -3,11 +3,11 @@
 use std::io;
 use std::sync::Arc;
 
+use neuroshard_http as http;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::api::Api;
 use super::server::LIMITS;
-use crate::http;
 
 /// A further source of connections, such as an encrypted tunnel. Its clients count as remote, so
 /// they pay if the server has a price.

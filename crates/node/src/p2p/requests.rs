@@ -8,7 +8,7 @@ use std::time::Duration;
 use iroh::endpoint::{Connection, VarInt};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::error_chain::one_line;
-use neuroshard_serve::slots::Slots;
+use neuroshard_http::slots::Slots;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 

@@ -13,7 +13,7 @@ use iroh::{Endpoint, EndpointAddr, EndpointId, TransportAddr};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_base::error_chain::one_line;
-use neuroshard_serve::slots::SlotQueue;
+use neuroshard_http::slots::SlotQueue;
 use tokio::io::{Join, join};
 use tokio::time::timeout;
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_base::files::Storage;
-use neuroshard_serve::http::wait_until;
+use neuroshard_http::wait_until;
 use neuroshard_train::train::StopSignal;
 use tokio::io::AsyncRead;
 use tokio::runtime::{Handle, Runtime};

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use neuroshard_base::crypto::SigningKey;
-use neuroshard_serve::slots::Slots;
+use neuroshard_http::slots::Slots;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::timeout;

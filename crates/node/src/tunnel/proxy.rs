@@ -16,10 +16,11 @@ use hyper_util::rt::TokioIo;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::naming::named;
+use neuroshard_http as http;
 use neuroshard_protocol::Amount;
 use neuroshard_serve::{
     AccessPolicy, ApiError, CLIENT_ID_HEADER, ClientIds, EVENT_STREAM, JSON, LIMITS,
-    error_response, http, new_runtime, read_body, response,
+    error_response, new_runtime, read_body, response,
 };
 use serde::Deserialize;
 use tokio::runtime::Runtime;

@@ -37,9 +37,9 @@ use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::Genesis;
+use neuroshard_http::wait_until;
 use neuroshard_protocol::quorum::has_two_thirds;
 use neuroshard_protocol::{CertifiedLedger, Ledger, Rules, Validator};
-use neuroshard_serve::http::wait_until;
 use neuroshard_train::train::StopSignal;
 use tokio::runtime::Runtime;
 

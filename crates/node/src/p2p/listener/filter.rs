@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
-use neuroshard_serve::slots::address_prefix;
+use neuroshard_http::slots::address_prefix;
 
 use super::budget::{Budget, Limit};
 use crate::p2p::relay::RelayPath;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_serve::slots::Slots;
+use neuroshard_http::slots::Slots;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_serve::slots::{address_prefix, most_frequent};
+use neuroshard_http::slots::{address_prefix, most_frequent};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot};
 

@@ -28,8 +28,8 @@ use std::time::Duration;
 
 pub use frauds::ProofFile;
 use live::PageSource;
-use neuroshard_serve::http;
-use neuroshard_serve::http::Limits;
+use neuroshard_http as http;
+use neuroshard_http::Limits;
 pub use record::FederationRecord;
 use routes::Site;
 use tokio::runtime::{Builder, Runtime};

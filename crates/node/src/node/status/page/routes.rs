@@ -8,8 +8,8 @@ use hyper::body::{Bytes, Incoming};
 use hyper::header::{ALLOW, CONTENT_SECURITY_POLICY, HOST, HeaderName, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use neuroshard_base::files;
+use neuroshard_http::is_address;
 use neuroshard_page::content_security_policy;
-use neuroshard_serve::http::is_address;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 

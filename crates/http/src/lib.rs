@@ -1,9 +1,13 @@
-//! A small HTTP server with resource limits, for the node's dashboard and the inference API.
+//! A small HTTP server with resource limits, for a node's dashboard and the inference API.
 //!
 //! The number, size and duration of requests are bounded, and a failure ends only its request. Each
-//! connection carries one request. `origin` rejects cross-site requests.
+//! connection carries one request. `origin` rejects cross-site requests. [`slots`] shares a port's
+//! connections fairly among clients, here and in the ports of a node or a pool.
+//!
+//! It imports no other crate of NeuroShard.
 
 mod origin;
+pub mod slots;
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -17,8 +21,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
-pub use origin::is_address;
-pub(crate) use origin::is_same_origin;
+pub use origin::{is_address, is_same_origin};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 
