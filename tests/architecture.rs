@@ -34,6 +34,7 @@ const CFG: &[&str] = &[
     "src/job/ranks.rs",
     // The boundaries of the feature `federation`.
     "crates/base/src/crypto/mod.rs",
+    "crates/view/src/lib.rs",
     "src/cli/mod.rs",
     "src/cli/plan/mod.rs",
     "src/cli/serve.rs",
@@ -212,6 +213,7 @@ fn long_running_code_retries_file_errors() {
         "crates/serve/src/",
         "crates/train/src/checkpoint/",
         "crates/train/src/train/",
+        "crates/view/src/dashboard/",
     ];
     let calls = [
         ".exists()",

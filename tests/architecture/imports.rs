@@ -20,6 +20,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
     ("protocol", &["base"]),
     ("serve", &["base", "data", "http", "kernels", "train"]),
     ("train", &["base", "data", "kernels"]),
+    ("view", &["base", "http", "node", "page", "protocol", "train"]),
 ];
 
 /// Imports that cargo would allow: (where, what it may not name, why).
@@ -91,7 +92,7 @@ fn crates_depend_only_on_those_below() {
 fn only_the_servers_have_an_async_runtime() {
     for (name, _) in CRATES {
         let has_tokio = dependencies(name).iter().any(|it| it == "tokio");
-        assert_eq!(has_tokio, ["http", "node", "serve"].contains(name), "crates/{name}");
+        assert_eq!(has_tokio, ["http", "node", "serve", "view"].contains(name), "crates/{name}");
     }
     for path in sources("src", "rs") {
         assert!(!read(&path).contains("tokio::"), "{}", path.display());

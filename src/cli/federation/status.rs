@@ -5,9 +5,9 @@ use std::path::Path;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::units::format_duration;
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::FederationRecord;
 use neuroshard_node::pool::{LeaderStatus, Removal};
 use neuroshard_page::{Page, RoundCell, Severity};
+use neuroshard_view::dashboard::FederationRecord;
 use serde_json::json;
 
 use super::{genesis, node_status, volunteer_report};
@@ -15,10 +15,9 @@ use crate::cli::next::next_commands;
 use crate::cli::output::Stdout;
 use crate::cli::status::{StatusView, pool_view};
 use crate::cli::{CommandStatus, Failure};
-use crate::job::InvitationSummary;
 use crate::job::federation::status::{NodeHealth, unix_time};
 use crate::job::federation::{NodeDir, VolunteerDir, read_genesis};
-use crate::job::{PathKind, list_directory};
+use crate::job::{InvitationSummary, PathKind, list_directory};
 
 pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
     match kind {

@@ -3,8 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard_node::node::{ConvictionStatus, FederationRecord, KeptProof, NodeStatus};
+use neuroshard_node::node::{ConvictionStatus, KeptProof, NodeStatus};
 use neuroshard_protocol::Offence;
+use neuroshard_view::dashboard::FederationRecord;
 
 use super::{Federation, Signal, refused};
 use crate::program::{ok, program};

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use neuroshard_node::node::{ChainFile, FederationRecord};
+use neuroshard_node::node::ChainFile;
 use neuroshard_page::RoundCell;
 use neuroshard_protocol::{Ledger, LedgerEvent, Seat};
+use neuroshard_view::dashboard::FederationRecord;
 
 use super::Federation;
 use crate::program::ok;

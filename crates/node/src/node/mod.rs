@@ -58,23 +58,23 @@ pub use runtime::{
 };
 pub use status::audits::{AuditsStatus, ConvictionStatus, KeptProof, OpenAudit, OpenDispute};
 pub use status::checks::{ChecksStatus, VolunteerEntry};
-pub use status::curves::HeldoutLoss;
+pub use status::curves::{
+    Curves, HELDOUT_LOSS, HeldoutLoss, LEARNING_RATE, SOURCE_LOSS, THROUGHPUT, TRAINING_LOSS,
+};
 pub use status::events::local::LocalEvent;
 pub use status::events::log::EventRecord;
 pub use status::events::states::{StateChange, StateSubject};
-pub use status::events::{FederationEvent, Report, describe_rounds};
+pub use status::events::{FederationEvent, Report, describe_narrowing, describe_rounds};
 pub use status::health::{NodeHealth, NodeProcess};
 pub use status::hosting::{CodeStatus, HostStatus};
 pub use status::losses::{LossDivergence, LossStatus, RestorePointStatus};
 pub use status::members::{FundsStatus, MarginStatus, MemberStatus, Standing, ToleranceStatus};
-pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};
-pub use status::page::{
-    FederationRecord, PageServer, ProofFile, VolunteerPageServer, VolunteerView,
-};
+pub use status::overview::{EVENTS, Fact, Severity, StartCommands, Topic, list, round_amount};
+pub use status::replayed::percent;
 pub use status::rollback::FraudStatus;
 pub use status::server::{LatestStatus, StatusServer};
 pub use status::storage::{ArchiveStatus, LostFile};
-pub use status::work::{WORK_FILE, WorkTotals};
+pub use status::work::{RowOwner, WORK_FILE, WorkHistory, WorkRow, WorkTotals};
 pub use status::{
     AwaitedPart, NodePhase, NodeStatus, OwnContribution, OwnWork, ProposalStatus, RoundStatus,
     RoundWait, describe_batches, short_id, unix_time,

@@ -1,4 +1,4 @@
-//! A status for the unit tests of this crate and of the command line.
+//! A status for the unit tests of this crate, of the dashboard and of the command line.
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};

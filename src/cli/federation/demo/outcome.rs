@@ -8,11 +8,12 @@ use neuroshard_base::files;
 use neuroshard_base::metrics::EvalRecord;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{
-    ConvictionStatus, FederationRecord, MemberStatus, NodeStatus, RoundWait, Standing, unix_time,
+    ConvictionStatus, MemberStatus, NodeStatus, RoundWait, Standing, unix_time,
 };
 use neuroshard_page::{Sample, SampleLog, format_loss};
 use neuroshard_protocol::Amount;
 use neuroshard_train::train::Evaluation;
+use neuroshard_view::dashboard::FederationRecord;
 use serde_json::{Value, json};
 
 use super::Args;

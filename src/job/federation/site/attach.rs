@@ -1,6 +1,6 @@
 //! Attaches the dashboard and the public site to a node.
 
-use neuroshard_node::node::PageServer;
+use neuroshard_view::dashboard::PageServer;
 
 use crate::job::federation::node::NodeViews;
 use crate::job::federation::site::Publisher;

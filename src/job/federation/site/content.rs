@@ -8,12 +8,13 @@ use std::time::Duration;
 use neuroshard_base::shell::quote;
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_node::node::{
-    FederationRecord, NodePhase, NodeStatus, RoundWait, VolunteerEntry, WorkTotals, unix_time,
+    NodePhase, NodeStatus, RoundWait, VolunteerEntry, WorkTotals, unix_time,
 };
 use neuroshard_page::{
     Answer, Fact, Page, PageBlock, PageLink, PageProgress, PageSection, Refresh, Severity, Table,
     count,
 };
+use neuroshard_view::dashboard::FederationRecord;
 
 use super::weights::{PublishedWeights, WEIGHTS_DIR};
 use crate::job::federation::publishing::SiteSettings;

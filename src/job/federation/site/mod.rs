@@ -24,10 +24,11 @@ use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::{FederationRecord, NodeStatus, PROOFS};
+use neuroshard_node::node::{NodeStatus, PROOFS};
 use neuroshard_page::Table;
 use neuroshard_protocol::DataSource;
 use neuroshard_train::train::StopSignal;
+use neuroshard_view::dashboard::FederationRecord;
 use weights::{
     PublishedWeights, WEIGHTS_DIR, WeightsExport, clean_rounds, due_rounds, withdraw_false_work,
 };

@@ -1,20 +1,18 @@
 //! A running volunteer and its owner: what it reports, and when it has to pause or to stop.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
-use std::{panic, thread};
+use std::{fmt, panic, thread};
 
 use neuroshard_base::event::{Event, Level, Notice};
 use neuroshard_base::files;
 use neuroshard_base::units::format_si;
-use neuroshard_node::node::{
-    Readiness, VolunteerPageServer, VolunteerView, round_amount, unix_time,
-};
+use neuroshard_node::node::{Readiness, round_amount, unix_time};
 use neuroshard_protocol::Amount;
 use neuroshard_train::train::StopSignal;
+use neuroshard_view::dashboard::{VolunteerPageServer, VolunteerView};
 
 use super::directory::{LastReport, VolunteerDir};
 use super::limits::{Limiter, about};

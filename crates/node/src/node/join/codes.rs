@@ -28,7 +28,7 @@ pub struct JoinCodes {
 
 /// A valid code.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub(crate) struct Code {
+pub struct Code {
     #[borsh(skip)]
     pub name: String,
     secret: [u8; 12],
@@ -104,7 +104,7 @@ impl JoinCodes {
     }
 
     /// The valid codes, by name. A damaged file admits nobody.
-    pub(crate) fn read(&self) -> Result<Vec<Code>, Error> {
+    pub fn read(&self) -> Result<Vec<Code>, Error> {
         let mut codes = Vec::new();
         for file in files::list_names(&self.dir)? {
             let Some(name) = file.strip_suffix(SUFFIX).filter(|it| is_plain_name(it)) else {
@@ -120,7 +120,7 @@ impl JoinCodes {
     }
 
     /// The directory with the files, which changes whenever one of them does.
-    pub(crate) fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         &self.dir
     }
 

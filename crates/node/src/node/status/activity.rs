@@ -154,7 +154,8 @@ impl NodeStatus {
 
     /// Whether a validator is offline. Two nodes without open ports never connect, and messages
     /// between them are relayed, so a missing connection alone does not show that.
-    pub(super) fn is_offline(&self, member: &MemberStatus) -> bool {
+    #[doc(hidden)]
+    pub fn is_offline(&self, member: &MemberStatus) -> bool {
         let is_halted = self.phase == NodePhase::TooFewMembers;
         let could_connect =
             member.received_bytes > 0 || self.others().any(|other| other.reached_us.is_some());

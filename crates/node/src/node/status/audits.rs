@@ -110,7 +110,8 @@ impl ConvictionStatus {
     }
 
     /// Whether it rests on a fraud proof. Any other conviction can hit an honest member.
-    pub(super) fn is_fraud(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_fraud(&self) -> bool {
         matches!(self.offence, Offence::FalseTraining | Offence::FalseUpdate)
     }
 

@@ -148,7 +148,8 @@ impl VolunteerEntry {
 
 impl NodeStatus {
     /// Has no facts if no volunteer's update has counted, and this member has never had places.
-    pub(super) fn volunteer_topic(&self) -> Topic {
+    #[doc(hidden)]
+    pub fn volunteer_topic(&self) -> Topic {
         let VolunteerTotals { updates, public_updates } = self.volunteer_totals;
         let mut facts = Vec::new();
         if updates > 0 {

@@ -12,16 +12,16 @@ use neuroshard_page::Points;
 use serde::{Deserialize, Serialize};
 
 /// The TensorBoard tags of the curves.
-pub(super) const TRAINING_LOSS: &str = "train/loss";
-pub(super) const HELDOUT_LOSS: &str = "eval/loss";
-pub(super) const LEARNING_RATE: &str = "train/learning_rate";
-pub(super) const THROUGHPUT: &str = "speed/tokens_per_s";
+pub const TRAINING_LOSS: &str = "train/loss";
+pub const HELDOUT_LOSS: &str = "eval/loss";
+pub const LEARNING_RATE: &str = "train/learning_rate";
+pub const THROUGHPUT: &str = "speed/tokens_per_s";
 /// Followed by the name of a dataset of a mixture.
-pub(super) const SOURCE_LOSS: &str = "eval_loss/";
+pub const SOURCE_LOSS: &str = "eval_loss/";
 
 /// The log in bounded memory, for the dashboard.
 #[derive(Debug, Default)]
-pub(crate) struct Curves {
+pub struct Curves {
     /// By tag.
     pub series: BTreeMap<String, Points>,
     /// The newest annotations, in order.
@@ -48,7 +48,7 @@ pub struct HeldoutLoss {
 /// An amendment or a rollback: a line that other readers of the log skip.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename = "annotation")]
-pub(crate) struct Annotation {
+pub struct Annotation {
     pub step: u64,
     pub label: String,
 }
@@ -114,7 +114,7 @@ fn warn(dir: &Path, error: &io::Error) {
 
 impl Curves {
     /// Adds the lines that the log at `path` has after the `cursor`.
-    pub(super) fn read_new(&mut self, path: &Path, cursor: &mut LineCursor) -> io::Result<()> {
+    pub fn read_new(&mut self, path: &Path, cursor: &mut LineCursor) -> io::Result<()> {
         #[derive(Deserialize)]
         #[serde(untagged)]
         enum Line {
@@ -127,7 +127,7 @@ impl Curves {
         })
     }
 
-    pub(super) fn add(&mut self, record: &MetricsRecord) {
+    pub fn add(&mut self, record: &MetricsRecord) {
         let step = record.step();
         for (tag, value) in record.scalars().iter().filter(|(_, value)| value.is_finite()) {
             let source = tag.strip_prefix(SOURCE_LOSS);

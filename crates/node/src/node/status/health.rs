@@ -159,7 +159,8 @@ impl NodeStatus {
     }
 
     /// Whether the run is over, with its final weights here and nothing left to audit or check.
-    pub(super) fn is_settled(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_settled(&self) -> bool {
         self.wait == RoundWait::Nothing
             && self.audits.running_spans + self.audits.ended_spans == 0
             && self.checks.as_ref().is_none_or(ChecksStatus::is_settled)
@@ -225,7 +226,8 @@ impl NodeStatus {
         Some(fact.with_severity(Severity::Waiting).fix_with(command))
     }
 
-    pub(super) fn others(&self) -> impl Iterator<Item = &MemberStatus> + Clone {
+    #[doc(hidden)]
+    pub fn others(&self) -> impl Iterator<Item = &MemberStatus> + Clone {
         self.members.iter().filter(|member| member.id != self.member)
     }
 }

@@ -36,7 +36,8 @@ pub struct CodeStatus {
 }
 
 impl HostStatus {
-    pub(super) fn facts(&self) -> Vec<Fact> {
+    #[doc(hidden)]
+    pub fn facts(&self) -> Vec<Fact> {
         let Self { places, taken, applicants, codes } = self;
         let mut facts = vec![
             Fact::new("places", format!("{taken} of {places} taken by volunteers")),

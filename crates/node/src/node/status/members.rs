@@ -115,7 +115,8 @@ pub struct MarginStatus {
 
 impl NodeStatus {
     /// The standing of the member on a seat. The ledger deletes a removed member after a while.
-    pub(super) fn standing(&self, seat: Seat) -> Standing {
+    #[doc(hidden)]
+    pub fn standing(&self, seat: Seat) -> Standing {
         let member = self.members.iter().find(|member| member.seat == seat);
         member.map_or(Standing::Removed, |member| member.standing)
     }

@@ -76,7 +76,8 @@ impl NodeStatus {
     }
 
     /// The node's state, then its trainer, and then what awaits a decision of its operator.
-    pub(super) fn node_facts(&self, commands: &StartCommands, now: u64) -> Vec<Fact> {
+    #[doc(hidden)]
+    pub fn node_facts(&self, commands: &StartCommands, now: u64) -> Vec<Fact> {
         let mut facts = vec![self.state(commands, now)];
         if self.is_alive(now) {
             facts.push(self.trainer(commands));
@@ -252,7 +253,8 @@ impl NodeStatus {
     }
 
     /// Recent tokens per second of all invited members, while they train.
-    pub(super) fn throughput(&self) -> Option<f64> {
+    #[doc(hidden)]
+    pub fn throughput(&self) -> Option<f64> {
         self.current_pace().map(|pace| pace.tokens / pace.seconds)
     }
 
@@ -268,7 +270,8 @@ impl NodeStatus {
     }
 
     /// The time until a demo stops this node, unless the run is over before that.
-    pub(super) fn seconds_until_stop(&self) -> Option<f64> {
+    #[doc(hidden)]
+    pub fn seconds_until_stop(&self) -> Option<f64> {
         let seconds = self.stops_at?.saturating_sub(self.time) as f64;
         let is_sooner = self.seconds_of_training().is_none_or(|training| seconds < training);
         let is_running = self.phase != NodePhase::Stopped && self.wait != RoundWait::Nothing;
@@ -294,7 +297,8 @@ impl NodeStatus {
     }
 
     /// An audit, and how far a dispute about it has narrowed.
-    pub(super) fn open_audit(&self, audit: &OpenAudit) -> Fact {
+    #[doc(hidden)]
+    pub fn open_audit(&self, audit: &OpenAudit) -> Fact {
         let author = self.name(&audit.span.author);
         let last = audit.end.saturating_sub(1);
         let name = format!("{author}, rounds {} to {last}", audit.span.first);
@@ -371,7 +375,8 @@ impl NodeStatus {
         }
     }
 
-    pub(super) fn is_volunteer(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_volunteer(&self) -> bool {
         self.own().is_some_and(|own| own.is_volunteer)
     }
 
@@ -429,7 +434,7 @@ pub fn round_amount(amount: Amount) -> String {
 }
 
 /// Joins the first few names.
-pub(super) fn list(names: impl Iterator<Item = String>) -> String {
+pub fn list(names: impl Iterator<Item = String>) -> String {
     let names: Vec<_> = names.collect();
     match names.len() {
         0 => "nobody".to_owned(),
@@ -438,7 +443,7 @@ pub(super) fn list(names: impl Iterator<Item = String>) -> String {
     }
 }
 
-pub(super) const EVENTS: &str = "Recent events";
+pub const EVENTS: &str = "Recent events";
 const OUTDATED: &str = ", before a rollback or a change of the data";
 const SHOWN_EVENTS: usize = 4;
 const SHOWN_NAMES: usize = 6;

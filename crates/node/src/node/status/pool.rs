@@ -8,7 +8,8 @@ use super::overview::{Fact, Severity, Topic};
 
 impl NodeStatus {
     /// The pool's machines and capacity, if the trainer is a pool.
-    pub(super) fn pool_topic(&self) -> Option<Topic> {
+    #[doc(hidden)]
+    pub fn pool_topic(&self) -> Option<Topic> {
         let pool = self.pool.as_ref()?;
         let facts = pool.machines.iter().map(machine).chain(capacity(pool)).collect();
         let title = if self.has_trainer { "Pool" } else { "Pool, as last seen" };

@@ -28,7 +28,7 @@ impl NodeStatus {
 }
 
 /// A share from 0 to 1 as a percentage. It is rounded down, so that "100%" means all of it.
-pub(super) fn percent(share: f64) -> String {
+pub fn percent(share: f64) -> String {
     // In binary, 100 × 0.29 is just below 29.
     let percent = 100.0 * share + 1e-9;
     if share > 0.0 && percent < 0.1 {

@@ -50,7 +50,8 @@ impl NodeStatus {
     }
 
     /// A `conviction` in words, with the rounds of that member that are still in the weights.
-    pub(super) fn conviction_notice(&self, conviction: &ConvictionStatus) -> Notice {
+    #[doc(hidden)]
+    pub fn conviction_notice(&self, conviction: &ConvictionStatus) -> Notice {
         let notice = conviction.notice();
         let Some(remains) = self.work_of(conviction).map(ConvictedWork::describe_remains) else {
             return notice;
@@ -63,7 +64,8 @@ impl NodeStatus {
 
     /// Removing a cheater leaves its work in the model. The nodes undo only a recent false span by
     /// themselves.
-    pub(super) fn rollback_notice(&self, commands: &StartCommands) -> Option<Fact> {
+    #[doc(hidden)]
+    pub fn rollback_notice(&self, commands: &StartCommands) -> Option<Fact> {
         let mut sentences = Vec::new();
         let mut first = u64::MAX;
         for (conviction, work) in self.convictions.iter().zip(&self.convicted_work) {

@@ -6,7 +6,8 @@ use crate::node::{Fact, NodePhase, NodeStatus, RoundStatus, Severity, StartComma
 
 impl NodeStatus {
     /// The phase of a node whose model has diverged.
-    pub(super) fn divergence(&self, commands: &StartCommands) -> Option<Fact> {
+    #[doc(hidden)]
+    pub fn divergence(&self, commands: &StartCommands) -> Option<Fact> {
         let (evidence, rollback) = match &self.losses.divergence {
             Some(divergence) => (divergence.evidence.clone(), divergence.rollback),
             None => {
@@ -42,7 +43,8 @@ impl NodeStatus {
     }
 
     /// A warning for a day after a hardware fault.
-    pub(super) fn fault_notice(&self) -> Option<Fact> {
+    #[doc(hidden)]
+    pub fn fault_notice(&self) -> Option<Fact> {
         let incident = self.incident.as_ref().filter(|it| {
             it.kind != IncidentKind::NonFinite && self.time.saturating_sub(it.time) < NOTICE_SECONDS
         })?;

@@ -26,7 +26,8 @@ pub struct EventRecord {
 
 impl EventRecord {
     /// The event as a line of a status.
-    pub(crate) fn fact(&self) -> Fact {
+    #[doc(hidden)]
+    pub fn fact(&self) -> Fact {
         let notice = self.event.notice();
         let severity = match notice.level {
             Level::Routine | Level::Info | Level::Success => Severity::Good,

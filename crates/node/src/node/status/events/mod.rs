@@ -190,7 +190,7 @@ fn describe_check(volunteer: &str, round: u64, outcome: &CheckOutcome, prize: Am
 }
 
 /// An arrow for each part to which a dispute has narrowed, from the stage down to the tile.
-pub(super) fn describe_narrowing(narrowing: &[DisputedPart]) -> Vec<String> {
+pub fn describe_narrowing(narrowing: &[DisputedPart]) -> Vec<String> {
     let describe = |DisputedPart { level, name, among }: &DisputedPart| {
         let noun = match level {
             TraceLevel::Stage => "stage",

@@ -51,14 +51,14 @@ pub struct WorkTotals {
 /// Whose work a row shows. Volunteers come and go by the thousand, so they share rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum RowOwner {
+pub enum RowOwner {
     /// This node's volunteer, whichever places it has had.
     OwnVolunteer,
     /// An invited member, whichever keys it has had.
     Member(Seat),
     /// The volunteers that have held this place.
     Place(PlaceId),
-    /// The volunteers in all places beyond the first [`MAX_PLACE_ROWS`].
+    /// The volunteers in all places beyond the first `MAX_PLACE_ROWS`.
     OtherPlaces,
 }
 
@@ -160,7 +160,7 @@ impl Mark {
 
 /// The work of one member or place. An update belongs to the round that has counted it.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct WorkRow {
+pub struct WorkRow {
     pub owner: RowOwner,
     /// A member's last known name. Empty for volunteers.
     pub name: String,
@@ -203,7 +203,7 @@ impl WorkRow {
 
 /// Everything that the log says. It takes one byte for each row and round.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct WorkHistory {
+pub struct WorkHistory {
     /// `None` until a header of this version has been read.
     federation: Option<Hash>,
     pub rows: Vec<WorkRow>,

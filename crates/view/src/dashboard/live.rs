@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper::body::Bytes;
+use neuroshard_node::node::{Fact, LatestStatus, NodeStatus, StartCommands, unix_time};
 use neuroshard_page::{Page, PageLink, Refresh};
 use tokio::sync::watch;
 
 use super::{FederationRecord, ProofFile, VolunteerView};
-use crate::node::{Fact, LatestStatus, NodeStatus, StartCommands, unix_time};
 
 /// Who keeps a page up to date.
 pub(super) enum PageSource {

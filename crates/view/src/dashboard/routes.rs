@@ -9,13 +9,13 @@ use hyper::header::{ALLOW, CONTENT_SECURITY_POLICY, HOST, HeaderName, HeaderValu
 use hyper::{Method, Request, Response, StatusCode};
 use neuroshard_base::files;
 use neuroshard_http::is_address;
+use neuroshard_node::node::{LatestStatus, NodeStatus, PROOFS, unix_time};
 use neuroshard_page::content_security_policy;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 
 use super::live::{LivePage, PageSource, Rendered};
 use super::{ProofFile, metrics};
-use crate::node::{LatestStatus, NodeStatus, PROOFS, unix_time};
 
 pub(super) struct Site {
     page: Arc<Mutex<LivePage>>,

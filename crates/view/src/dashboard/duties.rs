@@ -1,9 +1,7 @@
 //! The answer to "Must I do anything?" for the operator of a member.
 
+use neuroshard_node::node::{Fact, NodePhase, NodeStatus, Severity, StartCommands, list};
 use neuroshard_page::Answer;
-
-use crate::node::status::overview::list;
-use crate::node::{Fact, NodePhase, NodeStatus, Severity, StartCommands};
 
 const QUESTION: &str = "Must I do anything?";
 

@@ -1,14 +1,15 @@
 //! The page for the owner of a volunteer's computer.
 
 use neuroshard_base::units::{format_duration, format_si};
+use neuroshard_node::node::{
+    Fact, NodeStatus, RoundWait, RowOwner, Severity, StartCommands, round_amount,
+};
 use neuroshard_page::{Answer, Page, PageBlock, PageSection, count};
 use neuroshard_protocol::Amount;
 
 use super::FederationRecord;
 use super::duties::answer;
 use super::member::fact_section;
-use crate::node::status::work::RowOwner;
-use crate::node::{Fact, NodeStatus, RoundWait, Severity, StartCommands, round_amount};
 
 /// What a volunteer knows about itself, with or without a place.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -6,19 +6,18 @@ use std::time::Instant;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::dispute::{DisputedPart, TraceLevel};
+use neuroshard_node::node::{
+    ConvictionStatus, KeptProof, MemberStatus, NodePhase, NodeStatus, PROOFS, ProposalStatus,
+    RestorePointStatus, RoundWait, Severity, Standing, WORK_FILE, WorkTotals,
+};
 use neuroshard_page::{PageLink, RoundCell};
 use neuroshard_protocol::{Amount, Offence, Seat};
 use neuroshard_train::train::provenance::ConvictedWork;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::example::example;
 use super::*;
-use crate::node::status::example;
-use crate::node::status::losses::RestorePointStatus;
-use crate::node::{
-    ConvictionStatus, KeptProof, MemberStatus, NodePhase, NodeStatus, PROOFS, ProposalStatus,
-    RoundWait, Severity, Standing, WORK_FILE, WorkTotals,
-};
 
 const NOW: u64 = 1_000_004;
 const PROOF: &str = "the bytes of a proof";

@@ -1,10 +1,9 @@
 //! The picture of members by rounds.
 
+use neuroshard_node::node::{MemberStatus, RowOwner, Severity, Standing, WorkRow};
 use neuroshard_page::{Picture, PictureRow, RoundCell, count};
 
 use super::FederationRecord;
-use crate::node::status::work::{RowOwner, WorkRow};
-use crate::node::{MemberStatus, Severity, Standing};
 
 impl FederationRecord {
     /// What became of every member's work in every round. No row is marked as the reader's own.

@@ -8,6 +8,9 @@
 //! * `metrics`: the status for Prometheus.
 
 mod duties;
+#[cfg(test)]
+#[path = "../../../node/tests/support/example_status.rs"]
+mod example;
 mod frauds;
 mod live;
 mod member;
@@ -30,13 +33,12 @@ pub use frauds::ProofFile;
 use live::PageSource;
 use neuroshard_http as http;
 use neuroshard_http::Limits;
+use neuroshard_node::node::{LatestStatus, StartCommands, StatusServer};
 pub use record::FederationRecord;
 use routes::Site;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 pub use volunteer::VolunteerView;
-
-use crate::node::{LatestStatus, StartCommands, StatusServer};
 
 /// A node's dashboard server.
 pub struct PageServer {

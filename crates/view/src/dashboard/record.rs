@@ -6,13 +6,11 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files;
 use neuroshard_base::json_lines::LineCursor;
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, RunDir};
-use neuroshard_page::{Answer, Axis, Chart, Sample, SampleLog, Scale, Series, count, format_loss};
-
-use crate::node::status::curves::{
-    Curves, HELDOUT_LOSS, LEARNING_RATE, SOURCE_LOSS, THROUGHPUT, TRAINING_LOSS,
+use neuroshard_node::node::{
+    Curves, Error, HELDOUT_LOSS, LEARNING_RATE, NodeStatus, SOURCE_LOSS, Severity, THROUGHPUT,
+    TRAINING_LOSS, WORK_FILE, WorkHistory,
 };
-use crate::node::status::work::{WORK_FILE, WorkHistory};
-use crate::node::{Error, NodeStatus, Severity};
+use neuroshard_page::{Answer, Axis, Chart, Sample, SampleLog, Scale, Series, count, format_loss};
 
 /// What a node has recorded about its federation, whether it is running or not.
 ///

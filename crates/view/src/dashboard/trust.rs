@@ -1,11 +1,9 @@
 //! The answer to "Can I trust it?"
 
+use neuroshard_node::node::{Severity, Standing, WorkTotals, list, percent};
 use neuroshard_page::{Answer, count};
 
 use super::FederationRecord;
-use crate::node::status::overview::list;
-use crate::node::status::replayed::percent;
-use crate::node::{Severity, Standing, WorkTotals};
 
 impl FederationRecord {
     /// Answers "Can I trust it?" with the share of the work that has been replayed, and with what

@@ -1,16 +1,15 @@
 //! The page for the operator of a member.
 
 use neuroshard_base::units::format_duration;
+use neuroshard_node::node::{
+    EVENTS, Fact, MemberStatus, NodeStatus, RoundWait, RowOwner, Standing, StartCommands, Topic,
+    round_amount,
+};
 use neuroshard_page::{Page, PageBlock, PageProgress, PageSection, Table, count};
 
 use super::FederationRecord;
 use super::duties::{duties, duty, has_demo_ended};
 use super::volunteer::VolunteerView;
-use crate::node::status::overview::EVENTS;
-use crate::node::status::work::RowOwner;
-use crate::node::{
-    Fact, MemberStatus, NodeStatus, RoundWait, Standing, StartCommands, Topic, round_amount,
-};
 
 impl FederationRecord {
     /// The page for the node's owner at Unix time `now`, to be saved as one file. For a volunteer,

@@ -2,11 +2,10 @@
 
 use std::fmt::{Display, Write};
 
+use neuroshard_node::node::{MemberStatus, NodePhase, NodeStatus, RoundWait, StartCommands};
 use neuroshard_protocol::participant::CheckCounts;
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 use neuroshard_train::train::resident_bytes;
-
-use crate::node::{MemberStatus, NodePhase, NodeStatus, RoundWait, StartCommands};
 
 /// The metrics with their help texts.
 pub(super) fn render(status: &NodeStatus) -> String {
@@ -241,7 +240,7 @@ fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::status::example;
+    use crate::dashboard::example::example;
 
     #[test]
     fn the_format_is_valid_and_has_every_deployed_series() {
@@ -272,8 +271,8 @@ mod tests {
             assert!(text.lines().any(|other| other == line), "no {line} in\n{text}");
         }
         let deployed = [
-            include_str!("../../../../../../deploy/grafana-dashboard.json"),
-            include_str!("../../../../../../deploy/prometheus-alerts.yml"),
+            include_str!("../../../../deploy/grafana-dashboard.json"),
+            include_str!("../../../../deploy/prometheus-alerts.yml"),
         ];
         let names = deployed.iter().flat_map(|file| file.split("neuroshard_").skip(1));
         for rest in names {

@@ -5,11 +5,10 @@ use std::path::PathBuf;
 use neuroshard_base::files;
 use neuroshard_base::shell::quote;
 use neuroshard_base::units::format_si;
+use neuroshard_node::node::{ConvictionStatus, PROOFS, Standing, describe_narrowing};
 use neuroshard_page::{FraudBanner, PageLink};
 
 use super::FederationRecord;
-use crate::node::status::events::describe_narrowing;
-use crate::node::{ConvictionStatus, PROOFS, Standing};
 
 /// The fraud proof of a conviction, which this node has on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
