@@ -15,10 +15,8 @@ use std::process::{Child, Command};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use neuroshard_train::collective::mpi::LOADER;
-use neuroshard_train::collective::{
-    Communicator, Link, Partition, is_rank_zero, new_group, thread_ranks,
-};
+use neuroshard_collective::mpi::LOADER;
+use neuroshard_collective::{Communicator, Link, Partition, is_rank_zero, new_group, thread_ranks};
 use unix_link::UnixLink;
 
 /// Bytes of the buffer: 100 MB, as in the reports we compare with.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group};
 use neuroshard_base::crypto::Hash;
+use neuroshard_collective as collective;
 use neuroshard_data as data;
 use neuroshard_data::Batch;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
@@ -13,7 +14,7 @@ use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{
     Numerics, Plan, PlanSections, PrivacyConfig, Profile, StopReasons, Trainer,
 };
-use neuroshard_train::{collective, model, optim, parallel, train};
+use neuroshard_train::{model, optim, parallel, train};
 
 /// Preset, sequences, tokens in a sequence: as in scripts/bench/peers.py. Each
 /// batch is one micro-batch.

@@ -22,13 +22,13 @@ const UNSAFE: &[&str] = &[
     "crates/data/src/storage/shard.rs",
     "crates/kernels/src/backend/",
     "crates/mpi/src/linked.rs",
-    "crates/train/src/collective/",
+    "crates/collective/src/",
 ];
 
 /// Where code may depend on `target_arch` or on cargo features.
 const CFG: &[&str] = &[
     "crates/kernels/src/backend/",
-    "crates/train/src/collective/",
+    "crates/collective/src/",
     // The boundaries of the feature `mpi`.
     "crates/mpi/src/lib.rs",
     "src/job/ranks.rs",

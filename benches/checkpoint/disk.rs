@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_collective::{Communicator, single_rank, thread_ranks};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::tensor::{Shape, View, ViewMut};
 use neuroshard_train::checkpoint;
 use neuroshard_train::checkpoint::{
     BackgroundWriter, Contents, Progress, SavedCheckpoint, TensorSlice, TensorSliceMut, TensorSpec,
 };
-use neuroshard_train::collective::{Communicator, thread_ranks};
 use neuroshard_train::parallel::parts_of;
 use rayon::prelude::*;
 use rustix::fs::{Advice, fadvise};
@@ -236,7 +236,7 @@ fn copy(state: &State, threads: usize) -> f64 {
 
 /// How long `start` takes. Training waits only for this part of a save.
 fn stop(state: &State, dir: &Path, threads: usize) -> f64 {
-    let comm = neuroshard_train::collective::single_rank();
+    let comm = single_rank();
     let mut background = BackgroundWriter::new(
         &dir.join("background"),
         checkpoint::Retention::newest(1),

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::files;
-use neuroshard_train::collective;
+use neuroshard_collective as collective;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use neuroshard_base::event::{Event, Notice};
 use neuroshard_base::metrics::StepRecord;
 use neuroshard_base::units::{format_duration, format_si};
+use neuroshard_collective as collective;
 use neuroshard_page::SampleLog;
-use neuroshard_train::collective;
 use neuroshard_train::train::TrainEvent;
 
 use super::events;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use neuroshard_train::collective;
+use neuroshard_collective as collective;
 
 use super::output::{Stdout, print_to_stderr};
 use super::progress::SlowNotice;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::shell::quote;
-use neuroshard_train::collective;
+use neuroshard_collective as collective;
 
 use super::Failure;
 use super::job_args::JobArgs;

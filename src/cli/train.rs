@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use neuroshard_base::metrics::StepRecord;
-use neuroshard_train::collective;
+use neuroshard_collective as collective;
 use neuroshard_train::train::TrainEvent;
 
 use super::interrupt::ExitOnSignal;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use std::{env, fmt};
 
 use neuroshard_base::event;
+use neuroshard_collective as collective;
 use neuroshard_kernels::backend;
-use neuroshard_train::collective;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::Writer;

@@ -1,7 +1,8 @@
 //! Links between the GPUs of a job: NCCL if it works, and else host memory.
 
+use neuroshard_collective as collective;
+use neuroshard_collective::{Communicator, DeviceTransport};
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::collective::{self, Communicator, DeviceTransport};
 use neuroshard_train::parallel::{
     Forecast, MachineSpeeds, MemoryBudget, Mesh, PlacementInput, place,
 };

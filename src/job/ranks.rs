@@ -8,6 +8,12 @@ use std::time::Duration;
 use neuroshard_base::crypto::{Domain, Hash, hash_file};
 use neuroshard_base::limits;
 use neuroshard_base::naming::named;
+use neuroshard_collective as collective;
+use neuroshard_collective::mpi::MpiBinding;
+use neuroshard_collective::{
+    BindPreference, Binding, Communicator, ConnectedRanks, CpuAssignment, Oversubscription,
+    StartOptions,
+};
 use neuroshard_data::Dataset;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cuda::device::CudaError;
@@ -15,14 +21,9 @@ use neuroshard_kernels::backend::cuda::driver::{GpuInfo, detect_gpus};
 use neuroshard_kernels::backend::{DeviceKind, Unavailable};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_page::count;
-use neuroshard_train::collective::mpi::MpiBinding;
-use neuroshard_train::collective::{
-    BindPreference, Binding, Communicator, ConnectedRanks, CpuAssignment, Oversubscription,
-    StartOptions,
-};
 use neuroshard_train::parallel::{HostState, JobShape, Mesh, Pipeline, Placement};
+use neuroshard_train::train;
 use neuroshard_train::train::Plan;
-use neuroshard_train::{collective, train};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -10,16 +10,31 @@ use super::{in_all_crates, inside, module_of, read, sources};
 /// The crates below the root, each with those that it depends on.
 pub const CRATES: &[(&str, &[&str])] = &[
     ("base", &[]),
+    ("collective", &["base", "kernels"]),
     ("data", &["base"]),
-    ("diloco", &["base", "data", "kernels", "protocol", "train"]),
+    ("diloco", &["base", "collective", "data", "kernels", "protocol", "train"]),
     ("http", &[]),
     ("kernels", &["base"]),
-    ("mpi", &["train"]),
-    ("node", &["base", "data", "diloco", "http", "kernels", "page", "protocol", "serve", "train"]),
+    ("mpi", &["collective"]),
+    (
+        "node",
+        &[
+            "base",
+            "collective",
+            "data",
+            "diloco",
+            "http",
+            "kernels",
+            "page",
+            "protocol",
+            "serve",
+            "train",
+        ],
+    ),
     ("page", &["base"]),
     ("protocol", &["base"]),
     ("serve", &["base", "data", "http", "kernels", "train"]),
-    ("train", &["base", "data", "kernels"]),
+    ("train", &["base", "collective", "data", "kernels"]),
     ("view", &["base", "http", "node", "page", "protocol", "train"]),
 ];
 
@@ -31,7 +46,7 @@ const FORBIDDEN: &[(&str, &[&str], &str)] = &[
 ];
 
 /// Who may name a backend. All other code receives a `&dyn Kernels`.
-const BACKEND_USERS: &[&str] = &["crates/kernels/", "crates/train/src/collective/", "src/"];
+const BACKEND_USERS: &[&str] = &["crates/kernels/", "crates/collective/src/", "src/"];
 
 /// The dependencies in a crate's manifest, without those of its tests.
 fn dependencies(name: &str) -> Vec<String> {

@@ -7,16 +7,17 @@ use std::sync::atomic::Ordering;
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_collective as collective;
+use neuroshard_collective::Communicator;
 use neuroshard_data::Loader;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::collective::Communicator;
 use neuroshard_train::model::{KvCache, NewTokens, PackedModel};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{
     Error, Plan, RunOutcome, RunSetup, SilentObserver, StartMode, StopSignal,
 };
-use neuroshard_train::{checkpoint, collective, train};
+use neuroshard_train::{checkpoint, train};
 
 use crate::fake_device::{FakeDevice, FakeDeviceGroup};
 use crate::run_metrics::metrics;

@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
+use neuroshard_collective::single_rank;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::collective::single_rank;
 use neuroshard_train::optim::{NewtonSchulz, Orthogonalizer};
 use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
 use neuroshard_train::train::{Plan, StopReasons, Trainer};

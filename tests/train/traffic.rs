@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use neuroshard::config::RunConfig;
+use neuroshard_collective as collective;
+use neuroshard_collective::{Link, Request};
 use neuroshard_data::Loader;
 use neuroshard_kernels::backend;
-use neuroshard_train::collective::{self, Link, Request};
 use neuroshard_train::parallel::{Forecast, MachineSpeeds, Mesh, Placement, PlacementInput, place};
 use neuroshard_train::train::{Plan, StopReasons, Trainer};
 

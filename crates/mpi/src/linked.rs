@@ -10,7 +10,7 @@ use std::ptr;
 use mpi::topology::{Communicator, SimpleCommunicator};
 use mpi::traits::{AsRaw, Equivalence};
 use mpi::{Threading, environment, ffi};
-use neuroshard_train::collective::mpi::{Calls, MpiBinding, MpiError, library_name};
+use neuroshard_collective::mpi::{Calls, MpiBinding, MpiError, library_name};
 
 /// The binding to the MPI library that this program was linked with.
 pub const LINKED: MpiBinding =

@@ -6,7 +6,7 @@ use neuroshard_base::crypto::KeyError;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
-use neuroshard_train::collective;
+use neuroshard_collective as collective;
 
 use crate::p2p;
 

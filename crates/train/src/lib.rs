@@ -7,8 +7,6 @@
 
 pub mod bench;
 pub mod checkpoint;
-#[allow(unsafe_code, reason = "MPI, NCCL and shared memory; see collective/mod.rs")]
-pub mod collective;
 pub mod defaults;
 pub mod export;
 pub mod generation;

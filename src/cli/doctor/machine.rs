@@ -3,12 +3,12 @@
 use std::fs;
 
 use neuroshard_base::units::format_si;
+use neuroshard_collective::{format_list, numa_nodes};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cpu::SimdLevel;
 use neuroshard_kernels::cases::Bound;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_train::bench::{Ceilings, Effort};
-use neuroshard_train::collective::{format_list, numa_nodes};
 use neuroshard_train::parallel;
 
 /// The lines about the machine, each with a heading and a text.

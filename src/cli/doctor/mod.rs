@@ -6,11 +6,11 @@ mod machine;
 
 use std::fmt;
 
+use neuroshard_collective::nccl;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cpu::SimdLevel;
 use neuroshard_kernels::backend::cuda::device::CudaError;
 use neuroshard_kernels::backend::cuda::{driver, embedded};
-use neuroshard_train::collective::nccl;
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{RankMemory, RankPosition};
 use serde::Serialize;

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::shell::quote;
+use neuroshard_collective as collective;
 use neuroshard_diloco::member::MemberAttack;
-use neuroshard_train::collective;
 
 use super::narrator::{Listener, Narration};
 use super::network::NetworkArgs;

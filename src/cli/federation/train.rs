@@ -7,9 +7,9 @@ use std::time::Instant;
 use neuroshard_base::event::Notice;
 use neuroshard_base::files;
 use neuroshard_base::shell::quote;
+use neuroshard_collective as collective;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::node::{NodeStatus, access};
-use neuroshard_train::collective;
 use neuroshard_train::train::{StopReasons, StopSignal, all_reduce_or};
 
 use super::LeaderArgs;

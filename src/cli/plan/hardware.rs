@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use neuroshard_collective::DeviceTransport;
 use neuroshard_kernels::backend::{self, DeviceKind};
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::collective::DeviceTransport;
 use neuroshard_train::parallel::{self, MachineSpeeds, MemoryBudget};
 
 use crate::cli::Failure;

@@ -15,8 +15,8 @@ use std::{env, panic, thread};
 
 pub use appearance::{Appearance, Tone, printable};
 pub use lines::{ScreenLine, short_hash, stop_cause};
+use neuroshard_collective as collective;
 pub use neuroshard_page::count;
-use neuroshard_train::collective;
 use rustix::{process, termios};
 pub use status_line::{StatusLine, StatusPart};
 

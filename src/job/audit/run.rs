@@ -11,6 +11,7 @@ use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
+use neuroshard_collective as collective;
 use neuroshard_data::{Dataset, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
@@ -24,7 +25,7 @@ use neuroshard_train::train::{
     Plan, Profile, RunSetup, SegmentReceiptLog, StartMode, StopReasons, StopSignal, Trainer,
     check_arithmetic, start_trainer,
 };
-use neuroshard_train::{collective, parallel, run_audit};
+use neuroshard_train::{parallel, run_audit};
 
 use super::claimed_job::{ClaimedJob, steps_before_receipts};
 use super::{AuditReport, AuditSubject};

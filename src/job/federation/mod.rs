@@ -86,6 +86,7 @@ pub mod errors {
     pub use neuroshard_base::address::AddressError;
     pub use neuroshard_base::crypto::KeyError;
     pub use neuroshard_base::files::Error as FileError;
+    pub use neuroshard_collective::Error as CollectiveError;
     pub use neuroshard_diloco::codec::Error as CodecError;
     pub use neuroshard_diloco::diloco::Error as DilocoError;
     pub use neuroshard_diloco::dispute::Error as DisputeError;
@@ -102,7 +103,6 @@ pub mod errors {
     pub use neuroshard_protocol::{
         AmountParseError, MoveError, Refusal, RefusalReason, RulesError, SnapshotError,
     };
-    pub use neuroshard_train::collective::Error as CollectiveError;
     pub use neuroshard_train::export::Error as ExportError;
 
     pub use super::error::ChainError;

@@ -8,10 +8,11 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
 use neuroshard_base::nearest::nearest;
 use neuroshard_base::shell::quote;
+use neuroshard_collective as collective;
 use neuroshard_data as data;
+use neuroshard_train::checkpoint;
 use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::export::{HfListing, HfPart};
-use neuroshard_train::{checkpoint, collective};
 
 use super::{ModelError, StoredModel};
 use crate::job::command_line;

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_collective::{Communicator, thread_ranks};
 use neuroshard_data::{Dataset, Loader};
 use neuroshard_diloco::diloco::Cluster;
 use neuroshard_diloco::member::{
@@ -22,7 +23,6 @@ use neuroshard_protocol::{
     Action, AuditFinding, ClaimedRound, DataSource, DisputeId, RoundPlan, Transcript,
 };
 use neuroshard_train::checkpoint;
-use neuroshard_train::collective::{Communicator, thread_ranks};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Plan, StopSignal, Timeouts, Trainer};
 

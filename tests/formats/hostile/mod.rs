@@ -6,7 +6,7 @@ mod formats;
 
 use formats::network::receive_streams;
 use formats::{FORMATS, write_examples};
-use neuroshard_train::collective::Mailbox;
+use neuroshard_collective::Mailbox;
 
 /// A fuzzer that starts from an invalid file tests little more than the first check. Most
 /// examples are golden files, so a failure also means that a format has changed.

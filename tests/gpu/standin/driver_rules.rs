@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, thread};
 
+use neuroshard_collective as collective;
+use neuroshard_collective::{
+    DeviceRange, DeviceTransport, Partition, PartitionedTensor, SendRecv, nccl, single_rank,
+};
 use neuroshard_kernels::backend::cuda::device::{CudaDevice, DeviceAddress, Work};
 use neuroshard_kernels::backend::cuda::driver::{Gpu, begin_transfer};
 use neuroshard_kernels::backend::cuda::graphs::GraphDevice;
 use neuroshard_kernels::backend::{self, DeviceKind};
 use neuroshard_kernels::tensor::DType;
-use neuroshard_train::collective::{
-    self, DeviceRange, DeviceTransport, Partition, PartitionedTensor, SendRecv, nccl, single_rank,
-};
 
 use super::{Host, TRAIN};
 

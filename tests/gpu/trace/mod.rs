@@ -11,11 +11,11 @@ use std::{mem, thread};
 
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_collective::{Communicator, new_device_group, thread_ranks};
 use neuroshard_data::Batch;
 use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::backend::cuda::graphs::GraphDevice;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::collective::{Communicator, new_device_group, thread_ranks};
 use neuroshard_train::parallel::{
     Forecast, MachineSpeeds, MemoryBudget, Mesh, Placement, PlacementInput, place,
 };

@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use neuroshard_collective::{DeviceLink, Error, SendRecv};
 use neuroshard_kernels::backend::cuda::device::{
     Arg, CudaDevice, CudaError, DeviceAddress, Event, Launch, Memory,
 };
-use neuroshard_train::collective::{DeviceLink, Error, SendRecv};
 
 /// A call on a stream.
 #[derive(Clone, Debug, PartialEq)]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::thread;
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_collective as collective;
 use neuroshard_diloco::codec::{self, BLOCK, CHUNK, CodecKind};
 use neuroshard_diloco::diloco::{Cluster, InnerTrainer, OuterState};
 use neuroshard_kernels::backend;
@@ -11,7 +12,6 @@ use neuroshard_kernels::backend::cuda::driver::detect_gpus;
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::View;
 use neuroshard_protocol::SpanId;
-use neuroshard_train::collective;
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{PrivacySecret, PrivateBatch, StopReasons};
 

@@ -1,8 +1,8 @@
 //! A trainer's state as flat vectors.
 
+use neuroshard_collective as collective;
 use neuroshard_diloco::diloco::{SlabPartition, weights_layout};
 use neuroshard_kernels::tensor::ViewMut;
-use neuroshard_train::collective;
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{StopReasons, Trainer, WeightRange};
 

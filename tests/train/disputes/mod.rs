@@ -15,6 +15,7 @@ use std::{fs, thread};
 use lora::BaseWeights;
 use neuroshard::config::{self, GenesisFile, load_genesis};
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_collective as collective;
 use neuroshard_data::{Dataset, Loader, Options, prepare};
 use neuroshard_diloco::diloco;
 use neuroshard_diloco::diloco::{Cluster, StepAssignment};
@@ -37,7 +38,6 @@ use neuroshard_protocol::{
     Move, Payload, RoundPlan, SchedulePosition, Seat, SpanId, Transaction, Transcript,
     UpdateReceipt, UpdateScale, WorkResult,
 };
-use neuroshard_train::collective;
 use neuroshard_train::parallel::{Mesh, Zero};
 use neuroshard_train::train::{StopReasons, StopSignal, Timeouts, Trainer};
 

@@ -7,11 +7,11 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use neuroshard_kernels::ops::{Kernels, elementwise};
-use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, MemMut, Shape, View, ViewMut};
-use neuroshard_train::collective::{
+use neuroshard_collective::{
     Communicator, DeviceCommunicator, DeviceEvent, Error, PartitionedTensor,
 };
+use neuroshard_kernels::ops::{Kernels, elementwise};
+use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, MemMut, Shape, View, ViewMut};
 
 /// The devices of a group of ranks.
 #[derive(Debug)]

@@ -16,13 +16,14 @@ use std::thread;
 
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
+use neuroshard_collective as collective;
 use neuroshard_data::{Batch, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::norm;
+use neuroshard_train::model;
 use neuroshard_train::model::{ActivationMode, Activations, NeuroLlm, Params};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Error, Plan, StepOutcome, StopReasons, Trainer};
-use neuroshard_train::{collective, model};
 
 use crate::gradients::{Backward, Gradients};
 use crate::stages::even_stages;

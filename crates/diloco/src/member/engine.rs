@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_collective::{Communicator, agree};
 use neuroshard_data::Loader;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_protocol::participant::WorkAssignment;
 use neuroshard_protocol::{BlobRef, DataSource, RoundPlan, SpanId, WorkResult};
-use neuroshard_train::collective::Communicator;
 use neuroshard_train::train;
 use neuroshard_train::train::{
     FaultKind, PrivateTraining, StopReasons, StopSignal, Timeouts, Trainer,
@@ -228,7 +228,7 @@ impl<'a> SpanEngine<'a> {
         let loaded = history.frozen_weights(outer).map_err(failed).and_then(|file| {
             trainer.load_base(|name, first, values| file.read(name, first, values).map_err(failed))
         });
-        neuroshard_train::collective::agree(self.world(), loaded)
+        agree(self.world(), loaded)
     }
 
     /// Begins a span that has been prepared, from the outer state that has been reached.

@@ -6,8 +6,9 @@ use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic};
 use neuroshard_base::naming::named;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_base::{files, format};
+use neuroshard_collective as collective;
 use neuroshard_protocol::SpanId;
-use neuroshard_train::{collective, train};
+use neuroshard_train::train;
 
 use super::JobFailure;
 use crate::{diloco, dispute, spool};

@@ -3,7 +3,7 @@
 use std::io;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use neuroshard_train::collective::{Communicator, merge_outcomes, run_on_rank_zero};
+use neuroshard_collective::{Communicator, merge_outcomes, run_on_rank_zero};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -13,9 +13,8 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::diagnostic::{Blame, Diagnostic};
 use neuroshard_base::files::Storage;
-use neuroshard_train::collective::{
-    self, Communicator, Completer, Link, Mailbox, Request, StallWatch,
-};
+use neuroshard_collective as collective;
+use neuroshard_collective::{Communicator, Completer, Link, Mailbox, Request, StallWatch};
 use neuroshard_train::parallel::Pipeline;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;

@@ -6,6 +6,7 @@ use std::thread::{Builder, JoinHandle};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
+use neuroshard_collective::{Communicator, run_on_rank_zero};
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, MemMut, Shape, View, ViewMut};
 use rayon::prelude::*;
@@ -15,7 +16,6 @@ use super::slice::view_of;
 use super::stream::stream_slices;
 use super::write::{SliceSource, write_from};
 use super::{Contents, Error, Retention, TensorGroup, TensorSlice};
-use crate::collective::{Communicator, run_on_rank_zero};
 
 /// Writes checkpoints on a background thread, from a copy of this rank's slices and over its own
 /// communicator. At most one is in flight. All ranks call the same methods in the same order.

@@ -12,13 +12,13 @@ use std::io;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::files::StoredFile;
+use neuroshard_collective::Communicator;
 use neuroshard_kernels::ops::Kernels;
 use serde::{Deserialize, Serialize};
 
 use super::byte_range::{FileRange, ZeroRange};
 use super::subtree::{Duplicates, Tree};
 use super::{Error, StoredDtype, TensorSlice, TensorSpec, slice};
-use crate::collective::Communicator;
 
 /// The state of a run apart from its tensors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
+use neuroshard_collective::{Communicator, run_on_rank_zero};
 
 use super::{Error, SavedCheckpoint};
-use crate::collective::{Communicator, run_on_rank_zero};
 
 /// The result of [`find_latest`].
 #[derive(Debug)]

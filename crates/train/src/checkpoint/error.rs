@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, OtherVersion, Section};
 use neuroshard_base::files;
+use neuroshard_collective as collective;
 use neuroshard_kernels::ops::OpError;
-
-use crate::collective;
 
 /// Why a checkpoint could not be written or read.
 #[derive(Debug, thiserror::Error)]

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::{Storage, StoredFile, check_link};
+use neuroshard_collective::{Communicator, agree_after_io, run_on_rank_zero};
 use neuroshard_kernels::tensor::Shape;
 
 use super::manifest::{FileEntry, Manifest, TensorEntry};
 use super::{Attachment, Contents, Error, NamedShape, TensorGroup, TensorSpec, digest};
-use crate::collective::{Communicator, agree_after_io, run_on_rank_zero};
 
 /// A checkpoint on disk whose manifest and file layout are verified, but not yet its tensors.
 #[derive(Debug)]

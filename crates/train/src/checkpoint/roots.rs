@@ -2,12 +2,12 @@
 //! located and the weights can be compared alone.
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher, merkle};
+use neuroshard_collective::Communicator;
 use neuroshard_kernels::ops::Kernels;
 use serde::{Deserialize, Serialize};
 
 use super::digest::{hash_bytes, tensor_hashes, tensor_record};
 use super::{Error, NamedShape, Progress, SavedCheckpoint, TensorGroup, TensorSlice, TensorSpec};
-use crate::collective::Communicator;
 
 /// One hash for each part of a training state. It does not depend on the machine or the ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_collective::{Communicator, merge_outcomes};
 use neuroshard_kernels::ops::{Kernels, digest, elementwise};
 use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, Shape, View};
 use rayon::prelude::*;
@@ -12,7 +13,6 @@ use super::byte_range::MemoryRange;
 use super::digest::hash_bytes;
 use super::subtree::{Duplicates, HashPiece, MergeError, Tree};
 use super::{Error, SLICE_ELEMENTS, TensorGroup, TensorSlice, TensorSpec};
-use crate::collective::{Communicator, merge_outcomes};
 
 /// The stored tensors of a table, by name.
 pub(super) struct Index<'a> {

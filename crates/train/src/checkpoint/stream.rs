@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_collective::{Communicator, single_rank};
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{HostBuffer, Mem, View};
 
@@ -12,7 +13,6 @@ use super::write::{SliceSink, write_from};
 use super::{
     Contents, Error, SLICE_ELEMENTS, StoredDtype, TensorGroup, TensorSlice, TensorSpec, ZeroHashes,
 };
-use crate::collective::{Communicator, single_rank};
 
 /// Like [`write()`](super::write()), for slices that may be in the memory of `kernels`.
 pub fn write_from_device(

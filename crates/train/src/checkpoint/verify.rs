@@ -1,6 +1,7 @@
 //! Reading and verifying the tensors of a checkpoint, by all ranks together.
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_collective::Communicator;
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::Tensor;
 
@@ -11,7 +12,6 @@ use super::subtree::{Duplicates, HashPiece, Tree};
 use super::{
     Error, SLICE_ELEMENTS, SavedCheckpoint, TensorGroup, TensorSliceMut, TensorSpec, digest,
 };
-use crate::collective::Communicator;
 
 impl SavedCheckpoint {
     /// Reads this rank's `targets`, which are in the memory of `kernels`, and verifies them: whole

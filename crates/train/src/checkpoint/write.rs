@@ -8,18 +8,17 @@ use std::time::SystemTime;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::{self, Storage, StoredFile};
+use neuroshard_collective::{Communicator, agree_after_io, run_on_rank_zero};
 use neuroshard_kernels::ops::digest::host_checksum;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
 use super::byte_range::WriteRange;
-use super::digest;
 use super::flush::{self, Flush};
 use super::layout::{CheckpointLayout, FileLayout};
 use super::manifest::{FileEntry, Manifest, TensorEntry};
 use super::subtree::{Duplicates, HashPiece, Tree};
-use super::{Error, Progress, TensorSlice, TensorSpec, dir, manifest, slice};
-use crate::collective::{Communicator, agree_after_io, run_on_rank_zero};
+use super::{Error, Progress, TensorSlice, TensorSpec, digest, dir, manifest, slice};
 
 #[derive(Debug)]
 pub struct Contents<'a> {

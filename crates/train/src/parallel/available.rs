@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::Path;
 
+use neuroshard_collective::{Communicator, Error};
 use neuroshard_kernels::ops::DeviceMemory;
 use rustix::process::{Resource, getrlimit};
 
 use super::budget::MemoryBudget;
 use super::config::Config;
-use crate::collective::{Communicator, Error};
 
 /// Each rank's memory budget, by world rank. Collective. Where a rank computes,
 /// `parallel.memory_gib` takes precedence. Otherwise the ranks on one `device` or host share what

@@ -1,12 +1,11 @@
 //! The `[parallel]` table of a config file.
 
 use neuroshard_base::validation::ValidationErrors;
+use neuroshard_collective::DeviceTransport;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::collective::DeviceTransport;
 
 /// `[parallel]`: data parallelism, ZeRO and pipeline parallelism. Only `shards` affects results.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]

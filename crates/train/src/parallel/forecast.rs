@@ -4,6 +4,7 @@
 //! at the same speed, a transfer takes its latency plus its bytes over the bandwidth, and nothing
 //! else costs time.
 
+use neuroshard_collective::{DeviceTransport, RECEIVE_BUFFER_BYTES, host_group_size};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
 use serde::Serialize;
@@ -12,7 +13,6 @@ use super::config::Zero;
 use super::matrices::{muon_flops, muon_traffic};
 use super::memory::{Buckets, JobShape, RankPosition, TensorKind};
 use super::placement::{Placement, PlacementInput, StageCosts};
-use crate::collective::{DeviceTransport, RECEIVE_BUFFER_BYTES, host_group_size};
 use crate::model::{ActivationMode, BlockMatrix, BlockOrder, CachedLayers};
 
 /// The predicted time of a step on an H100 in `precision`, relative to the `bf16` profile, for a

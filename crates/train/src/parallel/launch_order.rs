@@ -14,7 +14,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::collective::{DeviceCommunicator, DeviceEvent, Error, PartitionedTensor};
+use neuroshard_collective::{DeviceCommunicator, DeviceEvent, Error, PartitionedTensor};
 
 /// The lock of one rank's device.
 #[derive(Clone, Debug, Default)]

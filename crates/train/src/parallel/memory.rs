@@ -1,5 +1,6 @@
 //! Predicts a rank's memory by category, from the job and the rank's position in the mesh.
 
+use neuroshard_collective::{RECEIVE_BUFFER_BYTES, nccl};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
 use serde::Serialize;
@@ -9,7 +10,6 @@ use super::config::Zero;
 use super::matrices::muon_bytes;
 use super::tree::tree_values;
 use super::zero::BLOCK_ELEMENTS;
-use crate::collective::{RECEIVE_BUFFER_BYTES, nccl};
 use crate::model::{ActivationMode, ActivationSizes, BlockParams, Dims, KvCache, WeightSizes};
 use crate::optim::InnerOptimizer;
 

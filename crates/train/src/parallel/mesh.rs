@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
+use neuroshard_collective::{
+    Communicator, DeviceCommunicator, Error, Partition, PartitionedTensor, merge_outcomes,
+};
 use neuroshard_kernels::ops::{Kernels, OpError};
 use neuroshard_kernels::tensor::DType;
 
 use super::launch_order::LaunchOrder;
 use super::memory::RankPosition;
-use crate::collective::{
-    Communicator, DeviceCommunicator, Error, Partition, PartitionedTensor, merge_outcomes,
-};
 
 type DeviceGroup = Arc<dyn DeviceCommunicator>;
 
@@ -54,7 +54,7 @@ impl Mesh {
 
     /// A mesh with one rank, which computes `shards` shards.
     pub fn single(shards: usize) -> Self {
-        let world = crate::collective::single_rank();
+        let world = neuroshard_collective::single_rank();
         Self::unlinked(world.clone(), world, 1, shards)
     }
 

@@ -2,10 +2,10 @@
 
 use std::ops::Range;
 
+use neuroshard_collective::Partition;
 use neuroshard_kernels::ops::Precision;
 
 use super::config::Zero;
-use crate::collective::Partition;
 
 /// How the data-parallel ranks of a pipeline stage partition every tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

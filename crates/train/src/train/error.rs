@@ -6,12 +6,13 @@ use std::path::PathBuf;
 use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, OtherVersion, Section};
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
+use neuroshard_collective as collective;
 use neuroshard_data::DataError;
 use neuroshard_kernels::ops::OpError;
 
 use super::{HardwareFault, StopReasons};
 use crate::model::ModelError;
-use crate::{checkpoint, collective, export};
+use crate::{checkpoint, export};
 
 /// A failure of training. Existing checkpoints stay intact.
 #[derive(Debug, thiserror::Error)]

@@ -4,12 +4,12 @@
 //! ranks and devices.
 
 use neuroshard_base::metrics::NormsRecord;
+use neuroshard_collective::agree;
 use neuroshard_kernels::ops::{Kernels, OpError, blas, elementwise, norm};
 use neuroshard_kernels::tensor::{DType, View, ViewMut};
 
 use super::optimizer::state::{State, slice};
 use super::{Error, Trainer};
-use crate::collective::agree;
 
 /// What must be taken of a step before its update.
 pub(super) struct BeforeUpdate {

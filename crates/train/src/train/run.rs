@@ -11,6 +11,7 @@ use neuroshard_base::metrics::{
     EvalRecord, EventFile, MetricsRecord, Samples, SamplesRecord, StepLog, StepRecord,
     TaskEvalRecord,
 };
+use neuroshard_collective::{Communicator, agree, run_on_rank_zero};
 use neuroshard_data::Batch;
 
 use super::communication::timeouts::Timeouts;
@@ -29,7 +30,6 @@ use super::settings::setup::RunSetup;
 use super::step::StepOutcome;
 use super::{Error, StartMode, StopReasons, Trainer};
 use crate::checkpoint::{CheckpointLosses, Retention};
-use crate::collective::{Communicator, agree, run_on_rank_zero};
 
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

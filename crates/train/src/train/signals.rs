@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use std::{fmt, fs, io, thread};
 
 use neuroshard_base::files;
+use neuroshard_collective::Communicator;
 use signal_hook::consts::{SIGCONT, SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGXFSZ};
 
 use super::{Error, all_reduce_or};
-use crate::collective::Communicator;
 
 /// A flag that asks training to write a checkpoint and stop. Clones share it.
 #[derive(Clone, Debug, Default)]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::NormsRecord;
+use neuroshard_collective as collective;
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops;
 use neuroshard_kernels::ops::{Kernels, elementwise};
@@ -25,7 +26,6 @@ use super::persistence::resume;
 use super::schedule::Schedule;
 use super::{Error, Plan, StopSignal};
 use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSpec};
-use crate::collective;
 use crate::model::{CachedLayers, NeuroLlm, Params, WeightCache, fill_initial_weight};
 use crate::parallel::{Mesh, RankPosition, ZeroLayout};
 

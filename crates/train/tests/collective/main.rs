@@ -17,7 +17,7 @@ mod unix_link;
 use std::env;
 use std::process::Command;
 
-use neuroshard_train::collective::mpi::LOADER;
+use neuroshard_collective::mpi::LOADER;
 
 const TRANSPORTS: [&str; 3] = ["processes", "nccl", "mpi"];
 

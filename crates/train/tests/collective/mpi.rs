@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, process};
 
-use neuroshard_train::collective::mpi::{Mpi, MpiBinding};
-use neuroshard_train::collective::{
-    BindPreference, Binding, Link, Oversubscription, StartOptions, bind, new_group,
+use neuroshard_collective::mpi::{Mpi, MpiBinding};
+use neuroshard_collective::{
+    BindPreference, Binding, Link, Oversubscription, StartOptions, bind, is_rank_zero, new_group,
 };
 
 use crate::{cases, link_cases};
@@ -93,10 +93,10 @@ fn failure(link: &Arc<Mpi>) {
 /// Starts in the same way as the program itself.
 fn start(mpi: MpiBinding) {
     let how = StartOptions { run_dir: env::temp_dir(), timeout: LONG, mpi };
-    let job = match neuroshard_train::collective::start(&how) {
+    let job = match neuroshard_collective::start(&how) {
         Ok(job) => job,
         Err(error) => {
-            if neuroshard_train::collective::is_rank_zero() {
+            if is_rank_zero() {
                 eprintln!("{error}");
             }
             process::exit(START_FAILED);

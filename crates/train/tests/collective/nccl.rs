@@ -9,14 +9,14 @@ use std::process::{Command, exit};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use neuroshard_collective as collective;
+use neuroshard_collective::{
+    Communicator, DeviceCommunicator, DeviceTransport, Partition, PartitionedTensor, mpi, nccl,
+};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cuda::driver;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::tensor::DType;
-use neuroshard_train::collective;
-use neuroshard_train::collective::{
-    Communicator, DeviceCommunicator, DeviceTransport, Partition, PartitionedTensor, mpi, nccl,
-};
 
 use crate::cases;
 use crate::on_devices::OnDevices;

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use neuroshard_kernels::ops::{Kernels, elementwise};
-use neuroshard_kernels::tensor::{DType, View, ViewMut};
-use neuroshard_train::collective::{
+use neuroshard_collective::{
     Communicator, DeviceCommunicator, DeviceEvent, Error, Partition, PartitionedTensor, Request,
 };
+use neuroshard_kernels::ops::{Kernels, elementwise};
+use neuroshard_kernels::tensor::{DType, View, ViewMut};
 
 #[derive(Debug)]
 pub struct OnDevices {

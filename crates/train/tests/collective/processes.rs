@@ -7,7 +7,7 @@ use std::process::{Child, Command};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use neuroshard_train::collective::{Communicator, Error, new_group};
+use neuroshard_collective::{Communicator, Error, new_group};
 use rustix::process::{Resource, Rlimit, Signal, getpid, getrlimit, kill_process, setrlimit};
 
 use crate::cases::{self, Case};

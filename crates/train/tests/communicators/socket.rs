@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, thread};
 
-use neuroshard_train::collective::socket::{Endpoint, Rendezvous, Socket};
-use neuroshard_train::collective::{Error, Link, new_group};
+use neuroshard_collective::mpi::LOADER;
+use neuroshard_collective::socket::{Endpoint, Rendezvous, Socket};
+use neuroshard_collective::{Error, Link, StartOptions, new_group};
 
 use crate::{cases, link_cases};
 
@@ -221,10 +222,9 @@ fn rank_exit_is_detected_immediately() {
 #[ignore = "child-process: the tests below start it"]
 fn rank_as_a_process() {
     let Ok(mode) = env::var("NEUROSHARD_TEST_MODE") else { return };
-    let mpi = neuroshard_train::collective::mpi::LOADER;
-    let how =
-        neuroshard_train::collective::StartOptions { run_dir: env::temp_dir(), timeout: LONG, mpi };
-    let job = match neuroshard_train::collective::start(&how) {
+    let mpi = LOADER;
+    let how = StartOptions { run_dir: env::temp_dir(), timeout: LONG, mpi };
+    let job = match neuroshard_collective::start(&how) {
         Ok(job) => job,
         Err(error) => {
             eprintln!("{error}");

@@ -10,11 +10,11 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use neuroshard_base::files;
-use neuroshard_train::collective::socket::handshake::{
-    self, Hello, Introduction, MAX_GREETING, Nonce, Nonces, Proven, Reply, Secret,
+use neuroshard_collective::socket::handshake::{
+    Hello, Introduction, MAX_GREETING, Nonce, Nonces, Proven, Reply, Secret,
 };
-use neuroshard_train::collective::socket::{Endpoint, Rendezvous, Socket};
-use neuroshard_train::collective::{Error, Link};
+use neuroshard_collective::socket::{Endpoint, Rendezvous, Socket, handshake};
+use neuroshard_collective::{Error, Link};
 
 use crate::link_cases;
 use crate::socket::{LONG, at, connect, free_address, run};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use neuroshard_train::collective::{
+use neuroshard_collective::{
     Communicator, Error, new_group, single_rank, thread_links, thread_ranks,
 };
 

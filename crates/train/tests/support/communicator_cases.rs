@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use neuroshard_train::collective::{CommThread, Communicator, Error, Partition};
+use neuroshard_collective::{CommThread, Communicator, Error, Partition};
 
 /// A test case. Every rank runs it.
 pub type Case = fn(&Arc<dyn Communicator>);

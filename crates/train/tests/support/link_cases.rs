@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use neuroshard_train::collective::{Error, Link, Request};
+use neuroshard_collective::{Error, Link, Request};
 
 /// A test case. Every rank runs it.
 pub type Case = fn(&dyn Link);

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use neuroshard_train::collective::{Completer, Error, Link, Request};
+use neuroshard_collective::{Completer, Error, Link, Request};
 
 #[derive(Debug)]
 pub struct UnixLink {

@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_collective::single_rank;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::tensor::{DType, Shape, Tensor, View, ViewMut};
 use neuroshard_train::checkpoint;
@@ -12,7 +13,6 @@ use neuroshard_train::checkpoint::{
     Attachment, Contents, Error, Progress, SavedCheckpoint, TensorGroup, TensorSlice,
     TensorSliceMut, TensorSpec,
 };
-use neuroshard_train::collective::single_rank;
 
 /// Kernels that use host memory.
 fn kernels() -> Cpu {

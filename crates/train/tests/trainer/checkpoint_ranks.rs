@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_collective::{Communicator, thread_ranks};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::tensor::{Shape, View, ViewMut};
 use neuroshard_train::checkpoint;
@@ -15,7 +16,6 @@ use neuroshard_train::checkpoint::{
     Attachment, BackgroundWriter, Contents, Error, Progress, SavedCheckpoint, TensorGroup,
     TensorSlice, TensorSliceMut, TensorSpec,
 };
-use neuroshard_train::collective::{Communicator, thread_ranks};
 use neuroshard_train::parallel::parts_of;
 
 /// Kernels that use host memory.

@@ -1,6 +1,7 @@
 //! Tests the placement of layers on stages against every possible split of small models, and the
 //! predicted memory and time.
 
+use neuroshard_collective as collective;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{DeviceMemory, Precision};
 use neuroshard_train::model::{
@@ -12,7 +13,7 @@ use neuroshard_train::parallel::{
     Config, Forecast, HostState, JobShape, MachineSpeeds, MemoryBudget, PlacementInput, RankMemory,
     RankPosition, StageCosts, Zero, memory_of_ranks, place,
 };
-use neuroshard_train::{collective, model, parallel};
+use neuroshard_train::{model, parallel};
 use proptest::prelude::*;
 
 pub fn dims(layers: usize, vocab: usize, tied: bool) -> Dims {

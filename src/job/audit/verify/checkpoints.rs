@@ -7,10 +7,10 @@ use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files::{ScratchDir, Storage};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
+use neuroshard_collective as collective;
 use neuroshard_data::Dataset;
 use neuroshard_page::count;
 use neuroshard_train::checkpoint::{self, SavedCheckpoint};
-use neuroshard_train::collective;
 use neuroshard_train::run_audit::Mismatch;
 use neuroshard_train::train::{BaseModel, SegmentReceiptLog, saved_dims};
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::naming::named;
+use neuroshard_collective as collective;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::TrainerRole;
 use neuroshard_kernels::backend;
@@ -14,7 +15,6 @@ use neuroshard_node::pool::{
     Formation, Machine, MachineEnding, MachineId, NETWORK_BYTES, Offer, PoolInvitation,
     PoolObserver,
 };
-use neuroshard_train::collective;
 use neuroshard_train::parallel::{MemoryBudget, available_bytes};
 use neuroshard_train::train::StopSignal;
 

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use neuroshard::job::{Model, ModelOptions, load_served};
+use neuroshard_collective::single_rank;
 use neuroshard_train::checkpoint::{
     Manifest, SavedCheckpoint, TensorGroup, UNSEALED, hash_bytes, seal,
 };
-use neuroshard_train::collective::single_rank;
 use neuroshard_train::train::{Parent, Plan};
 
 use super::federation::GENESIS;

@@ -10,6 +10,9 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard::job::{Model, PoolTask, load_served};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
+use neuroshard_collective::Mailbox;
+use neuroshard_collective::socket::handshake;
+use neuroshard_collective::socket::handshake::{Hello, Introduction, Nonce, Proven, Reply};
 use neuroshard_data::{ChatTemplate, DataError};
 use neuroshard_node::billing::CustomerKey;
 use neuroshard_node::node::{
@@ -22,10 +25,6 @@ use neuroshard_node::pool::{self, FileAccess, FileFailure, PoolInvitation, wire}
 use neuroshard_node::tunnel::ServerDescription;
 use neuroshard_serve::{
     AccessPolicy, ApiEndpoint, CompletionRequest, SavedCompletion, ServedModel, verify,
-};
-use neuroshard_train::collective::Mailbox;
-use neuroshard_train::collective::socket::handshake::{
-    self, Hello, Introduction, Nonce, Proven, Reply,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;

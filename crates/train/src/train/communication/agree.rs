@@ -1,6 +1,7 @@
 //! Small collectives that keep the ranks of a job consistent.
 
-use crate::collective::Communicator;
+use neuroshard_collective::Communicator;
+
 use crate::train::Error;
 
 /// The bitwise OR of `mine` over all ranks. Collective.

@@ -8,13 +8,13 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use neuroshard_collective as collective;
+use neuroshard_collective::{
+    CommThread, Communicator, DeviceCommunicator, DeviceEvent, PartitionedTensor, PendingResult,
+};
 use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
 use neuroshard_kernels::tensor::{HostBuffer, Mem, MemMut, Shape, Tensor, View, ViewMut};
 
-use crate::collective;
-use crate::collective::{
-    CommThread, Communicator, DeviceCommunicator, DeviceEvent, PartitionedTensor, PendingResult,
-};
 use crate::model::Bucket;
 use crate::parallel::{Mesh, Zero, ZeroLayout, parts_of};
 use crate::train::Error;

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use neuroshard_collective::default_timeout;
 use neuroshard_kernels::ops::Kernels;
 
 use super::bucket_comm::BucketComm;
 use super::pipeline_peers::PipelinePeers;
 use super::weight_gatherer::WeightGatherer;
-use crate::collective::default_timeout;
 use crate::parallel::{Mesh, ZeroLayout};
 use crate::train::Error;
 use crate::train::optimizer::state::State;

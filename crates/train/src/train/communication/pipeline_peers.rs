@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use neuroshard_collective::{Communicator, Request};
 use neuroshard_kernels::ops::{Kernels, OpError, cut, elementwise};
 use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, MemMut, Tensor, View, ViewMut};
 
 use super::stage_channel::{ChannelEnd, StageChannel};
-use crate::collective::{Communicator, Request};
 use crate::parallel::Mesh;
 use crate::train::Error;
 

@@ -6,12 +6,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use neuroshard_collective::{
+    CommThread, Communicator, DeviceCommunicator, Partition, PartitionedTensor, PendingResult,
+};
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
-use crate::collective::{
-    CommThread, Communicator, DeviceCommunicator, Partition, PartitionedTensor, PendingResult,
-};
 use crate::train::Error;
 
 /// One end of a stream of equally shaped tensors.
@@ -150,8 +150,9 @@ const BUFFERS: usize = 2;
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_collective::on_fake_devices;
+
     use super::*;
-    use crate::collective::on_fake_devices;
 
     #[test]
     fn dropping_does_not_wait_for_posted_receives() {

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::collective;
+use neuroshard_collective as collective;
 
 /// The longest durations seen so far, and when the run must end.
 #[derive(Clone, Copy, Debug)]
@@ -82,9 +82,9 @@ const LEAST_MARGIN: Duration = Duration::from_secs(2);
 #[cfg(test)]
 mod tests {
     use neuroshard_base::timeout::outage_limit;
+    use neuroshard_collective::timeout_after;
 
     use super::*;
-    use crate::collective::timeout_after;
 
     #[test]
     fn the_timeout_follows_the_longest_step() {

@@ -7,11 +7,11 @@
 use std::ops::Range;
 use std::sync::{Arc, PoisonError};
 
+use neuroshard_collective::{DeviceCommunicator, Partition, PartitionedTensor};
 use neuroshard_kernels::ops::elementwise;
 use neuroshard_kernels::tensor::{DType, HostBuffer, Tensor, View, ViewMut};
 
 use crate::checkpoint::TensorGroup;
-use crate::collective::{DeviceCommunicator, Partition, PartitionedTensor};
 use crate::model::{Bucket, TiedHead};
 use crate::parallel::{Zero, ZeroLayout};
 use crate::train::optimizer::state::Rounding;

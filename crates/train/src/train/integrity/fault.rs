@@ -2,7 +2,8 @@
 
 use std::{env, fmt};
 
-use crate::collective;
+use neuroshard_collective as collective;
+
 use crate::train::{Error, Trainer};
 
 /// Evidence that a machine has corrupted data. All ranks have the same.

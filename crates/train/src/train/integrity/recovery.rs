@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_collective::run_on_rank_zero;
 
 use crate::checkpoint;
-use crate::collective::run_on_rank_zero;
 use crate::train::persistence::hugging_face::remove_exports_after;
 use crate::train::{Error, FaultKind, HardwareFault, Observer, RunSetup, TrainEvent, Trainer};
 

@@ -3,6 +3,7 @@
 
 use std::time::Instant;
 
+use neuroshard_collective::Partition;
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops::{self, Kernels, OpError};
 
@@ -10,7 +11,6 @@ use super::checksums::Checksums;
 use super::memory::{ReplicaSums, Replicas};
 use super::straggler::StragglerDetector;
 use super::verdict::{self, PassTrace};
-use crate::collective::Partition;
 use crate::model::ModelContext;
 use crate::train::communication::step_reduction::StepTotals;
 use crate::train::optimizer::loss_spike::SpikeDecision;

@@ -7,12 +7,12 @@
 
 use std::ops::Range;
 
+use neuroshard_collective::{Partition, PartitionedTensor, PendingResult};
 use neuroshard_kernels::ops::{Kernels, OpError, elementwise, norm};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use super::state::{State, slice, slice_mut};
 use super::update::WeightSteps;
-use crate::collective::{Partition, PartitionedTensor, PendingResult};
 use crate::model::Bucket;
 use crate::optim::{InnerOptimizer, MuonStep, Orthogonalizer};
 use crate::parallel::{GROUPS_IN_FLIGHT, LayerMatrix, ZeroLayout};

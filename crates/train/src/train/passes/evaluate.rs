@@ -2,10 +2,10 @@
 
 use neuroshard_base::IGNORE_INDEX;
 use neuroshard_base::metrics::{Samples, SourceEvalRecord};
+use neuroshard_collective::Communicator;
 use neuroshard_data::{Batch, Dataset, Loader, ValidationText};
 
 use super::tally::{Evaluation, LossTally, TextEvaluation};
-use crate::collective::Communicator;
 use crate::parallel::Mesh;
 use crate::train::Error;
 use crate::train::settings::setup::RunSetup;

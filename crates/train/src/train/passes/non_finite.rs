@@ -4,12 +4,12 @@
 //! sequence of the batch forward again, alone and layer by layer, searching the activations in
 //! order; then the gradients. All ranks report their finding and agree on the first.
 
+use neuroshard_collective::Communicator;
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::Tensor;
 
 use super::gradients::GradAccumulator;
-use crate::collective::Communicator;
 use crate::train::optimizer::state::{StageLayout, State, slice};
 use crate::train::{Error, Trainer};
 

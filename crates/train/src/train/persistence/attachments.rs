@@ -1,11 +1,10 @@
 //! Files that are carried from checkpoint to checkpoint, including those of an imported model.
 
-use neuroshard_base::format::{self, Format};
 use neuroshard_base::naming::named;
+use neuroshard_collective as collective;
 use serde::de::DeserializeOwned;
 
 use crate::checkpoint::{Attachment, SavedCheckpoint};
-use crate::collective;
 use crate::export::{
     BaseModelName, CONFIG_FILE, KeptFile, TOKENIZER_FILE, side_files, trained_context,
 };

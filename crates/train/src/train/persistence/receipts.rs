@@ -14,11 +14,11 @@ use neuroshard_base::files::{self, AppendFile};
 use neuroshard_base::format::{self, Evidence};
 use neuroshard_base::json_lines::JsonLines;
 use neuroshard_base::metrics::StepLog;
+use neuroshard_collective::agree;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::StateRoots;
-use crate::collective::agree;
 use crate::train::observer::{Observer, TrainEvent};
 use crate::train::settings::identity::{arithmetic_of, hash_settings};
 use crate::train::{Disclosure, Error, Plan, RunSetup, Trainer};

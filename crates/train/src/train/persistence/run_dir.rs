@@ -7,6 +7,7 @@ use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
 use neuroshard_base::files::{DirLock, Readers};
 use neuroshard_base::metrics::RunDir;
+use neuroshard_collective::agree;
 use neuroshard_data::Recipe;
 use serde::de::IgnoredAny;
 
@@ -15,7 +16,6 @@ use super::base_model::link_base;
 use super::parent_state::keep_parent_state;
 use crate::checkpoint;
 use crate::checkpoint::{Manifest, SavedCheckpoint};
-use crate::collective::agree;
 use crate::train::provenance::StageRecord;
 use crate::train::{Disclosure, Error, Observer, RunSetup, StartMode, TrainEvent, Trainer, growth};
 

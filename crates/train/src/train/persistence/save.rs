@@ -7,13 +7,12 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files::{self, FileBackoff};
+use neuroshard_collective::{Communicator, agree};
 
 use super::hugging_face::Exporter;
 use crate::checkpoint::{self, BackgroundWriter, CheckpointLosses, WrittenCheckpoint};
-use crate::collective::{Communicator, agree};
 use crate::parallel::SaveMode;
 use crate::train::communication::timeouts::Timeouts;
-
 use crate::train::observer::{Observer, TrainEvent};
 use crate::train::settings::setup::RunSetup;
 use crate::train::{Error, Trainer};

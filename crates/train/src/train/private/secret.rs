@@ -4,9 +4,9 @@ use std::path::Path;
 
 use neuroshard_base::crypto::{Hash, random_bytes};
 use neuroshard_base::files;
+use neuroshard_collective::{Communicator, agree};
 
 use super::PrivacySecret;
-use crate::collective::{Communicator, agree};
 use crate::train::Error;
 
 impl PrivacySecret {

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_collective::{Communicator, agree};
 use neuroshard_data::{Dataset, Loader, PrivacyUnit, PrivacyUnits};
 
 use super::{PoissonSampler, PrivacySecret, PrivacyStatement, PrivateBatch};
-use crate::collective::{Communicator, agree};
 use crate::privacy;
 use crate::privacy::DpSgd;
 use crate::train::{Error, Plan, StepOutcome, StopReasons, Trainer};

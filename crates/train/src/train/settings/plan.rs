@@ -210,7 +210,7 @@ impl Plan {
             is_private: self.privacy.is_on(),
             host_state: parallel::HostState::CheckpointCopy,
             pipeline_slack: self.pipeline_slack,
-            uses_nccl: self.parallel.device_link != crate::collective::DeviceTransport::Host,
+            uses_nccl: self.parallel.device_link != neuroshard_collective::DeviceTransport::Host,
         }
     }
 

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::Storage;
+use neuroshard_collective::single_rank;
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::{Error, ModelFiles, StoredWeights, load_through_host};
 use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup, TensorSliceMut};
-use crate::collective::single_rank;
 use crate::export::{BaseModelName, SavedModules};
 use crate::model::Dims;
 use crate::train::persistence::attachments::context_length;
