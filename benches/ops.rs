@@ -9,8 +9,8 @@ use criterion::{BenchmarkId, Criterion, Throughput};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::cases::{Bound, Case, Selection};
 use neuroshard_kernels::ops::Precision;
+use neuroshard_model::Config;
 use neuroshard_train::bench::model_shapes;
-use neuroshard_train::model::Config;
 
 /// Shapes of these presets, for a micro-batch of this many tokens.
 fn selection() -> Selection {

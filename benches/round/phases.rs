@@ -23,12 +23,12 @@ use neuroshard_diloco::spool::{Spool, UpdateWork};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{View, ViewMut};
+use neuroshard_model::Dims;
 use neuroshard_node::p2p::BlobStore;
 use neuroshard_protocol::{
     AcceptedUpdate, BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePosition, Seat, SpanId,
     UpdateReceipt, UpdateScale, WorkResult,
 };
-use neuroshard_train::model::Dims;
 use neuroshard_train::train::{self, WeightRange, peak_resident_bytes};
 use rustix::time::{ClockId, clock_gettime};
 

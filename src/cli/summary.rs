@@ -8,9 +8,9 @@ use neuroshard_base::metrics::{SourceEvalRecord, StepRecord};
 use neuroshard_base::units::{format_duration, format_number, format_si};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Precision;
+use neuroshard_model::Dims;
+use neuroshard_model::optim::Rates;
 use neuroshard_page::Sample;
-use neuroshard_train::model::Dims;
-use neuroshard_train::optim::Rates;
 use neuroshard_train::parallel::{JobShape, Placement, RankMemory, RankPosition, SaveMode};
 use neuroshard_train::train::PrivacyConfig;
 

@@ -6,8 +6,9 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_data as data;
 use neuroshard_diloco::genesis::{Encoding, Genesis};
 use neuroshard_diloco::{aggregate, codec, diloco, genesis};
+use neuroshard_model::optim;
 use neuroshard_protocol::{Amount, Economy};
-use neuroshard_train::{optim, parallel, train};
+use neuroshard_train::{parallel, train};
 use toml::Table;
 
 use super::genesis_file::{GenesisFile, encoding_of};

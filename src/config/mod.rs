@@ -35,11 +35,12 @@ pub use genesis_file::GenesisFile;
 pub(crate) use given::GivenSettings;
 pub use layer::changes;
 pub(crate) use layer::{Layer, key_of};
-use neuroshard_base::files;
-use neuroshard_base::metrics;
+use neuroshard_base::{files, metrics};
 use neuroshard_data as data;
 use neuroshard_kernels::backend;
-use neuroshard_train::{model, optim, parallel, train};
+use neuroshard_model as model;
+use neuroshard_model::optim;
+use neuroshard_train::{parallel, train};
 #[cfg(feature = "federation")]
 pub use new_genesis::load_new_genesis;
 #[cfg(feature = "federation")]

@@ -1,7 +1,8 @@
 //! `model.size`: a size such as `tiny` or `30m`, and the settings that it stands for.
 
 use neuroshard_base::diagnostic::Diagnose;
-use neuroshard_train::model::{self, Dims, PRESETS};
+use neuroshard_model as model;
+use neuroshard_model::{Dims, PRESETS};
 use schemars::JsonSchema;
 use serde::Deserialize;
 

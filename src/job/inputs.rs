@@ -9,10 +9,10 @@ use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_data::Dataset;
 use neuroshard_kernels::ops::Precision;
+use neuroshard_model::Dims;
 use neuroshard_train::checkpoint;
 use neuroshard_train::checkpoint::{Manifest, SavedCheckpoint};
 use neuroshard_train::defaults::Explanation;
-use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{MeshError, data_parallel_size};
 use neuroshard_train::train::{Parent, Plan, PrivacyStatement};
 

@@ -1,7 +1,7 @@
 //! Loads a model for serving, or for auditing a served completion.
 
+use neuroshard_model::PackedModel;
 use neuroshard_serve::{ModelIdentity, ServedModel, TokenTrie};
-use neuroshard_train::model::PackedModel;
 
 use crate::job::{Model, ModelError};
 

@@ -9,10 +9,12 @@ use neuroshard_data::Batch;
 use neuroshard_kernels::backend::cuda::driver;
 use neuroshard_kernels::cases::Bound;
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_model as model;
+use neuroshard_model::optim;
 use neuroshard_train::bench::{Ceilings, Effort};
 use neuroshard_train::parallel::{Mesh, StageCosts};
 use neuroshard_train::train::{Numerics, Plan, PlanSections, PrivacyConfig, StopReasons, Trainer};
-use neuroshard_train::{model, optim, parallel, train};
+use neuroshard_train::{parallel, train};
 
 use super::Error;
 

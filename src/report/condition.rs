@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_model::Dims;
 use neuroshard_train::defaults::{Choices, OptimizerRules, Weights};
-use neuroshard_train::model::Dims;
 
 use crate::config::RunConfig;
 use crate::job::{RunState, RunStatus};

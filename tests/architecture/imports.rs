@@ -12,9 +12,10 @@ pub const CRATES: &[(&str, &[&str])] = &[
     ("base", &[]),
     ("collective", &["base", "kernels"]),
     ("data", &["base"]),
-    ("diloco", &["base", "collective", "data", "kernels", "protocol", "train"]),
+    ("diloco", &["base", "collective", "data", "kernels", "model", "protocol", "train"]),
     ("http", &[]),
     ("kernels", &["base"]),
+    ("model", &["base", "data", "kernels"]),
     ("mpi", &["collective"]),
     (
         "node",
@@ -25,6 +26,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
             "diloco",
             "http",
             "kernels",
+            "model",
             "page",
             "protocol",
             "serve",
@@ -33,8 +35,8 @@ pub const CRATES: &[(&str, &[&str])] = &[
     ),
     ("page", &["base"]),
     ("protocol", &["base"]),
-    ("serve", &["base", "data", "http", "kernels", "train"]),
-    ("train", &["base", "collective", "data", "kernels"]),
+    ("serve", &["base", "data", "http", "kernels", "model", "train"]),
+    ("train", &["base", "collective", "data", "kernels", "model"]),
     ("view", &["base", "http", "node", "page", "protocol", "train"]),
 ];
 

@@ -9,11 +9,11 @@ use std::thread;
 use neuroshard::job::{Model, load_served};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_model::{ModelError, PackedModel};
 use neuroshard_serve::{
     AccessPolicy, ApiError, Billing, Charge, SavedCompletion, ServedModel, Server, ServerOptions,
     verify,
 };
-use neuroshard_train::model::{ModelError, PackedModel};
 use serde_json::{Value, json};
 
 /// Returns the billed amounts of each request.

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_kernels::ops::Precision;
+use neuroshard_model::{Config, Dims, RopeScaling, Yarn};
 use neuroshard_serve::ModelIdentity;
 use neuroshard_train::export::{
     self, Contents, Error, ExportDtype, HfConfig, HfDir, KeptFile, Weight,
 };
-use neuroshard_train::model::{Config, Dims, RopeScaling, Yarn};
 use safetensors::SafeTensors;
 use serde_json::{Value, json};
 use tempfile::TempDir;

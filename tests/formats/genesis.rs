@@ -7,8 +7,8 @@ use neuroshard_base::crypto::{Domain, Hash, PeerId};
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_kernels::backend;
+use neuroshard_model::PRESETS;
 use neuroshard_protocol::Ledger;
-use neuroshard_train::model::PRESETS;
 
 /// For each preset: the federation's hash, the job hash of a member, and the first ledger's root.
 const GOLDEN: &str = include_str!("../golden/presets.txt");

@@ -12,7 +12,7 @@ use neuroshard_collective::Communicator;
 use neuroshard_data::Loader;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::model::{KvCache, NewTokens, PackedModel};
+use neuroshard_model::{KvCache, NewTokens, PackedModel};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{
     Error, Plan, RunOutcome, RunSetup, SilentObserver, StartMode, StopSignal,

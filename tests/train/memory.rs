@@ -8,7 +8,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_collective::single_rank;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::optim::{NewtonSchulz, Orthogonalizer};
+use neuroshard_model::optim::{NewtonSchulz, Orthogonalizer};
 use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
 use neuroshard_train::train::{Plan, StopReasons, Trainer};
 

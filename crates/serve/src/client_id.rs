@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use hyper::Request;
 use neuroshard_http::ClientAddress;
-use neuroshard_train::model::CacheScope;
+use neuroshard_model::CacheScope;
 
 /// Derives pseudonyms for clients. The hash has a random key, so they reveal no API key, and
 /// nobody can construct a collision.

@@ -8,7 +8,7 @@ use std::{io, mem, thread};
 use hyper::StatusCode;
 use neuroshard_data::{DataError, ParsedOutput};
 use neuroshard_kernels::ops::run_in_pool;
-use neuroshard_train::model::{
+use neuroshard_model::{
     CacheScope, DecodingBatch, DecodingPipeline, DecodingRequest, ModelError, TokenLogprobs,
 };
 use rayon::prelude::*;

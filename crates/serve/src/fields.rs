@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use hyper::StatusCode;
 use neuroshard_data::{Chat, ChatMessage, Tokenizer};
+use neuroshard_model::{BANNED_LOGIT, LogitBias};
 use neuroshard_train::generation::{JsonFields, is_unsupported};
-use neuroshard_train::model::{BANNED_LOGIT, LogitBias};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 

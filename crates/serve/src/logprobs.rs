@@ -1,7 +1,7 @@
 //! Formats the `logprobs` of a choice as OpenAI does.
 
 use neuroshard_data::Tokenizer;
-use neuroshard_train::model::TokenLogprobs;
+use neuroshard_model::TokenLogprobs;
 use serde_json::{Map, Value, json};
 
 use super::ServedModel;

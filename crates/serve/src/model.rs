@@ -7,9 +7,9 @@ use neuroshard_data::{
     Chat, ChatMessage, ChatPrompt, ChatTemplate, DataError, OutputFormat, Tokenizer, ToolCallFormat,
 };
 use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_model::{Dims, PackedModel};
 use neuroshard_train::checkpoint::ARITHMETIC;
 use neuroshard_train::generation::GenerationConfig;
-use neuroshard_train::model::{Dims, PackedModel};
 
 use super::output_options::OutputOptions;
 use super::{ApiEndpoint, TokenTrie};

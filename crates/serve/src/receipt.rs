@@ -5,7 +5,7 @@ use std::sync::Arc;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 use neuroshard_base::format::json_in_order;
 use neuroshard_data::OutputFormat;
-use neuroshard_train::model::{CacheScope, DecodingRequest, LogitBias, Sampling, TokenRules};
+use neuroshard_model::{CacheScope, DecodingRequest, LogitBias, Sampling, TokenRules};
 use serde::{Deserialize, Serialize};
 
 use super::output_options::OutputOptions;

@@ -7,7 +7,7 @@ use std::hash::BuildHasher;
 
 use hyper::StatusCode;
 use neuroshard_data::Chat;
-use neuroshard_train::model::{Sampling, TokenRules};
+use neuroshard_model::{Sampling, TokenRules};
 
 use super::completion_text::StopStrings;
 use super::fields::Fields;

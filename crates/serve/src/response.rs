@@ -15,7 +15,7 @@ use std::time::SystemTime;
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_data::{DataError, ParsedCall, ParsedOutput};
-use neuroshard_train::model::TokenLogprobs;
+use neuroshard_model::TokenLogprobs;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 

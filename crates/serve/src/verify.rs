@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use neuroshard_kernels::ops::run_in_pool;
-use neuroshard_train::model::{DecodingRequest, KvCache, NewTokens, TokenLogprobs};
+use neuroshard_model::{DecodingRequest, KvCache, NewTokens, TokenLogprobs};
 use rayon::prelude::*;
 use serde::Serialize;
 use serde_json::Value;

@@ -1,6 +1,7 @@
-//! Training within one cluster, whose ranks trust each other: the NeuroLLM [`model`], its
-//! optimizers, collectives and parallelism, checkpoints, the training loop ([`train`]),
-//! differential privacy, and the replay of a run against its receipts ([`run_audit`]).
+//! Training within one cluster, whose ranks trust each other: the NeuroLLM
+//! [`model`](neuroshard_model), its optimizers, collectives and parallelism, checkpoints, the
+//! training loop ([`train`]), differential privacy, and the replay of a run against its receipts
+//! ([`run_audit`]).
 //!
 //! It knows nothing about federations, starts no async runtime, and computes through a
 //! `&dyn Kernels` instead of choosing a device. A result may not depend on the number of ranks.
@@ -10,8 +11,6 @@ pub mod checkpoint;
 pub mod defaults;
 pub mod export;
 pub mod generation;
-pub mod model;
-pub mod optim;
 pub mod parallel;
 pub mod privacy;
 pub mod run_audit;

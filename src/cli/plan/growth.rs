@@ -1,7 +1,7 @@
 //! `plan --grow`: the sizes through which pools and federations grow a model.
 
 use neuroshard_base::units::{format_quantity, format_si};
-use neuroshard_train::model::Dims;
+use neuroshard_model::Dims;
 use neuroshard_train::parallel::{JobShape, RankMemory, RankPosition};
 
 use crate::cli::Failure;

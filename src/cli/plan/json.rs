@@ -1,6 +1,6 @@
 //! The output of `plan --json`.
 
-use neuroshard_train::model::{ActivationMode, Params};
+use neuroshard_model::{ActivationMode, Params};
 use neuroshard_train::parallel::{Layout, RankMemory, RankPosition};
 use neuroshard_train::train::Plan;
 use serde_json::{Map, Value, json};

@@ -4,7 +4,7 @@ use neuroshard_base::units::{
     format_bytes, format_duration, format_number, format_quantity, format_si,
 };
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::model::ActivationMode;
+use neuroshard_model::ActivationMode;
 use neuroshard_train::parallel::{Layout, MachineSpeeds, RankMemory, SaveMode, gpu_slowdown};
 
 use super::PlannedRun;

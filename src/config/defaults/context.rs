@@ -1,8 +1,8 @@
 //! Extends the context of a trained model with YaRN.
 
 use neuroshard_data::MIN_CHAT_SEQ_LEN;
+use neuroshard_model::{RopeScaling, RopeType};
 use neuroshard_train::defaults::Choice;
-use neuroshard_train::model::{RopeScaling, RopeType};
 
 use super::Derivation;
 

@@ -4,8 +4,8 @@
 //! keep the usual layout, because the free memory of a host changes all the time.
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_model::ActivationMode;
 use neuroshard_train::defaults::Choice;
-use neuroshard_train::model::ActivationMode;
 use neuroshard_train::parallel::{LayoutSearch, MachineSpeeds, MemoryBudget, PlacementInput};
 use neuroshard_train::train::Plan;
 

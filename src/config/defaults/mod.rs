@@ -21,10 +21,11 @@ pub(super) use batch::{steps_for_tokens, token_budget};
 pub(crate) use fit::{FINE_TUNING_EPOCHS, Fit, MAX_EPOCHS, least_tokens, size_for};
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::{Dataset, Manifest};
+use neuroshard_model as model;
+use neuroshard_model::{Dims, Growth};
 use neuroshard_train::defaults::{
     Choice, Choices, Continued, Explanation, OptimizerRules, OuterLoop, Weights, shortness,
 };
-use neuroshard_train::model::{self, Dims, Growth};
 use neuroshard_train::train;
 use serde::{Deserialize, Serialize};
 

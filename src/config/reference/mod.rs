@@ -9,8 +9,8 @@ mod federation;
 mod key;
 
 use key::{Key, described};
+use neuroshard_model::PRESETS;
 use neuroshard_page::format_count;
-use neuroshard_train::model::PRESETS;
 use neuroshard_train::train::is_part_of_job;
 
 use super::sections::{RUN_SECTIONS, Section};

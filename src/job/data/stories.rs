@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
 use neuroshard_data::{self as data, Manifest, Preparation};
-use neuroshard_train::{model, train};
+use neuroshard_model as model;
+use neuroshard_train::train;
 
-use super::cache;
-use super::options_for_text;
+use super::{cache, options_for_text};
 use crate::job::Error;
 
 /// Writes the built-in stories to `.datasets/stories.jsonl`, beside the path `beside`, and returns

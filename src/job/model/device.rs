@@ -5,8 +5,7 @@ use std::sync::Arc;
 use neuroshard_base::naming::named;
 use neuroshard_kernels::backend::{self, DeviceKind, Unavailable};
 use neuroshard_kernels::ops::{Kernels, Precision};
-use neuroshard_train::model::KvCache;
-use neuroshard_train::model::{ActivationSizes, Dims, Params};
+use neuroshard_model::{ActivationSizes, Dims, KvCache, Params};
 use neuroshard_train::parallel::gpu_reserve_bytes;
 use neuroshard_train::train::Profile;
 

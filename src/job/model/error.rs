@@ -7,7 +7,8 @@ use neuroshard_base::naming::named;
 use neuroshard_data::DataError;
 use neuroshard_kernels::backend::Unavailable;
 use neuroshard_kernels::ops::OpError;
-use neuroshard_train::{checkpoint, export, model, train};
+use neuroshard_model as model;
+use neuroshard_train::{checkpoint, export, train};
 
 use super::{MAX_TOKENS, did_you_mean};
 use crate::config;

@@ -7,7 +7,7 @@ use neuroshard_base::metrics::{SourceEvalRecord, TextScore};
 use neuroshard_base::naming::named;
 use neuroshard_data as data;
 use neuroshard_data::{Batch, DataError, Dataset, EvalData, MaxBadRecords, NamedSplit};
-use neuroshard_train::model::{MicroBatch, NeuroLlm};
+use neuroshard_model::{MicroBatch, NeuroLlm};
 use neuroshard_train::train::{Evaluation, LossTally, TextEvaluation};
 
 use super::eval_text::{EvalText, RunData};

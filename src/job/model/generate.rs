@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_data::{OutputParser, ParsedOutput, TextStream, Tokenizer};
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::model::{DecodingBatch, DecodingRequest, PackedModel, Sampling};
+use neuroshard_model::{DecodingBatch, DecodingRequest, PackedModel, Sampling};
 use neuroshard_train::parallel::{available_bytes, gpu_reserve_bytes};
 
 use super::{Model, ModelError, POSITION_BLOCK};

@@ -2,7 +2,7 @@
 
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_kernels::tensor::{Tensor, ViewMut};
-use neuroshard_train::model::{
+use neuroshard_model::{
     NeuroLlm, PackedModel, Params, UnpackedWeight, is_lora_factor, is_table, to_compute_dtype,
 };
 use neuroshard_train::train::weights::StoredWeights;

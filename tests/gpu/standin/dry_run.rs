@@ -9,7 +9,7 @@ use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_data::Batch;
 use neuroshard_kernels::backend::{self, DeviceKind};
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::model::PRESETS;
+use neuroshard_model::PRESETS;
 use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
 use neuroshard_train::train::{Plan, StopReasons, Trainer};
 

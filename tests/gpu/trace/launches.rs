@@ -6,7 +6,7 @@ use std::sync::Arc;
 use neuroshard_data::DOCUMENT_START;
 use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::model::{
+use neuroshard_model::{
     ActivationMode, Activations, Config, Dims, KvCache, MicroBatch, NeuroLlm, NewTokens,
     PackedModel, Params,
 };

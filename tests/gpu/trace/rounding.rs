@@ -1,6 +1,6 @@
 //! What the `grid` profile rounds for its matmuls, counted in the traces.
 
-use neuroshard_train::model::Dims;
+use neuroshard_model::Dims;
 
 use super::{Call, RankTrace, StepTrace};
 

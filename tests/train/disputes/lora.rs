@@ -3,7 +3,7 @@
 use neuroshard_base::crypto::Domain;
 use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::history::{self, Bundle, WEIGHTS_FILE, write_initial_weights};
-use neuroshard_train::model::fill_initial_weight;
+use neuroshard_model::fill_initial_weight;
 
 use super::games::{PlantedFault, convict};
 use super::program::assert_equals_trainer;

@@ -20,8 +20,8 @@ use neuroshard_collective as collective;
 use neuroshard_data::{Batch, Loader};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::norm;
-use neuroshard_train::model;
-use neuroshard_train::model::{ActivationMode, Activations, NeuroLlm, Params};
+use neuroshard_model as model;
+use neuroshard_model::{ActivationMode, Activations, NeuroLlm, Params};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Error, Plan, StepOutcome, StopReasons, Trainer};
 

@@ -2,7 +2,7 @@
 
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::tensor::ViewMut;
-use neuroshard_train::model::Dims;
+use neuroshard_model::Dims;
 use neuroshard_train::train;
 use neuroshard_train::train::{Trainer, WeightRange};
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use neuroshard_kernels::tensor::ViewMut;
-use neuroshard_train::model::{Bucket, Dims, TiedHead};
+use neuroshard_model::{Bucket, Dims, TiedHead};
 use neuroshard_train::train::{self, WeightRange};
 
 use super::{InnerTrainer, RankPlace};
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn aligned_slices_hold_the_tensors_of_their_stages() {
-        let default = neuroshard_train::model::Config::default().dims().expect("the default model");
+        let default = neuroshard_model::Config::default().dims().expect("the default model");
         let stages = [0..1, 1..5, 5..6];
         for tied in [false, true] {
             let dims = Dims { layers: 6, tied, ..default };

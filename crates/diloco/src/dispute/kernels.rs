@@ -1,13 +1,12 @@
 //! The operations that run a kernel. For a window, each runs the same kernel on the smallest
 //! problem that contains it: by the arithmetic contract, an output does not depend on the others.
 
-use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
 use neuroshard_kernels::ops::{
-    cross_entropy, cut, elementwise, embedding, matmul, norm, rmsnorm, rope, swiglu,
+    Precision, cross_entropy, cut, elementwise, embedding, matmul, norm, rmsnorm, rope, swiglu,
 };
 use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_train::model::rotary_tables;
+use neuroshard_model::rotary_tables;
 
 use super::Error;
 use super::cell::{Cell, LoaderPlace, Operands, Value};

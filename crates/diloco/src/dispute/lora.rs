@@ -3,10 +3,9 @@
 
 use std::ops::Range;
 
-use neuroshard_kernels::ops::Precision;
-use neuroshard_kernels::ops::blas;
+use neuroshard_kernels::ops::{Precision, blas};
 use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_train::model::{AdaptedMatrix, LORA_FACTORS, StackedFactors, compute_dtype};
+use neuroshard_model::{AdaptedMatrix, LORA_FACTORS, StackedFactors, compute_dtype};
 
 use super::cell::{Axis, Cell, Value};
 use super::model::{MicroBatchCell, Weight};

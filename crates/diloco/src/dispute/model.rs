@@ -7,7 +7,7 @@ use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
 use neuroshard_kernels::ops::rope::Direction;
 use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_train::model::{
+use neuroshard_model::{
     BF16_LOGIT_ROWS, BackwardOp, HeadParams, LORA_FACTORS, Op, OpGradient, OpKind, OpList, ValueId,
     WeightId, compute_dtype,
 };

@@ -5,8 +5,8 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Domain, ResumableHasher};
 use neuroshard_kernels::ops::{blas, norm};
 use neuroshard_kernels::tensor::DType;
-use neuroshard_train::model::BlockMatrix;
-use neuroshard_train::optim::{GradNorm, MuonStep, NewtonSchulzOp, ScaleAndShift};
+use neuroshard_model::BlockMatrix;
+use neuroshard_model::optim::{GradNorm, MuonStep, NewtonSchulzOp, ScaleAndShift};
 use neuroshard_train::parallel::tree_sum;
 use neuroshard_train::train::{
     LossSpikeDetector, Plan, StepMeans, StepSums, StepUpdate, WeightSteps,

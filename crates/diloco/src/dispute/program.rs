@@ -6,8 +6,8 @@
 use neuroshard_base::crypto::{Hash, ResumableHasher};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
+use neuroshard_model::{ModelProgram, Params};
 use neuroshard_protocol::{ClaimedRound, MAX_BATCHES, MAX_SPAN_ROUNDS, SpanId, Transcript};
-use neuroshard_train::model::{ModelProgram, Params};
 use neuroshard_train::train::Plan;
 
 use super::Error;

@@ -14,8 +14,8 @@ use neuroshard_base::format;
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::tensor::Tensor;
+use neuroshard_model::Dims;
 use neuroshard_protocol::{ClaimedRound, Transcript, WorkResult};
-use neuroshard_train::model::Dims;
 
 use super::bisection::Disputed;
 use super::cell::{Operands, Operation, Source, Value};

@@ -2,8 +2,8 @@
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::validation::ValidationErrors;
+use neuroshard_model::Dims;
 use neuroshard_protocol::StorageBounds;
-use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{HostState, JobShape, RankMemory, RankPosition};
 use serde::Serialize;
 

@@ -1,8 +1,9 @@
 //! The sequence of model sizes through which a federation can grow.
 
 use neuroshard_base::validation::ValidationErrors;
+use neuroshard_model as model;
+use neuroshard_model::Dims;
 use neuroshard_protocol::{GrowthRules, MAX_MODEL_SIZES, ModelSize};
-use neuroshard_train::model::{self, Dims};
 
 use super::Genesis;
 

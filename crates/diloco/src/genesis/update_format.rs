@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher, PeerId};
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_train::model::{Dims, Initialization, fill_initial_weight};
+use neuroshard_model::{Dims, Initialization, fill_initial_weight};
 
 use super::Genesis;
 use crate::aggregate::{DriftSampler, UpdateSample};

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{ByteSlice, ByteTree};
 use neuroshard_base::files::{self, Storage, StoredFile};
+use neuroshard_model::Dims;
 use neuroshard_protocol::BlobRef;
-use neuroshard_train::model::Dims;
 use neuroshard_train::train::expected_weights;
 
 use super::slab_file::checksum;
@@ -196,7 +196,7 @@ const CHUNK: usize = 1 << 16;
 mod tests {
     use std::os::unix::fs::FileExt;
 
-    use neuroshard_train::model;
+    use neuroshard_model as model;
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{ByteSlice, ByteTree, Domain, Hash};
-use neuroshard_train::model::fill_initial_weight;
+use neuroshard_model::fill_initial_weight;
 
 use super::initial_weights::InitialOpening;
 use super::replay::CachedReplay;

@@ -3,8 +3,8 @@
 use std::sync::{Mutex, PoisonError};
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_model::Dims;
 use neuroshard_protocol::ClosedRound;
-use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::available_bytes;
 use rayon::prelude::*;
 use serde::{Deserialize, Serialize};

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::validation::ValidationErrors;
+use neuroshard_model::{GrownState, Growth, fill_initial_weight};
 use neuroshard_protocol::ClosedRound;
-use neuroshard_train::model::{GrownState, Growth, fill_initial_weight};
 
 use super::initial_weights::InitialWeights;
 use super::round::{Locate, Locator, OpenRound};

@@ -14,11 +14,12 @@ use neuroshard_diloco::history::{
     Bundle, Error, History, Locator, OuterOpening, OuterReader, OuterSetup, ReplayInputs,
     StreamedStates, WEIGHTS_FILE, verify_blob, write_initial_weights,
 };
+use neuroshard_model as model;
+use neuroshard_model::{GrownState, Growth};
 use neuroshard_protocol::{
     AcceptedUpdate, BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePosition, Seat,
     SnapshotRef, UpdateReceipt, UpdateScale, WorkResult,
 };
-use neuroshard_train::model::{self, GrownState, Growth};
 
 use crate::mutations::assert_binding;
 

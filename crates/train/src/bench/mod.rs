@@ -15,13 +15,12 @@ mod workload;
 pub use ceilings::Ceilings;
 pub use exact_sums::ExactSums;
 use neuroshard_kernels::cases::ModelShapes;
+use neuroshard_model::{Dims, Params};
 pub use profiler::{StepTimes, Timing};
 pub use report::{CallKind, Change, Comparison, MeasuredOn, Report, Row, SchedulerTimes, Work};
 pub use statistics::{Effort, Estimate, alternate};
 pub use sweep::{Variant, check_variants, fastest_variant, time_variants};
 pub use workload::{Decoding, Training, Workload};
-
-use crate::model::{Dims, Params};
 
 /// The sizes at which a model calls the kernels.
 pub fn model_shapes(name: &str, dims: &Dims) -> ModelShapes {

@@ -8,9 +8,9 @@ use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_kernels::tensor::{DType, ViewMut};
+use neuroshard_model::{Dims, KvCache, ModelError, NewTokens, PackedModel, UnpackedWeight};
 
 use super::profiler::{Profiler, StepTimes, Timing};
-use crate::model::{Dims, KvCache, ModelError, NewTokens, PackedModel, UnpackedWeight};
 use crate::parallel::Mesh;
 use crate::train::{Error, Plan, StopReasons, Trainer};
 

@@ -1,8 +1,9 @@
 //! The defaults of `[optim]` (docs/internals/default-hyperparameters.md).
 
+use neuroshard_model::Dims;
+use neuroshard_model::optim::{Config, InnerOptimizer, Schedule};
+
 use super::{Choice, Choices, two_digits};
-use crate::model::Dims;
-use crate::optim::{Config, InnerOptimizer, Schedule};
 
 /// Everything outside `[optim]` that its defaults depend on.
 #[derive(Clone, Copy, Debug)]

@@ -1,9 +1,10 @@
 //! The defaults of a stage that begins a schedule of its own, with the optimizer of its parent
 //! (docs/internals/default-hyperparameters.md).
 
+use neuroshard_model::optim::{Config, Schedule};
+
 use super::optimizer::{DECAYS_AT_END, GROWS};
 use super::{Choice, Choices, Continued, OptimizerRules, Weights};
-use crate::optim::{Config, Schedule};
 
 impl OptimizerRules<'_> {
     /// Derives the schedule and its rates.

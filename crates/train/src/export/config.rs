@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use neuroshard_model as model;
+use neuroshard_model::Dims;
 use serde_json::{Map, Value, json};
 
 use super::model_type::{LLAMA, ModelType};
 use super::{Error, rope, settings, unsupported};
-use crate::model;
-use crate::model::Dims;
 
 /// The model that a directory describes.
 #[derive(Clone, Copy, Debug, PartialEq)]

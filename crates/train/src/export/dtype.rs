@@ -6,9 +6,9 @@ use half::{bf16, f16};
 use neuroshard_base::naming::named;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
+use neuroshard_model::{Dims, compute_dtype, is_block_matrix, is_embedding, is_vector};
 
 use super::Error;
-use crate::model::{Dims, compute_dtype, is_block_matrix, is_embedding, is_vector};
 
 /// The number format of exported weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

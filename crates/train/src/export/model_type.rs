@@ -1,8 +1,7 @@
 //! The architectures of transformers that NeuroLLM supports, and their defaults.
 
+use neuroshard_model::Dims;
 use serde_json::{Map, Value};
-
-use crate::model::Dims;
 
 /// A `model_type` of `config.json`.
 #[derive(Debug)]

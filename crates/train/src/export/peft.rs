@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::files::{check_link, create_dir};
 use neuroshard_base::naming::named;
+use neuroshard_model::{AdaptedMatrix, Dims, LORA_FACTORS, Lora, TokenSet};
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,6 @@ use super::reader::TensorReader;
 use super::settings::{self, is_unset};
 use super::write::write_file;
 use super::{Error, ExportSummary, HfDir, KeptFile, SOURCE_ADAPTER, adapter_config};
-use crate::model::{AdaptedMatrix, Dims, LORA_FACTORS, Lora, TokenSet};
 
 /// An adapter that fits a model. The values of its tensors have not been checked yet.
 #[derive(Debug)]

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use neuroshard_model::Dims;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -13,7 +14,6 @@ use super::dir::is_float;
 use super::header::TensorEntry;
 use super::peft::{MERGE, OWN_BASE, PREFIX, PeftTensor, ReadTensor};
 use super::tensors::{EMBEDDING, LM_HEAD, weights};
-use crate::model::Dims;
 
 /// Which weights of a base model came with its adapter, so that an export can write them again.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

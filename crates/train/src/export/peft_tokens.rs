@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use neuroshard_model::{Dims, TokenSet, select_rows};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -14,7 +15,6 @@ use super::Error;
 use super::header::{self, TensorEntry};
 use super::peft::{AdapterWeights, MERGE, PREFIX, PeftTensor, take_tensor};
 use super::reader::TensorReader;
-use crate::model::{Dims, TokenSet, select_rows};
 
 /// The rows that an adapter has for the embedding or for the LM head.
 #[derive(Debug)]

@@ -3,12 +3,12 @@
 
 use std::path::Path;
 
+use neuroshard_model::{Dims, RopeScaling, Yarn};
 use serde_json::{Map, Value, json};
 
 use super::Error;
 use super::model_type::ModelType;
 use super::settings::{describe, is_unset, non_null, short_json};
-use crate::model::{Dims, RopeScaling, Yarn};
 
 /// The RoPE base, from wherever the `config` at `path` has it.
 pub(super) fn base(path: &Path, config: &Map<String, Value>) -> Result<f64, Error> {

@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 
-use crate::model::{BlockParams, Dims, Params};
+use neuroshard_model::{BlockParams, Dims, Params};
 
 /// A weight of the model and its tensors in a Hugging Face directory.
 #[derive(Clone, Debug, PartialEq, Eq)]

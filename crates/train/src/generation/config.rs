@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use neuroshard_model::{Sampling, TokenRules};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::fields::{FieldError, JsonFields};
 use super::unsupported::is_unsupported;
-use crate::model::{Sampling, TokenRules};
 
 /// The generation settings of a model. The default is that of a model without any.
 #[derive(Clone, Debug, Default)]

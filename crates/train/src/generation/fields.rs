@@ -2,10 +2,9 @@
 
 use std::ops::RangeInclusive;
 
+use neuroshard_model::Sampling;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-
-use crate::model::Sampling;
 
 /// The fields of a JSON object, which are removed as they are read. A null counts as absent.
 pub struct JsonFields {

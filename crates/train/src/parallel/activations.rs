@@ -1,11 +1,11 @@
 //! Predicts the memory of a rank's activations.
 
 use neuroshard_kernels::ops::cut;
+use neuroshard_model::{ActivationMode, ActivationSizes, BlockOrder};
 
 use super::config::Zero;
 use super::memory::{JobShape, RankPosition};
 use super::pipeline::micro_batches_ahead;
-use crate::model::{ActivationMode, ActivationSizes, BlockOrder};
 
 /// The sizes of a job's activations. Computing them plans the model's buffers, so a search over
 /// positions does it once.

@@ -7,13 +7,13 @@
 use neuroshard_collective::{DeviceTransport, RECEIVE_BUFFER_BYTES, host_group_size};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
+use neuroshard_model::{ActivationMode, BlockMatrix, BlockOrder, CachedLayers};
 use serde::Serialize;
 
 use super::config::Zero;
 use super::matrices::{muon_flops, muon_traffic};
 use super::memory::{Buckets, JobShape, RankPosition, TensorKind};
 use super::placement::{Placement, PlacementInput, StageCosts};
-use crate::model::{ActivationMode, BlockMatrix, BlockOrder, CachedLayers};
 
 /// The predicted time of a step on an H100 in `precision`, relative to the `bf16` profile, for a
 /// model of this `width` whose weights are all in the weight cache.
@@ -257,7 +257,7 @@ impl<'a> Stage<'a> {
         let compute_weights = weights.compute_weight_bytes(dims, precision, |count| count);
         let directions = muon_traffic(&input.job, &position);
         let embedding =
-            if stage == 0 { crate::model::WeightSizes::trainable(dims).embedding } else { 0 };
+            if stage == 0 { neuroshard_model::WeightSizes::trainable(dims).embedding } else { 0 };
         let gathered = match input.job.zero {
             Zero::Nothing if directions > 0 => 4 * (gradients.elements() + weights.elements()),
             Zero::Nothing => 4 * gradients.elements(),

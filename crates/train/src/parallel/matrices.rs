@@ -5,12 +5,12 @@ use std::ops::Range;
 
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
+use neuroshard_model::optim::{InnerOptimizer, Orthogonalizer};
+use neuroshard_model::{BlockMatrix, BlockParams, Dims};
 
 use super::config::Zero;
 use super::memory::{JobShape, RankPosition};
 use super::zero::BLOCK_ELEMENTS;
-use crate::model::{BlockMatrix, BlockParams, Dims};
-use crate::optim::{InnerOptimizer, Orthogonalizer};
 
 /// A matrix of one layer.
 #[derive(Clone, Debug)]

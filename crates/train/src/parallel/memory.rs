@@ -3,6 +3,8 @@
 use neuroshard_collective::{RECEIVE_BUFFER_BYTES, nccl};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
+use neuroshard_model::optim::InnerOptimizer;
+use neuroshard_model::{ActivationMode, ActivationSizes, BlockParams, Dims, KvCache, WeightSizes};
 use serde::Serialize;
 
 use super::activations::JobActivations;
@@ -10,8 +12,6 @@ use super::config::Zero;
 use super::matrices::muon_bytes;
 use super::tree::tree_values;
 use super::zero::BLOCK_ELEMENTS;
-use crate::model::{ActivationMode, ActivationSizes, BlockParams, Dims, KvCache, WeightSizes};
-use crate::optim::InnerOptimizer;
 
 /// What determines the memory of a run, for any number of ranks.
 #[derive(Clone, Debug, PartialEq)]

@@ -10,6 +10,7 @@ use std::collections::BinaryHeap;
 use std::ops::Range;
 
 use neuroshard_kernels::ops::Precision;
+use neuroshard_model::{ActivationMode, CachedLayers, WeightSizes};
 use serde::Serialize;
 
 use super::activations::JobActivations;
@@ -17,7 +18,6 @@ use super::budget::MemoryBudget;
 use super::memory::{HostState, JobShape, RankMemory, RankPosition};
 use super::mesh::{MeshError, data_parallel_size};
 use super::remedy::{self, DoesNotFit};
-use crate::model::{ActivationMode, CachedLayers, WeightSizes};
 
 /// A job and its ranks.
 #[derive(Clone, Debug, PartialEq)]

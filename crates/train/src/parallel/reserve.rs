@@ -1,7 +1,8 @@
 //! The memory that a GPU needs beside the tensors. Every command counts it by this rule.
 
+use neuroshard_model::{ActivationSizes, WeightSizes, page_padding};
+
 use super::memory::{JobShape, RankMemory, RankPosition};
-use crate::model::{ActivationSizes, WeightSizes, page_padding};
 
 /// What must stay free on a GPU beside tensors of `bytes`: for the unused ends of their pages, for
 /// graphs, and for kernels that the driver loads at their first use.

@@ -5,13 +5,13 @@
 use std::iter::successors;
 
 use neuroshard_kernels::ops::Precision;
+use neuroshard_model::ActivationMode;
 
 use super::config::{Zero, default_shards, largest_divisor};
 use super::forecast::{Forecast, MachineSpeeds, gpu_slowdown};
 use super::memory::JobShape;
 use super::mesh::can_divide_shards;
 use super::placement::{Placement, PlacementInput};
-use crate::model::ActivationMode;
 
 /// A job in a layout that fits its ranks.
 #[derive(Clone, Debug, PartialEq)]

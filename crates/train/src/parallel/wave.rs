@@ -5,9 +5,10 @@
 //! coincide. If `g` shards pass through a block's backward together, only that block is at its
 //! peak; the others hold at most `log2(s / g)` sums. The order of every sum is unchanged.
 
+use neuroshard_model::{ActivationMode, ActivationSizes, WeightSizes};
+
 use super::memory::{JobShape, RankPosition};
 use super::tree::tree_values;
-use crate::model::{ActivationMode, ActivationSizes, WeightSizes};
 
 /// Micro-batches that go forward one by one, and then backward together, layer by layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

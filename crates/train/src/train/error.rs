@@ -9,9 +9,9 @@ use neuroshard_base::naming::named;
 use neuroshard_collective as collective;
 use neuroshard_data::DataError;
 use neuroshard_kernels::ops::OpError;
+use neuroshard_model::ModelError;
 
 use super::{HardwareFault, StopReasons};
-use crate::model::ModelError;
 use crate::{checkpoint, export};
 
 /// A failure of training. Existing checkpoints stay intact.

@@ -6,6 +6,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Dataset;
+use neuroshard_model::{GrownState, Params};
 
 use super::persistence::attachments::inherit;
 use super::persistence::resume::{expected_weights, saved_dims, state_table};
@@ -15,7 +16,6 @@ use super::{Error, LossSpikeDetector, Plan, SilentObserver};
 use crate::checkpoint::{
     self, Attachment, Contents, Progress, SavedCheckpoint, TensorGroup, TensorSpec,
 };
-use crate::model::{GrownState, Params};
 
 /// Replaces the checkpoints of the run in `dir` by `saved`, its newest, grown to the model of
 /// `plan`. The run then resumes with the settings `config`. `attachments` are the `dataset`'s.

@@ -13,6 +13,7 @@ use neuroshard_data::Batch;
 use neuroshard_kernels::ops;
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::Tensor;
+use neuroshard_model::{CachedLayers, NeuroLlm, Params, WeightCache, fill_initial_weight};
 
 use super::communication::comm::Comm;
 use super::communication::step_reduction::StepReduction;
@@ -26,7 +27,6 @@ use super::persistence::resume;
 use super::schedule::Schedule;
 use super::{Error, Plan, StopSignal};
 use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSpec};
-use crate::model::{CachedLayers, NeuroLlm, Params, WeightCache, fill_initial_weight};
 use crate::parallel::{Mesh, RankPosition, ZeroLayout};
 
 /// This rank's training state and buffers.

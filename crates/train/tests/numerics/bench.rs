@@ -11,13 +11,13 @@ use neuroshard_kernels::cases::equal::{BitComparison, check};
 use neuroshard_kernels::cases::{Case, CaseTensor, Fill, OPERATIONS, Selection, Traffic};
 use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::DType;
+use neuroshard_model::{Config, optim};
 use neuroshard_train::bench::{
     Ceilings, Change, Comparison, Decoding, Effort, Estimate, Report, StepTimes, Timing, Training,
     Variant, Workload, check_variants, fastest_variant, model_shapes, time_variants,
 };
-use neuroshard_train::model::Config;
 use neuroshard_train::train::{Error, Numerics, Plan, PlanSections, PrivacyConfig, Profile};
-use neuroshard_train::{optim, parallel, train};
+use neuroshard_train::{parallel, train};
 
 const ON_CPUS: [Precision; 2] = [Precision::F32, Precision::Grid];
 

@@ -7,10 +7,10 @@ use std::{env, fs, thread};
 use neuroshard_data::Tokenizer;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::export::HfDir;
-use neuroshard_train::model::{
+use neuroshard_model::{
     ActivationMode, Activations, MicroBatch, NeuroLlm, Params, is_block_matrix,
 };
+use neuroshard_train::export::HfDir;
 
 use crate::gradients::Backward;
 

@@ -7,7 +7,7 @@ use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
 use neuroshard_kernels::tensor::Tensor;
-use neuroshard_train::model::{
+use neuroshard_model::{
     ActivationMode, Activations, Dims, KvCache, Lora, MicroBatch, NeuroLlm, NewTokens, PackedModel,
     Params, RopeScaling, TokenSet, Yarn,
 };

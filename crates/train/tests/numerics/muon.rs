@@ -3,7 +3,7 @@
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::{Kernels, Precision, norm};
 use neuroshard_kernels::tensor::{View, ViewMut};
-use neuroshard_train::optim::{Config, MuonStep, NewtonSchulz, Orthogonalizer, norms};
+use neuroshard_model::optim::{Config, MuonStep, NewtonSchulz, Orthogonalizer, norms};
 
 use crate::fixtures::*;
 

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::{Kernels, Precision, matmul};
 use neuroshard_kernels::tensor::Tensor;
-use neuroshard_train::model;
-use neuroshard_train::model::{ActivationSizes, Dims};
+use neuroshard_model as model;
+use neuroshard_model::{ActivationSizes, Dims};
 
 /// Set in the process that runs only this test.
 const ALONE: &str = "NEUROSHARD_TEST_ALONE";

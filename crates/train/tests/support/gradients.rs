@@ -3,7 +3,7 @@
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
 use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_train::model::{
+use neuroshard_model::{
     Activations, HeadParams, MicroBatch, ModelError, NeuroLlm, Params, is_table,
 };
 

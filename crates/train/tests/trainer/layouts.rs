@@ -1,7 +1,7 @@
 //! Tests the search for a layout against trying all, and the forecasts with accumulation.
 
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::model::ActivationMode;
+use neuroshard_model::ActivationMode;
 use neuroshard_train::parallel::{
     Forecast, JobShape, LayoutSearch, MachineSpeeds, MemoryBudget, PlacementInput, RankMemory,
     RankPosition, Zero, place,

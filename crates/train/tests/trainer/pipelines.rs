@@ -1,8 +1,8 @@
 //! Pipelines over unequal machines and slow links: which machines take part, and with which layers.
 
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::model::{ActivationMode, Dims, PRESETS};
-use neuroshard_train::optim::InnerOptimizer;
+use neuroshard_model::optim::InnerOptimizer;
+use neuroshard_model::{ActivationMode, Dims, PRESETS};
 use neuroshard_train::parallel::{
     HostState, JobShape, MachineProfile, MemoryBudget, Pipeline, RankMemory, RankPosition,
 };

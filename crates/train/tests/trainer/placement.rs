@@ -4,16 +4,17 @@
 use neuroshard_collective as collective;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{DeviceMemory, Precision};
-use neuroshard_train::model::{
+use neuroshard_model as model;
+use neuroshard_model::optim::{InnerOptimizer, Orthogonalizer};
+use neuroshard_model::{
     ActivationMode, ActivationSizes, ActivationSpec, Dims, MicroBatchActivations, Scratch,
     WeightSizes,
 };
-use neuroshard_train::optim::{InnerOptimizer, Orthogonalizer};
+use neuroshard_train::parallel;
 use neuroshard_train::parallel::{
     Config, Forecast, HostState, JobShape, MachineSpeeds, MemoryBudget, PlacementInput, RankMemory,
     RankPosition, StageCosts, Zero, memory_of_ranks, place,
 };
-use neuroshard_train::{model, parallel};
 use proptest::prelude::*;
 
 pub fn dims(layers: usize, vocab: usize, tied: bool) -> Dims {

@@ -3,7 +3,8 @@
 mod laws;
 
 use neuroshard_data as data;
-use neuroshard_train::optim::{self, InnerOptimizer, Schedule};
+use neuroshard_model::optim;
+use neuroshard_model::optim::{InnerOptimizer, Schedule};
 
 use super::*;
 use crate::config::{Error, GivenSettings};

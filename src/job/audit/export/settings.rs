@@ -4,7 +4,8 @@
 //! parent's architecture. So whatever is not printed follows from what is. A parent run's other
 //! settings are no defaults here, because its author has chosen them too.
 
-use neuroshard_train::model::{self, Dims};
+use neuroshard_model as model;
+use neuroshard_model::Dims;
 use neuroshard_train::train::is_part_of_job;
 
 use crate::config::{Context, GivenSettings, Layer, Origin, RunConfig};

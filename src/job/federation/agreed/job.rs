@@ -8,8 +8,8 @@ use neuroshard_base::naming::named;
 use neuroshard_data::{Dataset, Loader, Manifest, WeightedDir};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
+use neuroshard_model as model;
 use neuroshard_protocol::DataSource;
-use neuroshard_train::model;
 use neuroshard_train::train::{Plan, PrivateTraining};
 
 use super::datasets::check_tokens_are_provable;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use neuroshard_data::{Batch, Dataset};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::model::{MicroBatch, NeuroLlm};
+use neuroshard_model::{MicroBatch, NeuroLlm};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{self, EvalOutcome, Evaluation, StopSignal};
 

@@ -1,6 +1,7 @@
 //! The settings that a new federation takes from the model that it starts from.
 
-use neuroshard_train::model::{self, Dims};
+use neuroshard_model as model;
+use neuroshard_model::Dims;
 
 use crate::config::{Layer, TrainedModel};
 use crate::job::Error;

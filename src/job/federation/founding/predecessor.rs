@@ -7,9 +7,10 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::verify_blob;
+use neuroshard_model::optim;
+use neuroshard_model::optim::Schedule;
 use neuroshard_node::node::MemberList;
 use neuroshard_protocol::{Amount, ByzantineFraction, DataSource, Ledger, Member, RestorePoint};
-use neuroshard_train::optim::{self, Schedule};
 use neuroshard_train::train::provenance::{InheritedConviction, Lineage};
 
 use super::inheritance::{balance_differences, grant_differences, largest_balances};

@@ -7,7 +7,7 @@ use neuroshard_base::naming::{Name, named};
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
-use neuroshard_train::model::Dims;
+use neuroshard_model::Dims;
 
 use super::model_settings::ModelSettings;
 use crate::config::{Founding, GenesisText, Layer, NewGenesis, Settings};

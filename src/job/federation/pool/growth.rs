@@ -10,10 +10,11 @@ use neuroshard_base::naming::named;
 use neuroshard_base::units::format_quantity;
 use neuroshard_collective::single_rank;
 use neuroshard_data::Dataset;
+use neuroshard_model as model;
+use neuroshard_model::{Dims, Growth};
 use neuroshard_node::pool::{Candidate, NETWORK_BYTES};
 use neuroshard_train::checkpoint::find_latest;
 use neuroshard_train::defaults::lower_lr_for_growth;
-use neuroshard_train::model::{self, Dims, Growth};
 use neuroshard_train::parallel::{JobShape, MachineProfile, Pipeline};
 use neuroshard_train::train::{Plan, grow_run};
 

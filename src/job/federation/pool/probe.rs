@@ -8,10 +8,11 @@ use neuroshard_collective as collective;
 use neuroshard_data::Batch;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_model as model;
 use neuroshard_node::pool::{KnownAnswer, PoolError, ProbeFn};
 use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train;
 use neuroshard_train::train::{Numerics, Plan, Profile, StopReasons, Trainer};
-use neuroshard_train::{model, train};
 
 use crate::job::Error;
 use crate::job::federation::error::FederationError;

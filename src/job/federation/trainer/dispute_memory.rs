@@ -81,7 +81,7 @@ const DISPUTE_BYTES_PER_BLOCK_WEIGHT: usize = 24;
 #[cfg(test)]
 mod tests {
     use neuroshard_diloco::genesis::Genesis;
-    use neuroshard_train::optim::InnerOptimizer;
+    use neuroshard_model::optim::InnerOptimizer;
 
     use super::*;
 

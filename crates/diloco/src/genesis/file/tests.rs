@@ -1,6 +1,6 @@
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::diagnostic::Diagnose;
-use neuroshard_train::optim::{InnerOptimizer, NewtonSchulz};
+use neuroshard_model::optim::{InnerOptimizer, NewtonSchulz};
 
 use super::*;
 use crate::genesis::GenesisMember;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::diagnostic::{Diagnostic, Section};
 use neuroshard_base::format::Error;
-use neuroshard_train::model::Dims;
+use neuroshard_model::Dims;
 use toml::{Table, Value};
 
 use super::{ABSENT, MEMBERS, take_number};

@@ -15,12 +15,12 @@ use std::path::Path;
 use format::{ALIGNMENT, Metadata, TensorInfo, type_codes};
 use neuroshard_base::naming::named;
 use neuroshard_data::{ChatTemplate, Tokenizer};
+use neuroshard_model::Dims;
 
 use super::model_type::ModelType;
 use super::tensors::{HfTensor, weights};
 use super::write::{WeightSource, for_each_tensor};
 use super::{Error, ExportDtype, ExportSummary, KeptFile};
-use crate::model::Dims;
 
 /// The contents of a GGUF file, except for the weights.
 #[derive(Debug)]

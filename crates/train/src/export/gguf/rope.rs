@@ -1,7 +1,8 @@
 //! RoPE scaling as llama.cpp reads it.
 
+use neuroshard_model::{Dims, RopeScaling, Yarn};
+
 use super::format::Metadata;
-use crate::model::{Dims, RopeScaling, Yarn};
 
 pub(super) fn add(metadata: &mut Metadata, architecture: &str, dims: &Dims) {
     let key = |name: &str| format!("{architecture}.rope.scaling.{name}");

@@ -14,8 +14,8 @@ use neuroshard_collective::{
 };
 use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
 use neuroshard_kernels::tensor::{HostBuffer, Mem, MemMut, Shape, Tensor, View, ViewMut};
+use neuroshard_model::Bucket;
 
-use crate::model::Bucket;
 use crate::parallel::{Mesh, Zero, ZeroLayout, parts_of};
 use crate::train::Error;
 

@@ -10,9 +10,9 @@ use std::ops::Range;
 use bytemuck::{cast_slice, cast_slice_mut, pod_collect_to_vec, pod_read_unaligned};
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_collective::Communicator;
+use neuroshard_model::optim::GradNorm;
+use neuroshard_model::{Bucket, Dims, TiedHead};
 
-use crate::model::{Bucket, Dims, TiedHead};
-use crate::optim::GradNorm;
 use crate::parallel::{BLOCK_ELEMENTS, parts_of, tree_sum};
 use crate::train::integrity::spot_check::RankReport;
 use crate::train::{Error, StopReasons};

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::Tensor;
+use neuroshard_model::Bucket;
 
 use super::bucket_comm::{BucketComm, PendingBucket};
-use crate::model::Bucket;
 use crate::train::Error;
 use crate::train::optimizer::state::State;
 

@@ -6,10 +6,10 @@
 
 use neuroshard_kernels::ops::{self, Kernels, OpError, digest};
 use neuroshard_kernels::tensor::{DType, View, ViewMut};
+use neuroshard_model::{Bucket, TiedHead};
 
 use super::checksums::Checksums;
 use super::verdict;
-use crate::model::{Bucket, TiedHead};
 use crate::train::optimizer::state::slice;
 use crate::train::{Error, FaultKind, Trainer};
 

@@ -6,12 +6,12 @@ use std::time::Instant;
 use neuroshard_collective::Partition;
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops::{self, Kernels, OpError};
+use neuroshard_model::ModelContext;
 
 use super::checksums::Checksums;
 use super::memory::{ReplicaSums, Replicas};
 use super::straggler::StragglerDetector;
 use super::verdict::{self, PassTrace};
-use crate::model::ModelContext;
 use crate::train::communication::step_reduction::StepTotals;
 use crate::train::optimizer::loss_spike::SpikeDecision;
 use crate::train::passes::model_stage::PassSums;

@@ -1,8 +1,10 @@
 //! Whether and how a step is applied, from its loss and gradient norm. The trainer and the judge of
 //! disputes both decide with this code.
 
+use neuroshard_model::optim;
+use neuroshard_model::optim::GradNorm;
+
 use super::loss_spike::{LossSpikeDetector, SpikeDecision};
-use crate::optim::{self, GradNorm};
 use crate::train::Plan;
 
 /// Sums over all micro-batches of a step.

@@ -10,16 +10,16 @@ use std::ops::Range;
 use neuroshard_collective::{Partition, PartitionedTensor, PendingResult};
 use neuroshard_kernels::ops::{Kernels, OpError, elementwise, norm};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
+use neuroshard_model::optim::{InnerOptimizer, MuonStep, Orthogonalizer};
+use neuroshard_model::{Bucket, optim};
 
 use super::state::{State, slice, slice_mut};
 use super::update::WeightSteps;
-use crate::model::Bucket;
-use crate::optim::{InnerOptimizer, MuonStep, Orthogonalizer};
+use crate::parallel;
 use crate::parallel::{GROUPS_IN_FLIGHT, LayerMatrix, ZeroLayout};
 use crate::train::communication::bucket_comm::BucketComm;
 use crate::train::passes::gradients::GradAccumulator;
 use crate::train::{Checksums, Error, Plan};
-use crate::{optim, parallel};
 
 /// Muon's schedule and scratch memory, besides weights, moments and gradients.
 #[derive(Debug)]

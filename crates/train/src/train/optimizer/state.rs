@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
+use neuroshard_model::{Bucket, Dims, HeadParams, TiedHead, compute_dtype, fill_initial_weight};
 
 use super::muon::MuonMemory;
 use super::token_rows::TokenRows;
-use crate::model::{Bucket, Dims, HeadParams, TiedHead, compute_dtype, fill_initial_weight};
 use crate::parallel::ZeroLayout;
 use crate::train::communication::bucket_comm::BucketComm;
 use crate::train::integrity::memory::StateChecksum;

@@ -2,9 +2,9 @@
 
 use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
 use neuroshard_kernels::tensor::{Tensor, View};
+use neuroshard_model::{Bucket, TokenSet};
 
 use super::state::State;
-use crate::model::{Bucket, TokenSet};
 
 /// The trained rows of a frozen embedding or LM head.
 #[derive(Debug)]

@@ -4,14 +4,12 @@ use std::ops::Range;
 
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::tensor::DType;
+use neuroshard_model::optim::{AdamWStep, InnerOptimizer, MuonStep};
+use neuroshard_model::{Bucket, Growth, is_block_matrix, is_embedding, is_lora_a, optim};
 
 use super::decision::StepUpdate;
 use super::state::{Rounding, State, slice, slice_mut};
-use crate::model::{Bucket, Growth, is_block_matrix, is_embedding, is_lora_a};
-use crate::optim;
-use crate::optim::{AdamWStep, InnerOptimizer, MuonStep};
 use crate::parallel::{Zero, ZeroLayout};
-
 use crate::train::communication::comm::Comm;
 use crate::train::communication::pipeline_peers::{MessageKind, PipelinePeers};
 use crate::train::passes::gradients::GradAccumulator;

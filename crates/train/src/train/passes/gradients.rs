@@ -7,8 +7,8 @@ use std::sync::Arc;
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
 use neuroshard_kernels::ops::{Kernels, elementwise, norm};
 use neuroshard_kernels::tensor::{DType, Mem, Tensor, ViewMut};
+use neuroshard_model::{Bucket, Dims, TiedHead};
 
-use crate::model::{Bucket, Dims, TiedHead};
 use crate::parallel::{Mesh, TreeSum, Wave, Zero, ZeroLayout, tree_values};
 use crate::train::communication::bucket_comm::{BucketComm, PendingBucket};
 use crate::train::communication::pipeline_peers::{MessageKind, PipelinePeers};

@@ -5,9 +5,11 @@
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{Tensor, View, ViewMut};
+use neuroshard_model as model;
+use neuroshard_model::{
+    ActivationMode, ActivationSpec, MicroBatchActivations, ModelContext, Scratch,
+};
 
-use crate::model;
-use crate::model::{ActivationMode, ActivationSpec, MicroBatchActivations, ModelContext, Scratch};
 use crate::train::communication::comm::Comm;
 use crate::train::communication::pipeline_peers::MessageKind;
 use crate::train::optimizer::state::{StageLayout, State};

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
-
-use super::gradients::{GradAccumulator, MicroBatches};
-use crate::model;
-use crate::model::{
+use neuroshard_model as model;
+use neuroshard_model::{
     ActivationSpec, BlockParams, Bucket, Dims, HeadParams, MicroBatchActivations, ModelContext,
     Scratch, WeightCache,
 };
+
+use super::gradients::{GradAccumulator, MicroBatches};
 use crate::parallel::Wave;
 use crate::train::communication::pipeline_peers::StageBoundaries;
 use crate::train::optimizer::state::State;

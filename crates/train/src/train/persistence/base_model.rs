@@ -11,13 +11,13 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View};
+use neuroshard_model::{Bucket, Dims, TiedHead, compute_dtype, is_table, select_rows};
 
 use super::attachments::{context_length, warn_of_adapter_context, warn_of_adapter_stop_tokens};
 use super::parent_state::link_or_copy;
 use super::resume::{expected_weights, saved_dims};
 use crate::checkpoint::{self, SavedCheckpoint, TensorGroup};
 use crate::export::{BaseModelName, SavedModules};
-use crate::model::{Bucket, Dims, TiedHead, compute_dtype, is_table, select_rows};
 use crate::train::optimizer::token_rows::TokenRows;
 use crate::train::{Error, Trainer};
 

@@ -2,8 +2,8 @@
 
 use neuroshard_kernels::ops::{Kernels, blas, elementwise, embedding, norm};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
+use neuroshard_model::Bucket;
 
-use crate::model::Bucket;
 use crate::train::communication::pipeline_peers::{MessageKind, PipelinePeers};
 use crate::train::{Error, Plan};
 

@@ -2,9 +2,9 @@
 
 use neuroshard_kernels::ops::elementwise;
 use neuroshard_kernels::tensor::{DType, Tensor, View};
+use neuroshard_model::{Bucket, MicroBatchActivations, Scratch};
 
 use super::{Clipping, ClippingPass, PrivacySecret};
-use crate::model::{Bucket, MicroBatchActivations, Scratch};
 use crate::train::Error;
 use crate::train::communication::bucket_comm::BucketComm;
 use crate::train::optimizer::state::slice_mut;

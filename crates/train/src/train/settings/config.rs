@@ -4,10 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use neuroshard_kernels::ops::Precision;
+use neuroshard_model::Dims;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::model::Dims;
 
 /// `[run]`: where a run is stored, and its seed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -13,6 +13,8 @@ use std::sync::LazyLock;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::diagnostic::OtherVersion;
+use neuroshard_model as model;
+use neuroshard_model::{Dims, optim};
 use schemars::schema_for;
 use serde_json::{Value, json};
 
@@ -20,9 +22,8 @@ use super::config::{Config, Numerics, Profile, Run};
 use super::facts::SettingFacts;
 use super::plan::PlanSections;
 use crate::checkpoint::ARITHMETIC;
-use crate::model::{self, Dims};
+use crate::parallel;
 use crate::train::PrivacyConfig;
-use crate::{optim, parallel};
 
 /// What the fields of the tables of a job say about their keys.
 static FACTS: LazyLock<SettingFacts> = LazyLock::new(|| {

@@ -11,14 +11,15 @@ use neuroshard_data as data;
 use neuroshard_data::{DataError, Dataset, Loader, MixtureIdentity, ReadPositions};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::matmul::GRID_GROUP;
+use neuroshard_model as model;
+use neuroshard_model::{Dims, Growth, optim};
 use serde::Serialize;
 
 use super::config::{Config, Numerics, Profile, Run};
 use super::identity::{differing_settings, hash_settings, job_settings};
-use crate::model::{Dims, Growth};
+use crate::parallel;
 use crate::parallel::largest_divisor;
 use crate::train::{Parent, PrivacyConfig};
-use crate::{model, optim, parallel};
 
 /// The tables of a config file that decide the run. The fields have the names of the tables.
 #[derive(Clone, Copy, Debug, Serialize)]

@@ -7,11 +7,11 @@ use neuroshard_base::files::Storage;
 use neuroshard_collective::single_rank;
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_model::Dims;
 
 use super::{Error, ModelFiles, StoredWeights, load_through_host};
 use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup, TensorSliceMut};
 use crate::export::{BaseModelName, SavedModules};
-use crate::model::Dims;
 use crate::train::persistence::attachments::context_length;
 use crate::train::persistence::base_model::BaseModel;
 use crate::train::persistence::resume::{expected_weights, saved_dims};

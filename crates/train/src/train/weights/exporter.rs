@@ -6,6 +6,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_data::Tokenizer;
 use neuroshard_kernels::ops::Precision;
+use neuroshard_model::MergeLoss;
 
 use super::{Error, StoredWeights};
 use crate::checkpoint::Attachment;
@@ -13,7 +14,6 @@ use crate::export::{
     self, AdapterWeights, BaseModelName, CONFIG_FILE, Contents, ExportDtype, ExportSummary,
     GgufContents, HfConfig, KeptFile, TOKENIZER_FILE, TextFiles, Weight,
 };
-use crate::model::MergeLoss;
 use crate::train::Profile;
 use crate::train::private::SECRET_NAME_FILE;
 use crate::train::provenance::{

@@ -17,6 +17,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_data::{ChatTemplate, Tokenizer};
 use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_model::{Dims, MergeLoss, add_token_deltas, is_lora_factor, merge_adapter};
 
 use super::persistence::resume::expected_weights;
 use super::provenance::{Lineage, ModelOrigin, TrainingTexts};
@@ -25,7 +26,6 @@ use crate::export::{
     BaseModelName, CONFIG_FILE, GENERATION_CONFIG, HfWeightReader, SavedModules, end_tokens,
     trained_context,
 };
-use crate::model::{Dims, MergeLoss, add_token_deltas, is_lora_factor, merge_adapter};
 
 /// The small files of a model, under the names that they have in a checkpoint.
 pub trait ModelFiles {

@@ -1,7 +1,7 @@
 //! Tolerances for comparisons with the reference.
 
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::model::Dims;
+use neuroshard_model::Dims;
 
 /// The allowed error of a logit, a loss, or a gradient of the mean loss of `rows` tokens. It is
 /// relative to the root mean square of the tensor.

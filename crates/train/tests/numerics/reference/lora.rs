@@ -1,6 +1,6 @@
 //! LoRA in f64, where a model with an adapter is the model with the weights `W + s · B · A`.
 
-use neuroshard_train::model::{BlockParams, Dims, Params};
+use neuroshard_model::{BlockParams, Dims, Params};
 
 use super::neurollm::Matrix;
 

@@ -7,7 +7,7 @@
 
 use std::ops::{Index, IndexMut, Range};
 
-use neuroshard_train::model::{BlockParams, Dims, Params, RopeScaling};
+use neuroshard_model::{BlockParams, Dims, Params, RopeScaling};
 
 /// Rows of numbers; a vector is one row.
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_train::model::{ActivationMode, Dims, GrownState, Growth, NeuroLlm, Params};
+use neuroshard_model::{ActivationMode, Dims, GrownState, Growth, NeuroLlm, Params};
 
 use super::{SEQUENCES, mean, model, qwens, step};
 

@@ -8,7 +8,7 @@ use neuroshard_base::rng;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_kernels::tensor::Tensor;
-use neuroshard_train::model::{
+use neuroshard_model::{
     ActivationMode, Activations, BlockParams, DecodingBatch, DecodingRequest, Dims, KvCache,
     MicroBatch, ModelError, NeuroLlm, NewTokens, PackedModel, Params, RopeScaling, Sampling,
     WeightSizes, is_block_matrix, is_vector,

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_train::model::{
+use neuroshard_model::{
     DecodingPipeline, DecodingStage, Dims, KvCache, ModelError, NeuroLlm, NewTokens, PackedModel,
     Params, StageBatch, StageRing,
 };

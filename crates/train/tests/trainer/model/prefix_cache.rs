@@ -2,7 +2,7 @@
 
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::model::{
+use neuroshard_model::{
     CacheScope, DecodingBatch, DecodingRequest, KvCache, NeuroLlm, NewTokens, PackedModel, Params,
 };
 

@@ -17,11 +17,11 @@ use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_kernels::ops::attention::CACHE_BLOCK;
+use neuroshard_model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
 use neuroshard_node::pool::{
     Candidate, FailureOrigin, FileAccess, Formation, describe_unreliable, without_unreliable,
 };
 use neuroshard_serve::{PIPELINE_LANES, ServedModel};
-use neuroshard_train::model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
 use neuroshard_train::train::BaseModel;
 use placement::ServingCosts;
 pub(super) use ring::HeldStage;

@@ -5,8 +5,8 @@ use std::ops::Range;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::naming::named;
 use neuroshard_kernels::ops::Precision;
+use neuroshard_model::{BlockParams, Dims, KvCache};
 use neuroshard_node::pool::{Candidate, MIN_MACHINE_BYTES, NETWORK_BYTES};
-use neuroshard_train::model::{BlockParams, Dims, KvCache};
 
 use crate::job::Error;
 

@@ -5,8 +5,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::dispute::DisputedPart;
 use neuroshard_diloco::genesis::Genesis;
+use neuroshard_model::Dims;
 use neuroshard_protocol::{Amendment, DisputeId, Ledger, LedgerEvent, Party};
-use neuroshard_train::model::Dims;
 
 use super::FederationEvent;
 

@@ -6,10 +6,10 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::metrics::MetricsRecord;
 use neuroshard_diloco::diloco::scheduled_lr;
 use neuroshard_diloco::history::OuterStep;
+use neuroshard_model::Dims;
 use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::replica::Replica;
 use neuroshard_protocol::{Amendment, Block, Ledger, LedgerEvent, Member, Payload};
-use neuroshard_train::model::Dims;
 
 use super::{Reporter, name_in};
 use crate::node::address_book::volunteer_name;

@@ -16,11 +16,11 @@ use neuroshard_base::metrics::{MetricsRecord, StepRecord};
 use neuroshard_base::units::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
+use neuroshard_model::Dims;
 use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::participant::{BackedRollbacks, Inventory, Orders};
 use neuroshard_protocol::replica::Replica;
 use neuroshard_protocol::{Amendment, BlobRef, Ledger, MAX_MEMBERS, Member, Seat};
-use neuroshard_train::model::Dims;
 use neuroshard_train::train::Plan;
 use tokio::sync::watch;
 

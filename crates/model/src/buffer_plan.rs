@@ -255,7 +255,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::program::{OpKind, WeightId};
+    use crate::program::{OpKind, WeightId};
 
     /// A chain of operations with skip connections. Each choice is a kind and an earlier value.
     fn random_list(precision: Precision, choices: &[(usize, usize)]) -> OpList {

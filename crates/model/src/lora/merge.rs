@@ -6,7 +6,7 @@ use rayon::prelude::*;
 
 use super::tokens::{add_token_deltas, round_weight};
 use super::{AdaptedMatrix, LORA_FACTORS};
-use crate::model::Dims;
+use crate::Dims;
 
 /// How much of an adapter is lost when the merged weights are rounded.
 ///

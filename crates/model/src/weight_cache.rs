@@ -9,8 +9,8 @@
 
 use std::ops::Range;
 
-use neuroshard_kernels::ops::matmul::{self, LinearWeight};
-use neuroshard_kernels::ops::{Kernels, OpError};
+use neuroshard_kernels::ops::matmul::LinearWeight;
+use neuroshard_kernels::ops::{Kernels, OpError, matmul};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::config::Dims;
@@ -18,7 +18,7 @@ use super::params::BlockParams;
 
 /// Which weights of a pipeline stage are cached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CachedLayers {
+pub struct CachedLayers {
     /// How many blocks have memory of their own, from the stage's first.
     blocks: usize,
     /// Whether all blocks take turns in the memory of the first.
@@ -28,7 +28,7 @@ pub(crate) struct CachedLayers {
 
 /// The order in which the passes visit the blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BlockOrder {
+pub enum BlockOrder {
     /// Each micro-batch goes through all blocks.
     DepthFirst,
     /// Each block runs all micro-batches, so the memory for one block serves them all.
@@ -60,7 +60,7 @@ impl CachedLayers {
 
 /// The rounded copies. The default holds none.
 #[derive(Debug, Default)]
-pub(crate) struct WeightCache {
+pub struct WeightCache {
     pub(super) blocks: BlockCache,
     pub(super) head: Option<CacheEntry>,
 }

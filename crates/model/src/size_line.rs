@@ -46,7 +46,7 @@ const FFN_MULTIPLE: usize = 64;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::Config;
+    use crate::Config;
 
     #[test]
     fn sizes_range_from_a_million_weights_past_all_presets() {

@@ -4,6 +4,9 @@
 //!
 //! `B` sequences · `T` tokens in a sequence · `N = B·T` rows · `C` model width · `H` query heads ·
 //! `K` key/value heads · `D` head width · `F` feed-forward width · `V` vocabulary · `L` layers.
+//!
+//! [`optim`] has the optimizers, their schedules and gradient clipping. The model trains, decodes
+//! and grows on one device, through a `&dyn Kernels`. This crate knows no ranks and no files.
 
 mod activations;
 mod bucket;
@@ -21,6 +24,7 @@ mod logprobs;
 mod lora;
 mod memory;
 mod neurollm;
+pub mod optim;
 mod packed;
 mod params;
 mod pass;
@@ -49,19 +53,16 @@ pub use lora::{
     AdaptedMatrix, LORA_FACTORS, Lora, MergeLoss, TokenSet, add_token_deltas, is_lora_a,
     is_lora_factor, merge_adapter, select_rows, untrained_rows,
 };
-pub(crate) use memory::page_padding;
-pub use memory::{ActivationSizes, WeightSizes};
+pub use memory::{ActivationSizes, WeightSizes, page_padding};
 pub use neurollm::{MicroBatch, NeuroLlm};
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_kernels::ops::OpError;
 pub use packed::{PackedModel, RowReader, UnpackedWeight, WeightOpener};
-pub(crate) use params::is_embedding;
 pub use params::{
     BlockMatrix, BlockParams, HeadParams, Initialization, Params, compute_dtype,
-    fill_initial_weight, is_block_matrix, is_table, is_vector, to_compute_dtype,
+    fill_initial_weight, is_block_matrix, is_embedding, is_table, is_vector, to_compute_dtype,
 };
-pub(crate) use pass::ModelContext;
-pub use pass::{Pass, rotary_tables};
+pub use pass::{ModelContext, Pass, rotary_tables};
 pub use pipeline::{DecodingPipeline, DecodingStage, StageBatch, StageRing, WeightReader};
 pub use prefix_cache::CacheScope;
 pub use program::{
@@ -71,7 +72,7 @@ pub use rope_scaling::{RopeScaling, RopeType, Yarn};
 pub(crate) use sampling::sample_token;
 pub use sampling::{LogitBias, Sampling};
 pub use token_rules::{BANNED_LOGIT, TokenRules};
-pub(crate) use weight_cache::{BlockOrder, CachedLayers, WeightCache};
+pub use weight_cache::{BlockOrder, CachedLayers, WeightCache};
 
 /// Errors of the model.
 #[derive(Debug, thiserror::Error)]

@@ -79,12 +79,12 @@ impl Yarn {
     }
 
     /// The paper's attention factor if `mscale` is 1. DeepSeek introduced other values.
-    pub(crate) fn magnitude(factor: f64, mscale: f64) -> f64 {
+    pub fn magnitude(factor: f64, mscale: f64) -> f64 {
         0.1 * mscale * libm::log(factor) + 1.0
     }
 
     /// The last pair of a head that is unchanged, and the first that is scaled fully.
-    pub(crate) fn ramp(self, dims: &Dims) -> [f64; 2] {
+    pub fn ramp(self, dims: &Dims) -> [f64; 2] {
         let d = dims.head_dim as f64;
         let [mut first, mut last] = [self.beta_fast, self.beta_slow].map(|turns| {
             let inverse_frequency = self.original_positions as f64 / (turns * TAU);
@@ -252,7 +252,8 @@ impl Dims {
     }
 
     /// What RoPE multiplies queries and keys by. It is 1 except with YaRN.
-    pub(crate) fn rope_attention_factor(&self) -> f64 {
+    #[doc(hidden)]
+    pub fn rope_attention_factor(&self) -> f64 {
         let Some(RopeScaling::Yarn(yarn)) = self.rope_scaling else { return 1.0 };
         yarn.attention_factor.unwrap_or_else(|| Yarn::magnitude(yarn.factor, 1.0))
     }

@@ -1,8 +1,8 @@
 //! Batched inference with a KV cache. The logits are bitwise identical to those of the training
 //! forward pass, whatever else is in the batch.
 
-use neuroshard_kernels::ops::attention::{self, CACHE_BLOCK};
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
+use neuroshard_kernels::ops::attention::CACHE_BLOCK;
+use neuroshard_kernels::ops::{Kernels, OpError, Precision, attention, elementwise};
 use neuroshard_kernels::tensor::Tensor;
 
 use super::decoder::{Piece, decode};

@@ -6,15 +6,15 @@ use neuroshard_kernels::ops::{Kernels, OpError, Precision, blas, elementwise, ma
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use super::{AdaptedMatrix, Lora};
-use crate::model::Dims;
-use crate::model::executor::WeightGradients;
-use crate::model::program::StackedFactors;
-use crate::model::token_sums::TokenSums;
+use crate::Dims;
+use crate::executor::WeightGradients;
+use crate::program::StackedFactors;
+use crate::token_sums::TokenSums;
 
 /// Flat buffers for `N` rows. A weight stacks M matrices, whose inputs `(N, M·R)` and outputs lie
 /// side by side. Matmuls need contiguous operands, so the columns of each are copied.
 #[derive(Debug)]
-pub(in crate::model) struct LoraScratch {
+pub(crate) struct LoraScratch {
     matrices: Vec<AdaptedMatrix>,
     scale: f32,
     precision: Precision,

@@ -10,10 +10,10 @@ use neuroshard_kernels::tensor::{DType, Tensor};
 use serde::{Deserialize, Serialize};
 
 use super::WeightReader;
-use crate::model::decoder::{Decoder, Piece};
-use crate::model::generate::MAX_ROWS;
-use crate::model::packed::pack;
-use crate::model::{
+use crate::decoder::{Decoder, Piece};
+use crate::generate::MAX_ROWS;
+use crate::packed::pack;
+use crate::{
     BlockParams, Dims, KvCache, ModelContext, ModelError, PackedModel, UnpackedWeight, WithContext,
 };
 

@@ -58,9 +58,9 @@ pub struct Scratch {
     pub(super) gradients: Vec<Tensor>,
     pub(super) qkv: QkvScratch,
     pub(super) lora: Option<LoraScratch>,
-    pub(crate) token_gradients: Option<TokenGradients>,
+    pub token_gradients: Option<TokenGradients>,
     /// Empty, unless a trainer on a GPU has replaced it. [`Self::size_bytes`] does not count it.
-    pub(crate) weight_cache: WeightCache,
+    pub weight_cache: WeightCache,
 }
 
 /// The activations of one micro-batch, and scratch memory, for the whole model.
@@ -134,7 +134,7 @@ impl MicroBatchActivations {
     }
 
     /// `(N)`: the row of each token in the gradient of the embedding.
-    pub(crate) fn gradient_rows(&self) -> &Tensor {
+    pub fn gradient_rows(&self) -> &Tensor {
         self.adapter_rows.as_ref().unwrap_or(&self.tokens)
     }
 

@@ -57,7 +57,7 @@ pub struct Pass<'a> {
 
 impl ModelContext {
     /// Its tensors, which never change.
-    pub(crate) fn constants(&self) -> [View<'_>; 2] {
+    pub fn constants(&self) -> [View<'_>; 2] {
         [self.cos.view(), self.sin.view()]
     }
 

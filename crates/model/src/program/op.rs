@@ -3,9 +3,9 @@
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
 
-use crate::model::config::Dims;
-use crate::model::lora::AdaptedMatrix;
-use crate::model::params::MatrixWeight;
+use crate::config::Dims;
+use crate::lora::AdaptedMatrix;
+use crate::params::MatrixWeight;
 
 /// What an operation computes from its input `inp`. Every executor has an arm for each variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -153,12 +153,12 @@ impl Op {
     }
 
     /// The values that it writes besides its output.
-    pub(in crate::model) fn extras(self) -> impl Iterator<Item = ValueId> {
+    pub(crate) fn extras(self) -> impl Iterator<Item = ValueId> {
         (0..self.kind.signature().extras.len()).map(move |index| self.extra(index))
     }
 
     /// The values of the forward pass that its backward pass reads.
-    pub(in crate::model) fn saved(self) -> impl Iterator<Item = ValueId> {
+    pub(crate) fn saved(self) -> impl Iterator<Item = ValueId> {
         let signature = self.kind.signature();
         let inp = signature.saves_input.then_some(self.inp);
         let out = signature.saves_output.then_some(self.out);
@@ -176,8 +176,8 @@ pub struct ValueId(pub usize);
 pub struct WeightId {
     /// Its position among the weights of the block or head, in canonical order.
     pub index: usize,
-    /// Its field in [`BlockParams`](crate::model::BlockParams) or
-    /// [`HeadParams`](crate::model::HeadParams).
+    /// Its field in [`BlockParams`](crate::BlockParams) or
+    /// [`HeadParams`](crate::HeadParams).
     pub name: &'static str,
 }
 

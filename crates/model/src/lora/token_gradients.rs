@@ -5,11 +5,11 @@ use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::TokenSet;
 use super::scratch::copy_columns;
-use crate::model::Dims;
+use crate::Dims;
 
 /// Scratch memory for `N` rows.
 #[derive(Debug)]
-pub(crate) struct TokenGradients {
+pub struct TokenGradients {
     tokens: TokenSet,
     /// `(S + 1, C)` of f32.
     padded: Tensor,

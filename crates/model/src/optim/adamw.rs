@@ -4,7 +4,7 @@ use neuroshard_kernels::ops::{Kernels, OpError, adamw};
 use neuroshard_kernels::tensor::{View, ViewMut};
 
 use super::Config;
-use crate::model::is_vector;
+use crate::is_vector;
 
 /// The scalars of one AdamW step. They can be applied to all weights, in parts of any size.
 #[derive(Clone, Copy, Debug, PartialEq)]

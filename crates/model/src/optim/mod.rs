@@ -6,14 +6,12 @@ mod muon;
 mod newton_schulz;
 mod schedule;
 
-pub(crate) use adamw::AdamWStep;
-pub use clip::GradNorm;
-pub(crate) use clip::clip_scale;
+pub use adamw::AdamWStep;
+pub use clip::{GradNorm, clip_scale};
 pub use muon::{MuonStep, Orthogonalizer, norms};
 use neuroshard_base::validation::ValidationErrors;
 pub use newton_schulz::{NewtonSchulz, NewtonSchulzOp, ScaleAndShift};
-pub(crate) use schedule::new_layer_factor;
-pub use schedule::{Rates, Schedule};
+pub use schedule::{Rates, Schedule, new_layer_factor};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@ use half::bf16;
 use neuroshard_kernels::ops::Precision;
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Dims, is_table};
+use crate::{Dims, is_table};
 
 /// A few runs of consecutive tokens, in ascending order. It is written as the first and the last
 /// token of each.

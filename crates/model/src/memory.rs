@@ -128,7 +128,7 @@ impl ActivationSizes {
 
 /// The bytes that a GPU's driver wastes on an allocation of `bytes`. It hands out whole pages,
 /// which small allocations share.
-pub(crate) fn page_padding(bytes: u128) -> u128 {
+pub fn page_padding(bytes: u128) -> u128 {
     match GPU_PAGE_BYTES / bytes.max(1) {
         0 => bytes.next_multiple_of(GPU_PAGE_BYTES) - bytes,
         per_page => GPU_PAGE_BYTES / per_page - bytes,

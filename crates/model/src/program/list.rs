@@ -69,7 +69,7 @@ impl OpList {
     ///
     /// # Panics
     /// If the result of an operation does not contribute to the output.
-    pub(in crate::model) fn build(
+    pub(crate) fn build(
         precision: Precision,
         describe: impl FnOnce(&mut Builder, ValueId) -> ValueId,
     ) -> Self {
@@ -100,7 +100,7 @@ impl OpList {
 }
 
 /// Collects the operations of a forward pass.
-pub(in crate::model) struct Builder {
+pub(crate) struct Builder {
     precision: Precision,
     shapes: Vec<ValueShape>,
     forward: Vec<Op>,
