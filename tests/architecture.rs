@@ -211,7 +211,7 @@ fn long_running_code_retries_file_errors() {
         "crates/http/src/",
         "crates/node/src/",
         "crates/serve/src/",
-        "crates/train/src/checkpoint/",
+        "crates/formats/src/checkpoint/",
         "crates/train/src/train/",
         "crates/view/src/dashboard/",
     ];

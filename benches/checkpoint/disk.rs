@@ -8,12 +8,12 @@ use std::time::Instant;
 
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_collective::{Communicator, single_rank, thread_ranks};
-use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::tensor::{Shape, View, ViewMut};
-use neuroshard_train::checkpoint;
-use neuroshard_train::checkpoint::{
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{
     BackgroundWriter, Contents, Progress, SavedCheckpoint, TensorSlice, TensorSliceMut, TensorSpec,
 };
+use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::tensor::{Shape, View, ViewMut};
 use neuroshard_train::parallel::parts_of;
 use rayon::prelude::*;
 use rustix::fs::{Advice, fadvise};

@@ -10,7 +10,7 @@ mod disk;
 use std::io::Write;
 
 use criterion::{Criterion, Throughput, criterion_group};
-use neuroshard_train::checkpoint::{hash_bytes, hash_range};
+use neuroshard_formats::checkpoint::{hash_bytes, hash_range};
 
 fn hashing(criterion: &mut Criterion) {
     let as_test = !std::env::args().any(|arg| arg == "--bench");

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use neuroshard_base::shell::quote;
-use neuroshard_train::export::DEFAULT_FILE_BYTES;
+use neuroshard_formats::export::DEFAULT_FILE_BYTES;
 use neuroshard_train::train::provenance::{
     ExportLocation, ExportManifest, ModelOrigin, check_destination,
 };

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use neuroshard_data::InputList;
-use neuroshard_train::export::{self, HfListing, KeptFile};
+use neuroshard_formats::export;
+use neuroshard_formats::export::{HfListing, KeptFile};
 use walkdir::WalkDir;
 
 use super::environment::Environment;

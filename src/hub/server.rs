@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain;
-use neuroshard_train::export::HfListing;
+use neuroshard_formats::export::HfListing;
 use reqwest::blocking::{Client, RequestBuilder, Response};
 use reqwest::header::{CONTENT_LENGTH, ETAG, LINK, LOCATION, RANGE, RETRY_AFTER};
 use reqwest::{Method, StatusCode, Url, redirect};

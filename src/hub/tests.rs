@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use neuroshard_base::files;
-use neuroshard_train::export::HfPart;
+use neuroshard_formats::export::HfPart;
 use stand_in::{COMMIT, StandInHub, sha256};
 
 use super::environment::Environment;

@@ -7,7 +7,7 @@ use std::{fmt, fs};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
-use neuroshard_train::checkpoint::Manifest;
+use neuroshard_formats::checkpoint::Manifest;
 use neuroshard_train::train;
 
 use super::free_name;

@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_train::checkpoint::{self, Manifest, SavedCheckpoint};
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{Manifest, SavedCheckpoint};
 use neuroshard_train::train::{context_length, saved_dims};
 
 use super::inputs::{FirstState, JobInputs, newest_checkpoint};

@@ -10,9 +10,10 @@ use neuroshard_base::shell::quote;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_collective as collective;
 use neuroshard_data::DataError;
+use neuroshard_formats::{checkpoint, export};
 use neuroshard_kernels::backend;
 use neuroshard_train::parallel::DoesNotFit;
-use neuroshard_train::{checkpoint, export, run_audit, train};
+use neuroshard_train::{run_audit, train};
 
 use super::ModelError;
 use super::model::did_you_mean;

@@ -5,10 +5,10 @@ use std::path::Path;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_data::Dataset;
+use neuroshard_formats::checkpoint::Manifest;
 use neuroshard_model as model;
 use neuroshard_model::optim::Schedule;
 use neuroshard_model::{Dims, Growth};
-use neuroshard_train::checkpoint::Manifest;
 use neuroshard_train::train::{Parent, PrivacyStatement};
 
 use super::conversion::ParentModel;

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::naming::named;
+use neuroshard_formats::checkpoint::{Manifest, SavedCheckpoint, TensorGroup};
+use neuroshard_formats::export::ExportDtype;
 use neuroshard_model::{Dims, MergeLoss};
-use neuroshard_train::checkpoint::{Manifest, SavedCheckpoint, TensorGroup};
-use neuroshard_train::export::ExportDtype;
 
 use super::Error;
 use crate::config::Settings;

@@ -9,10 +9,10 @@ use std::path::Path;
 
 use neuroshard_base::files::Storage;
 use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, Tokenizer, token_id};
+use neuroshard_formats::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
+use neuroshard_formats::export::{CONFIG_FILE, GENERATION_CONFIG, end_tokens};
 use neuroshard_kernels::backend::malloc;
 use neuroshard_model::{Dims, TokenSet, untrained_rows};
-use neuroshard_train::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
-use neuroshard_train::export::{CONFIG_FILE, GENERATION_CONFIG, end_tokens};
 use neuroshard_train::train::{BaseModel, Disclosure, saved_dims};
 
 use super::inputs::JobInputs;

@@ -107,10 +107,10 @@ pub use neuroshard_data::{
     Columns, Manifest as DatasetManifest, MaxBadRecords, NamedSplit, Options as PrepareOptions,
     PrepareProgress, PrepareStage, Recipe, Report as DatasetReport, TextOptions,
 };
+pub use neuroshard_formats::export::{ExportDtype, ExportSummary};
 pub use neuroshard_kernels::backend::{Config as DeviceConfig, DeviceKind};
 pub use neuroshard_model::{DecodingRequest, Dims, Sampling};
 pub use neuroshard_train::defaults::Explanation;
-pub use neuroshard_train::export::{ExportDtype, ExportSummary};
 pub use neuroshard_train::run_audit::{Error as RunAuditError, Segments};
 pub use neuroshard_train::train::{
     AnswerEndings, Error as TrainError, Evaluation, Plan, Profile, RunEnding, StopReasons,

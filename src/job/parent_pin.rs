@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::files::{self, Temporary};
 use neuroshard_base::metrics::RunDir;
-use neuroshard_train::checkpoint::{self, Manifest};
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::Manifest;
 
 use super::model::run_of;
 

@@ -17,7 +17,7 @@ use neuroshard_data::{
     DataError, Dataset, InputList, MIN_CHAT_SEQ_LEN, MIN_VOCAB, Manifest, PrivacyUnit,
     PrivacyUnits, Recipe, is_prepared,
 };
-use neuroshard_train::checkpoint::{Attachment, SavedCheckpoint};
+use neuroshard_formats::checkpoint::{Attachment, SavedCheckpoint};
 use neuroshard_train::train::provenance::TrainingTexts;
 use neuroshard_train::train::{Disclosure, PrivacyConfig};
 use serde::{Deserialize, Serialize};

@@ -7,11 +7,12 @@ use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::Manifest;
 use neuroshard_model as model;
 use neuroshard_model::shortest_decimal;
-use neuroshard_train::checkpoint::Manifest;
 use neuroshard_train::parallel::LAYOUT_KEYS;
-use neuroshard_train::{checkpoint, train};
+use neuroshard_train::train;
 
 use super::conversion::ParentModel;
 use super::data::set_datasets;

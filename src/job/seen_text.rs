@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use neuroshard_data::{Corpus, InputEntry, InputList, Manifest, NamedSplit};
-use neuroshard_train::checkpoint::SavedCheckpoint;
+use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_train::train::provenance::{SharedText, TrainingTexts};
 
 use super::Error;

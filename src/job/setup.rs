@@ -6,9 +6,9 @@ use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::diagnostic::{Diagnostic, Section};
 use neuroshard_base::naming::named;
 use neuroshard_data::{Corpus, Dataset, TOKENIZER_CONFIG};
+use neuroshard_formats::checkpoint::Attachment;
+use neuroshard_formats::export::GENERATION_CONFIG;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::checkpoint::Attachment;
-use neuroshard_train::export::GENERATION_CONFIG;
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{
     HostState, JobShape, MemoryBudget, Mesh, Placement, PlacementInput, Zero,

@@ -3,7 +3,7 @@
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_train::checkpoint::Manifest;
+use neuroshard_formats::checkpoint::Manifest;
 use neuroshard_train::train;
 
 use super::Error;

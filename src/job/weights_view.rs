@@ -1,7 +1,7 @@
 //! [`WeightsView`]: the weights of a running job, for its observer.
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_train::checkpoint::TensorGroup;
+use neuroshard_formats::checkpoint::TensorGroup;
 use neuroshard_train::train::{self, Trainer};
 
 use super::Error;

@@ -6,7 +6,7 @@ use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
 use neuroshard_base::units::format_number;
-use neuroshard_train::checkpoint::{CheckpointLosses, path_for_step};
+use neuroshard_formats::checkpoint::{CheckpointLosses, path_for_step};
 
 use super::find::relative_to_here;
 use super::judgment::{Losses, Verdict, format_nats};

@@ -13,8 +13,8 @@ use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::json_lines::LineCursor;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::{error_chain, files};
+use neuroshard_formats::checkpoint::list_steps;
 use neuroshard_page::{Fact, Page, Refresh};
-use neuroshard_train::checkpoint::list_steps;
 use neuroshard_train::train::TrainEvent;
 
 use super::condition::RunCondition;

@@ -12,7 +12,8 @@ pub const CRATES: &[(&str, &[&str])] = &[
     ("base", &[]),
     ("collective", &["base", "kernels"]),
     ("data", &["base"]),
-    ("diloco", &["base", "collective", "data", "kernels", "model", "protocol", "train"]),
+    ("diloco", &["base", "collective", "data", "formats", "kernels", "model", "protocol", "train"]),
+    ("formats", &["base", "collective", "data", "kernels", "model"]),
     ("http", &[]),
     ("kernels", &["base"]),
     ("model", &["base", "data", "kernels"]),
@@ -24,6 +25,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
             "collective",
             "data",
             "diloco",
+            "formats",
             "http",
             "kernels",
             "model",
@@ -35,8 +37,8 @@ pub const CRATES: &[(&str, &[&str])] = &[
     ),
     ("page", &["base"]),
     ("protocol", &["base"]),
-    ("serve", &["base", "data", "http", "kernels", "model", "train"]),
-    ("train", &["base", "collective", "data", "kernels", "model"]),
+    ("serve", &["base", "data", "formats", "http", "kernels", "model"]),
+    ("train", &["base", "collective", "data", "formats", "kernels", "model"]),
     ("view", &["base", "http", "node", "page", "protocol", "train"]),
 ];
 

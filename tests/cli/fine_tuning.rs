@@ -5,9 +5,9 @@ use std::path::Path;
 
 use neuroshard::config::RunConfig;
 use neuroshard::job::Model;
+use neuroshard_formats::checkpoint::Manifest;
 use neuroshard_model::optim::InnerOptimizer;
 use neuroshard_model::{RopeScaling, Yarn};
-use neuroshard_train::checkpoint::Manifest;
 
 use crate::chat_data::prepare_chats;
 use crate::lora::run;

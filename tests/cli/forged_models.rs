@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use neuroshard_train::checkpoint::hash_bytes;
+use neuroshard_formats::checkpoint::hash_bytes;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

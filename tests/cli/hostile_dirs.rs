@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use neuroshard_train::checkpoint::{UNSEALED, hash_bytes, list_steps, path_for_step, seal};
+use neuroshard_formats::checkpoint::{UNSEALED, hash_bytes, list_steps, path_for_step, seal};
 use serde_json::{Value, json};
 use walkdir::WalkDir;
 

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use neuroshard_formats::export::{Contents, HfDir};
+
 use crate::chat_data::in_letters;
 use crate::process::{neuroshard, train};
 use crate::starts::run_in;
@@ -218,10 +220,9 @@ fn a_vocabulary_too_small_for_the_stories_computes_logits() {
     let model = "tests/golden/hf-architectures/llama3";
     let temp = tempfile::tempdir().unwrap();
     let small = temp.path().join("small");
-    let mut config =
-        neuroshard_train::export::HfDir::open(model.as_ref()).unwrap().model().to_owned();
+    let mut config = HfDir::open(model.as_ref()).unwrap().model().to_owned();
     config.dims.vocab = 4;
-    let contents = neuroshard_train::export::Contents {
+    let contents = Contents {
         model: &config,
         tokenizer: b"{}",
         eos_text: None,
@@ -234,7 +235,7 @@ fn a_vocabulary_too_small_for_the_stories_computes_logits() {
         values.fill(0.25);
         Ok(())
     };
-    neuroshard_train::export::write(&small, &contents, &mut fill).unwrap();
+    neuroshard_formats::export::write(&small, &contents, &mut fill).unwrap();
     let logits = neuroshard::job::Model::open(&small).unwrap().logits(&[1, 3]).unwrap();
     assert_eq!(logits.len(), 2 * 4);
 }

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use neuroshard::job::{ConversationOptions, DecodingRequest, Sampling};
-use neuroshard_train::generation::GenerationConfig;
+use neuroshard_formats::generation::GenerationConfig;
 use serde_json::{Value, json};
 
 use crate::chat_data::in_letters;

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use neuroshard::job::{Model, ModelOptions, Profile};
+use neuroshard_formats::checkpoint::TensorGroup;
 use neuroshard_page::SampleLog;
 use serde_json::{Value, json};
 
@@ -248,7 +249,7 @@ fn lora_mistakes_name_their_remedy() {
     fs::remove_dir_all(&base).unwrap();
     fs::rename(dir.join("r/checkpoints/00000002"), &base).unwrap();
     run(dir, "eval tuned").ok();
-    let weights = base.join(neuroshard_train::checkpoint::TensorGroup::Weights.file());
+    let weights = base.join(TensorGroup::Weights.file());
     let mut bytes = fs::read(&weights).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(weights, bytes).unwrap();

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use neuroshard_data::{InputList, Manifest};
-use neuroshard_train::checkpoint::SavedCheckpoint;
+use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_train::train::provenance::TrainingTexts;
 
 use crate::lora::run;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use neuroshard_train::checkpoint::list_steps;
+use neuroshard_formats::checkpoint::list_steps;
 use serde_json::Value;
 
 use crate::damage::{Damage, Damaged, each_damage};

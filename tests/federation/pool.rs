@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use neuroshard_train::checkpoint::{Manifest, list_steps, path_for_step};
+use neuroshard_formats::checkpoint::{Manifest, list_steps, path_for_step};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -4,12 +4,11 @@ use std::fs;
 use std::path::Path;
 
 use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_formats::export;
+use neuroshard_formats::export::{Contents, Error, ExportDtype, HfConfig, HfDir, KeptFile, Weight};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_model::{Config, Dims, RopeScaling, Yarn};
 use neuroshard_serve::ModelIdentity;
-use neuroshard_train::export::{
-    self, Contents, Error, ExportDtype, HfConfig, HfDir, KeptFile, Weight,
-};
 use safetensors::SafeTensors;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -435,7 +435,7 @@ fn weights_need_neither_their_arithmetic_nor_their_dataset() {
 
 /// Makes the `checkpoint` one that another `version` of the arithmetic has computed.
 fn set_arithmetic(checkpoint: &Path, version: u32) {
-    let mut manifest = neuroshard_train::checkpoint::Manifest::read(checkpoint).unwrap();
+    let mut manifest = neuroshard_formats::checkpoint::Manifest::read(checkpoint).unwrap();
     manifest.arithmetic = version;
     manifest.plan.insert("arithmetic".into(), version.to_string());
     manifest.plan_hash = neuroshard_train::train::hash_settings(&manifest.plan);

@@ -1,7 +1,7 @@
 //! A trainer's weights as one vector: its trainable tensors in canonical order.
 
+use neuroshard_formats::checkpoint::TensorGroup;
 use neuroshard_kernels::tensor::ViewMut;
-use neuroshard_train::checkpoint::TensorGroup;
 use neuroshard_train::train::{Error, Trainer, WeightRange};
 
 /// Both methods are collective.

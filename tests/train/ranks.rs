@@ -12,13 +12,14 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_collective as collective;
 use neuroshard_collective::Communicator;
 use neuroshard_data::Loader;
+use neuroshard_formats::checkpoint;
 use neuroshard_kernels::backend;
 use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train;
 use neuroshard_train::train::{
     Error, Plan, RunEnding, RunOutcome, RunSetup, SilentObserver, StartMode, StopReasons,
     StopSignal,
 };
-use neuroshard_train::{checkpoint, train};
 
 use crate::run_metrics::metrics;
 

@@ -4,8 +4,8 @@ use hyper::StatusCode;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion};
 use neuroshard_data::DataError;
+use neuroshard_formats::generation::FieldError;
 use neuroshard_model::ModelError;
-use neuroshard_train::generation::FieldError;
 use serde_json::{Value, json};
 
 use super::grammar::GrammarError;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use hyper::StatusCode;
 use neuroshard_data::{Chat, ChatMessage, Tokenizer};
+use neuroshard_formats::generation::{JsonFields, is_unsupported};
 use neuroshard_model::{BANNED_LOGIT, LogitBias};
-use neuroshard_train::generation::{JsonFields, is_unsupported};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 

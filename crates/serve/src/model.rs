@@ -6,10 +6,10 @@ use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_data::{
     Chat, ChatMessage, ChatPrompt, ChatTemplate, DataError, OutputFormat, Tokenizer, ToolCallFormat,
 };
+use neuroshard_formats::checkpoint::ARITHMETIC;
+use neuroshard_formats::generation::GenerationConfig;
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_model::{Dims, PackedModel};
-use neuroshard_train::checkpoint::ARITHMETIC;
-use neuroshard_train::generation::GenerationConfig;
 
 use super::output_options::OutputOptions;
 use super::{ApiEndpoint, TokenTrie};

@@ -1,16 +1,19 @@
-//! Training within one cluster, whose ranks trust each other: the NeuroLLM
-//! [`model`](neuroshard_model), its optimizers, collectives and parallelism, checkpoints, the
-//! training loop ([`train`]), differential privacy, and the replay of a run against its receipts
-//! ([`run_audit`]).
+//! Training within one cluster, whose ranks trust each other.
 //!
-//! It knows nothing about federations, starts no async runtime, and computes through a
-//! `&dyn Kernels` instead of choosing a device. A result may not depend on the number of ranks.
+//! * [`train`]: the training loop, with its receipts, stored weights and provenance.
+//! * [`parallel`]: the device mesh, ZeRO partitions, the placement of layers on ranks and on pools,
+//!   and forecasts of memory and time.
+//! * [`defaults`]: the optimizer's defaults, each with its reason.
+//! * [`privacy`]: the accountant of differential privacy.
+//! * [`run_audit`]: the replay of a run's segments.
+//! * [`bench`]: the profiler of a step's operations, the roofline, and the statistics that compare
+//!   two results.
+//!
+//! It knows nothing about federations, starts no async runtime, and computes through a `&dyn
+//! Kernels` instead of choosing a device. A result may not depend on the number of ranks.
 
 pub mod bench;
-pub mod checkpoint;
 pub mod defaults;
-pub mod export;
-pub mod generation;
 pub mod parallel;
 pub mod privacy;
 pub mod run_audit;

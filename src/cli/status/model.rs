@@ -4,8 +4,8 @@ use std::fmt::Display;
 use std::path::Path;
 
 use neuroshard_base::units::{format_quantity, format_si};
+use neuroshard_formats::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_model::Dims;
-use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_train::train::{Parent, PrivacyStatement, saved_dims};
 use serde_json::json;
 

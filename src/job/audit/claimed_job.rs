@@ -5,8 +5,8 @@
 
 use neuroshard_base::error_chain::one_line;
 use neuroshard_data::Dataset;
-use neuroshard_train::checkpoint::SavedCheckpoint;
-use neuroshard_train::export::TOKENIZER_FILE;
+use neuroshard_formats::checkpoint::SavedCheckpoint;
+use neuroshard_formats::export::TOKENIZER_FILE;
 use neuroshard_train::run_audit::Mismatch;
 use neuroshard_train::train::{ARITHMETIC_KEY, Parent, Plan, SegmentReceiptLog, saved_dims};
 use serde_json::json;

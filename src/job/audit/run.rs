@@ -13,9 +13,10 @@ use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_collective as collective;
 use neuroshard_data::{Dataset, Loader};
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::checkpoint::{self, SavedCheckpoint};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::run_audit::{
     ChosenSegments, FalseCheckpoint, Mismatch, ReplayStart, SavedStates, SegmentAudit, Segments,

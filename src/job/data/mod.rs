@@ -21,7 +21,7 @@ use neuroshard_base::naming::named;
 use neuroshard_data::{
     self as data, InputList, Manifest, Options, Preparation, PrepareProgress, Recipe, TextOptions,
 };
-use neuroshard_train::checkpoint;
+use neuroshard_formats::checkpoint;
 
 pub(super) use self::cache::{prepare_cached, show_progress};
 pub use self::hub::HubSelection;

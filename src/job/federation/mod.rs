@@ -93,6 +93,7 @@ pub mod errors {
     pub use neuroshard_diloco::history::Error as HistoryError;
     pub use neuroshard_diloco::member::{Error as MemberError, JobFailure};
     pub use neuroshard_diloco::spool::Error as SpoolError;
+    pub use neuroshard_formats::export::Error as ExportError;
     pub use neuroshard_node::invitation::{InvitationError, InvitationKind};
     pub use neuroshard_node::node::{
         AdmissionRefusal, BindAddressError, ChainFileError, Error as NodeError, JoinError,
@@ -103,7 +104,6 @@ pub mod errors {
     pub use neuroshard_protocol::{
         AmountParseError, MoveError, Refusal, RefusalReason, RulesError, SnapshotError,
     };
-    pub use neuroshard_train::export::Error as ExportError;
 
     pub use super::error::ChainError;
 }

@@ -10,9 +10,9 @@ use std::{fmt, fs, io};
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_formats::export::{HfListing, HfPart};
 #[cfg(feature = "federation")]
 use neuroshard_node::invitation::InvitationKind;
-use neuroshard_train::export::{HfListing, HfPart};
 use serde::Serialize;
 
 use crate::job::model::{ModelSource, StoredModel, checkpoints_of, did_you_mean, similar_run};

@@ -7,8 +7,9 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_base::json_lines::JsonLines;
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, RunDir, StepRecord};
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{Manifest, SavedCheckpoint};
 use neuroshard_model::Dims;
-use neuroshard_train::checkpoint::{self, Manifest, SavedCheckpoint};
 use serde::de::IgnoredAny;
 
 use super::kind::checkpoints_directory;

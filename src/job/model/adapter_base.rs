@@ -5,7 +5,7 @@ use std::path::Path;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::Tokenizer;
-use neuroshard_train::export::{BASE_HASH, PeftAdapter, TOKENIZER_FILE};
+use neuroshard_formats::export::{BASE_HASH, PeftAdapter, TOKENIZER_FILE};
 use neuroshard_train::train::provenance::{ExportLocation, ModelOrigin};
 
 use super::HfFiles;

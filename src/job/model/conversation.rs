@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
 use neuroshard_data::TextStream;
+use neuroshard_formats::generation::GenerationConfig;
 use neuroshard_model::{DecodingBatch, DecodingRequest, KvCache, Sampling};
-use neuroshard_train::generation::GenerationConfig;
 
 use super::generate::Detokenizer;
 use super::prompt::{Exchange, PromptEncoder, PromptFormat};

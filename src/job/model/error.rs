@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::naming::named;
 use neuroshard_data::DataError;
+use neuroshard_formats::{checkpoint, export};
 use neuroshard_kernels::backend::Unavailable;
 use neuroshard_kernels::ops::OpError;
 use neuroshard_model as model;
-use neuroshard_train::{checkpoint, export, train};
+use neuroshard_train::train;
 
 use super::{MAX_TOKENS, did_you_mean};
 use crate::config;

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
+use neuroshard_formats::export::{BaseModelName, ExportDtype, ExportSummary};
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::export::{BaseModelName, ExportDtype, ExportSummary};
 use neuroshard_train::train::provenance::{ExportFormat, ExportManifest, Lineage};
 use neuroshard_train::train::weights::{Exporter, stored_dtype};
 

@@ -1,9 +1,9 @@
 //! A model's `generation_config.json`, and whether generation can follow it.
 
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_formats::export::GENERATION_CONFIG;
+use neuroshard_formats::generation::GenerationConfig;
 use neuroshard_model::Sampling;
-use neuroshard_train::export::GENERATION_CONFIG;
-use neuroshard_train::generation::GenerationConfig;
 
 use super::{Model, ModelError, TextKind};
 

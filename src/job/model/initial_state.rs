@@ -5,8 +5,8 @@ use std::path::Path;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_train::checkpoint;
-use neuroshard_train::checkpoint::{Attachment, Contents, Progress, SavedCheckpoint};
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{Attachment, Contents, Progress, SavedCheckpoint};
 use neuroshard_train::train::{LossSpikeDetector, Plan, state_table};
 
 use crate::job::Error;

@@ -10,9 +10,9 @@ use neuroshard_base::nearest::nearest;
 use neuroshard_base::shell::quote;
 use neuroshard_collective as collective;
 use neuroshard_data as data;
-use neuroshard_train::checkpoint;
-use neuroshard_train::checkpoint::SavedCheckpoint;
-use neuroshard_train::export::{HfListing, HfPart};
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::SavedCheckpoint;
+use neuroshard_formats::export::{HfListing, HfPart};
 
 use super::{ModelError, StoredModel};
 use crate::job::command_line;

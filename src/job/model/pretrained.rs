@@ -9,13 +9,14 @@ use std::sync::Mutex;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Tokenizer;
+use neuroshard_formats::checkpoint::{Attachment, SavedCheckpoint};
+use neuroshard_formats::export::{
+    BaseModelName, HfDir, HfListing, HfPart, HfWeightReader, KeptFile, KeptFiles, PeftAdapter,
+    SavedModules,
+};
+use neuroshard_formats::{checkpoint, export};
 use neuroshard_model as model;
 use neuroshard_model::Dims;
-use neuroshard_train::checkpoint::{self, Attachment, SavedCheckpoint};
-use neuroshard_train::export::{
-    self, BaseModelName, HfDir, HfListing, HfPart, HfWeightReader, KeptFile, KeptFiles,
-    PeftAdapter, SavedModules,
-};
 use neuroshard_train::train::provenance::{Lineage, ModelOrigin, TrainingTexts, public_name};
 use neuroshard_train::train::weights::{self, ModelFiles, StoredWeights, context_length_in};
 use neuroshard_train::train::{Plan, expected_weights, keep_context, warn_of_adapter_stop_tokens};

@@ -5,8 +5,8 @@ use std::path::Path;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_data::{Dataset, Tokenizer};
+use neuroshard_formats::export::TOKENIZER_FILE;
 use neuroshard_model::MicroBatch;
-use neuroshard_train::export::TOKENIZER_FILE;
 use neuroshard_train::train::weights::ModelFiles;
 
 use super::{Model, ModelError};

@@ -4,8 +4,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
-use neuroshard_train::export::{
-    self, BaseModelName, CONFIG_FILE, HfDir, HfListing, HfPart, TOKENIZER_FILE,
+use neuroshard_formats::export;
+use neuroshard_formats::export::{
+    BaseModelName, CONFIG_FILE, HfDir, HfListing, HfPart, TOKENIZER_FILE,
 };
 
 use super::locate::{check_directory, checkpoints_of, find_checkpoint};

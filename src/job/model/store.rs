@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_train::checkpoint::{self, SavedCheckpoint};
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_train::train::weights::{CheckpointWeights, StoredWeights};
 
 use super::locate::{checkpoints_of, find_checkpoint, run_of};

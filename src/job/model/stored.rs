@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_train::checkpoint;
-use neuroshard_train::export::HfListing;
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::export::HfListing;
 use serde_json::{Map, Value};
 
 use super::ModelError;

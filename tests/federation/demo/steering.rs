@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::OuterSetup;
+use neuroshard_formats::checkpoint::hash_bytes;
 use neuroshard_node::node::{NodePhase, NodeStatus, read_ledger};
 
 use super::{Federation, refused};
@@ -43,7 +44,7 @@ impl Federation {
         let out = self.temp.path().join(name).display().to_string();
         ok(&["export", &self.dir(index), &out, "--dtype=master"]);
         let weights = fs::read(format!("{out}/model.safetensors")).unwrap();
-        neuroshard_train::checkpoint::hash_bytes(&weights).to_string()
+        hash_bytes(&weights).to_string()
     }
 
     fn read_genesis(&self) -> Genesis {

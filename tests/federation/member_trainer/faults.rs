@@ -16,13 +16,13 @@ use neuroshard_diloco::member::{
     MemberSetup, MemberTrainer, SpanEngine, TrainerRole, TrainingEvent,
 };
 use neuroshard_diloco::spool::IncidentKind;
+use neuroshard_formats::checkpoint;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::tensor::Tensor;
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{
     Action, AuditFinding, ClaimedRound, DataSource, DisputeId, RoundPlan, Transcript,
 };
-use neuroshard_train::checkpoint;
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Plan, StopSignal, Timeouts, Trainer};
 

@@ -6,7 +6,7 @@ use neuroshard_collective as collective;
 use neuroshard_diloco::codec::CodecKind;
 use neuroshard_diloco::diloco;
 use neuroshard_diloco::diloco::weights_layout;
-use neuroshard_train::checkpoint::TensorGroup;
+use neuroshard_formats::checkpoint::TensorGroup;
 use neuroshard_train::parallel::Mesh;
 
 use crate::diloco::federation::{Federation, Job, Work, averaging, codec_of};

@@ -1,7 +1,7 @@
 //! AdamW in a span, against the formulas of docs/internals/arithmetic.md, section 17.6.
 
 use neuroshard_diloco::diloco::weights_layout;
-use neuroshard_train::checkpoint::TensorGroup;
+use neuroshard_formats::checkpoint::TensorGroup;
 use neuroshard_train::train::{StopReasons, Trainer};
 
 use crate::diloco::federation::Job;

@@ -10,15 +10,16 @@ use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_collective::single_rank;
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cpu::SimdLevel;
-use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train;
 use neuroshard_train::train::{
     Error, Observer, Parent, Plan, RunEnding, RunOutcome, RunSetup, SilentObserver, StartMode,
     StopReasons, StopSignal, TrainEvent,
 };
-use neuroshard_train::{checkpoint, train};
 
 use crate::run_metrics::metrics;
 

@@ -1,11 +1,10 @@
 //! LoRA on any mesh. The base model is the seed's random one.
 
 use half::bf16;
-use neuroshard_train::checkpoint::TensorGroup;
-
-use crate::flat_weights::FlatWeights;
+use neuroshard_formats::checkpoint::TensorGroup;
 
 use super::*;
+use crate::flat_weights::FlatWeights;
 
 const LORA: &[&str] =
     &["model.lora_rank=5", "model.lora_alpha=7", "model.lora_tokens=[[0,9],[20,20]]"];

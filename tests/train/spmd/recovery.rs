@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use neuroshard_base::metrics::RunDir;
-use neuroshard_train::checkpoint;
+use neuroshard_formats::checkpoint;
 use neuroshard_train::train::{RunSetup, StartMode, StopSignal, TrainEvent, run};
 
 use super::faults::{device, layout, unanimous};

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::rng::{Address, Purpose};
-use neuroshard_train::checkpoint;
+use neuroshard_formats::checkpoint;
 use neuroshard_train::train::StopReasons;
 
 use crate::spmd::{Case, batch_of, case, on_mesh};

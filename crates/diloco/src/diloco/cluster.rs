@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId, ResumableHasher, SigningKey};
 use neuroshard_data::Loader;
+use neuroshard_formats::checkpoint::{
+    SavedCheckpoint, TensorGroup, TensorSlice, TensorSliceMut, TensorSpec,
+};
 use neuroshard_kernels::ops::elementwise;
 use neuroshard_kernels::tensor::{DType, Shape, Tensor, ViewMut};
 use neuroshard_protocol::{SchedulePosition, SpanId};
-use neuroshard_train::checkpoint::{
-    SavedCheckpoint, TensorGroup, TensorSlice, TensorSliceMut, TensorSpec,
-};
 use neuroshard_train::train::{
     self, FaultKind, PrivateTraining, StepOutcome, StopReasons, Trainer,
 };

@@ -5,7 +5,7 @@ use std::{fmt, io};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::error_chain::abbreviate;
-use neuroshard_train::checkpoint::ARITHMETIC;
+use neuroshard_formats::checkpoint::ARITHMETIC;
 use neuroshard_train::parallel::{MachineProfile, MemoryBudget};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

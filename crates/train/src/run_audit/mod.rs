@@ -12,12 +12,12 @@ use std::fmt;
 use std::ops::{ControlFlow, Range};
 
 pub use error::Error;
+use neuroshard_formats::checkpoint::StateRoots;
 pub use saved_states::{FalseCheckpoint, SavedStates};
 pub use segments::{
     ChosenSegments, ReplayStart, Segments, read_segment_receipts, segment_receipts_file,
 };
 
-use crate::checkpoint::StateRoots;
 use crate::train;
 use crate::train::{SegmentReceiptLog, StepOutcome, Trainer};
 

@@ -2,10 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::SavedCheckpoint;
+
 use super::Mismatch;
-use crate::checkpoint::SavedCheckpoint;
+use crate::train;
 use crate::train::Trainer;
-use crate::{checkpoint, train};
 
 /// The checkpoints in a directory. Receipts do not cover those inside a segment, and any of them
 /// may have been replaced by another model.

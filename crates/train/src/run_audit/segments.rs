@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_formats::checkpoint;
 
 use super::Error;
+use crate::train;
 use crate::train::{Parent, SegmentReceiptLog};
-use crate::{checkpoint, train};
 
 /// Which segments of a run an audit replays.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -8,11 +8,11 @@ use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_collective as collective;
 use neuroshard_data::DataError;
+use neuroshard_formats::{checkpoint, export};
 use neuroshard_kernels::ops::OpError;
 use neuroshard_model::ModelError;
 
 use super::{HardwareFault, StopReasons};
-use crate::{checkpoint, export};
 
 /// A failure of training. Existing checkpoints stay intact.
 #[derive(Debug, thiserror::Error)]

@@ -6,6 +6,10 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Dataset;
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{
+    Attachment, Contents, Progress, SavedCheckpoint, TensorGroup, TensorSpec,
+};
 use neuroshard_model::{GrownState, Params};
 
 use super::persistence::attachments::inherit;
@@ -13,9 +17,6 @@ use super::persistence::resume::{expected_weights, saved_dims, state_table};
 use super::persistence::run_dir::lock;
 use super::provenance::StageRecord;
 use super::{Error, LossSpikeDetector, Plan, SilentObserver};
-use crate::checkpoint::{
-    self, Attachment, Contents, Progress, SavedCheckpoint, TensorGroup, TensorSpec,
-};
 
 /// Replaces the checkpoints of the run in `dir` by `saved`, its newest, grown to the model of
 /// `plan`. The run then resumes with the settings `config`. `attachments` are the `dataset`'s.

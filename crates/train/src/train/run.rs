@@ -13,6 +13,7 @@ use neuroshard_base::metrics::{
 };
 use neuroshard_collective::{Communicator, agree, run_on_rank_zero};
 use neuroshard_data::Batch;
+use neuroshard_formats::checkpoint::{CheckpointLosses, Retention};
 
 use super::communication::timeouts::Timeouts;
 use super::integrity::recovery::{Recovery, is_recoverable};
@@ -29,7 +30,6 @@ use super::private::{Disclosure, PrivacyStatement, PrivateTraining, open_private
 use super::settings::setup::RunSetup;
 use super::step::StepOutcome;
 use super::{Error, StartMode, StopReasons, Trainer};
-use crate::checkpoint::{CheckpointLosses, Retention};
 
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

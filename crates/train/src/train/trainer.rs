@@ -10,6 +10,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::NormsRecord;
 use neuroshard_collective as collective;
 use neuroshard_data::Batch;
+use neuroshard_formats::checkpoint::{SavedCheckpoint, TensorGroup, TensorSpec};
 use neuroshard_kernels::ops;
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::Tensor;
@@ -26,7 +27,6 @@ use super::passes::model_stage::ModelStage;
 use super::persistence::resume;
 use super::schedule::Schedule;
 use super::{Error, Plan, StopSignal};
-use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSpec};
 use crate::parallel::{Mesh, RankPosition, ZeroLayout};
 
 /// This rank's training state and buffers.

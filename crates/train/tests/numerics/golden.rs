@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use half::bf16;
+use neuroshard_formats::export::HfDir;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::{
     ActivationMode, Activations, BlockParams, Dims, MicroBatch, NeuroLlm, Params,
 };
-use neuroshard_train::export::HfDir;
 use safetensors::{Dtype, SafeTensors};
 
 use crate::gradients::Backward;

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::{env, fs, thread};
 
 use neuroshard_data::Tokenizer;
+use neuroshard_formats::export::HfDir;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_model::{
     ActivationMode, Activations, MicroBatch, NeuroLlm, Params, is_block_matrix,
 };
-use neuroshard_train::export::HfDir;
 
 use crate::gradients::Backward;
 

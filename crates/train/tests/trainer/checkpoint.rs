@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_collective::single_rank;
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{
+    Attachment, Contents, Error, Progress, SavedCheckpoint, TensorGroup, TensorSlice,
+    TensorSliceMut, TensorSpec, hash_bytes,
+};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::tensor::{DType, Shape, Tensor, View, ViewMut};
-use neuroshard_train::checkpoint;
-use neuroshard_train::checkpoint::{
-    Attachment, Contents, Error, Progress, SavedCheckpoint, TensorGroup, TensorSlice,
-    TensorSliceMut, TensorSpec,
-};
 
 /// Kernels that use host memory.
 fn kernels() -> Cpu {
@@ -261,7 +261,7 @@ fn unhashed_attachments_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (path, _) = State::at(3).write(dir.path());
     fs::write(path.join("notes.txt"), "secret").unwrap();
-    let hash = neuroshard_train::checkpoint::hash_bytes(&[]);
+    let hash = hash_bytes(&[]);
     let entry = serde_json::json!({
         "name": "notes.txt", "size_bytes": 6, "head_bytes": 0, "head_hash": hash
     });

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_collective::{Communicator, thread_ranks};
-use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::tensor::{Shape, View, ViewMut};
-use neuroshard_train::checkpoint;
-use neuroshard_train::checkpoint::{
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{
     Attachment, BackgroundWriter, Contents, Error, Progress, SavedCheckpoint, TensorGroup,
     TensorSlice, TensorSliceMut, TensorSpec,
 };
+use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::tensor::{Shape, View, ViewMut};
 use neuroshard_train::parallel::parts_of;
 
 /// Kernels that use host memory.

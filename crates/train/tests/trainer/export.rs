@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use half::bf16;
+use neuroshard_formats::export;
+use neuroshard_formats::export::{Contents, Error, ExportDtype, HfConfig, HfDir, Weight, weights};
 use neuroshard_model::Dims;
-use neuroshard_train::export;
-use neuroshard_train::export::{Contents, Error, ExportDtype, HfConfig, HfDir, Weight, weights};
 use proptest::prelude::*;
 
 /// Pairwise coprime dimensions, where possible.

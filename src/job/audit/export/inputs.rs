@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_base::naming;
+use neuroshard_base::{files, naming};
 use neuroshard_data::{self as data, Dataset, InputList, WeightedDir};
-use neuroshard_train::checkpoint::{self, SavedCheckpoint};
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_train::parallel;
 use neuroshard_train::train::Parent;
 use neuroshard_train::train::provenance::{RunOrigin, Stage};

@@ -8,8 +8,8 @@ use std::fs;
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::naming::named;
 use neuroshard_data::TOKENIZER_CONFIG;
+use neuroshard_formats::export::{BaseModelName, CONFIG_FILE};
 use neuroshard_model::Dims;
-use neuroshard_train::export::{BaseModelName, CONFIG_FILE};
 use neuroshard_train::train::provenance::{ModelOrigin, is_fixed_path};
 use serde_json::Value;
 

@@ -17,8 +17,9 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic, OtherVersion};
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::naming::named;
-use neuroshard_train::checkpoint::ARITHMETIC;
-use neuroshard_train::export::{self, DEFAULT_FILE_BYTES, StoredTensor};
+use neuroshard_formats::checkpoint::ARITHMETIC;
+use neuroshard_formats::export;
+use neuroshard_formats::export::{DEFAULT_FILE_BYTES, StoredTensor};
 use neuroshard_train::train::provenance::{
     ExportLocation, ExportManifest, Lineage, ModelOrigin, RunOrigin,
 };

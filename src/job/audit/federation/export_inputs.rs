@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::files;
-use neuroshard_base::naming;
+use neuroshard_base::{files, naming};
 use neuroshard_data::{InputList, Manifest};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, BundleFile, History};
+use neuroshard_formats::export::{BaseModelName, KeptFile};
 use neuroshard_protocol::BlobRef;
-use neuroshard_train::export::{BaseModelName, KeptFile};
 use neuroshard_train::train::provenance::{CARD_FILE, Lineage, TrainingTexts};
 
 use super::export::ArchivedExport;

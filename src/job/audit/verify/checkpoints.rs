@@ -9,8 +9,9 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
 use neuroshard_collective as collective;
 use neuroshard_data::Dataset;
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_page::count;
-use neuroshard_train::checkpoint::{self, SavedCheckpoint};
 use neuroshard_train::run_audit::Mismatch;
 use neuroshard_train::train::{BaseModel, SegmentReceiptLog, saved_dims};
 

@@ -7,7 +7,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
-use neuroshard_train::export::{BaseModelName, HfListing, HfPart, PROVENANCE_FILE};
+use neuroshard_formats::export::{BaseModelName, HfListing, HfPart, PROVENANCE_FILE};
 use neuroshard_train::train::provenance::{
     ExportFormat, ExportLocation, ExportManifest, ModelOrigin,
 };

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::naming::named;
+use neuroshard_formats::export::HfPart;
 use neuroshard_model::Dims;
-use neuroshard_train::export::HfPart;
 use neuroshard_train::train::weights::StoredWeights;
 
 use super::Verification;

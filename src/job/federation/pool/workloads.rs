@@ -8,14 +8,14 @@ use std::time::Instant;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
 use neuroshard_base::units::format_bytes;
-use neuroshard_data::ChoiceTask;
-use neuroshard_data::Manifest;
+use neuroshard_data::{ChoiceTask, Manifest};
 use neuroshard_diloco::member::{MemberEnding, TrainerRole, TrainingEvent};
 use neuroshard_diloco::spool::Spool;
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{Retention, SavedCheckpoint, TensorGroup};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_node::node::SPOOL;
 use neuroshard_node::pool::FileAccess;
-use neuroshard_train::checkpoint::{self, Retention, SavedCheckpoint, TensorGroup};
 use neuroshard_train::parallel::{HostState, JobShape};
 use neuroshard_train::train::{FaultPolicy, RunEnding, TrainEvent, settle_growth};
 

@@ -7,9 +7,9 @@ use neuroshard_data::{self as data, Manifest};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_diloco::spool::Spool;
+use neuroshard_formats::checkpoint::Attachment;
 use neuroshard_node::node::SPOOL;
 use neuroshard_protocol::{BlobRef, DataSource, VolunteerTotals};
-use neuroshard_train::checkpoint::Attachment;
 use neuroshard_train::train::provenance::{FederationOrigin, Lineage, TrainingTexts};
 
 use super::signed::is_archive;

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use neuroshard_train::checkpoint::Attachment;
-use neuroshard_train::export::{self, CONFIG_FILE, KeptFile};
+use neuroshard_formats::checkpoint::Attachment;
+use neuroshard_formats::export;
+use neuroshard_formats::export::{CONFIG_FILE, KeptFile};
 use neuroshard_train::train::StopSignal;
 use neuroshard_train::train::provenance::{
     CARD_FILE, ChainSummary, ExportFormat, ExportManifest, FederationOrigin, Lineage, ModelOrigin,

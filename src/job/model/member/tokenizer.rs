@@ -4,7 +4,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files::{self, Readers, StagedDir};
-use neuroshard_train::checkpoint::Attachment;
+use neuroshard_formats::checkpoint::Attachment;
 use neuroshard_train::train::merge_attachments;
 
 use super::agreed::open_dataset;

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use neuroshard::job::{Model, ModelOptions, load_served};
 use neuroshard_collective::single_rank;
-use neuroshard_train::checkpoint::{
+use neuroshard_formats::checkpoint::{
     Manifest, SavedCheckpoint, TensorGroup, UNSEALED, hash_bytes, seal,
 };
 use neuroshard_train::train::{Parent, Plan};

@@ -23,10 +23,10 @@ use neuroshard_data::{
 use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::Bundle;
+use neuroshard_formats::export::HfDir;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_node::pool::wire;
-use neuroshard_train::export::HfDir;
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 

@@ -5,11 +5,12 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use neuroshard_data::{ChatTemplate, OutputFormat, OutputParser, ParsedOutput, Tokenizer};
+use neuroshard_formats::export;
+use neuroshard_formats::export::{ExportDtype, HfDir, PeftAdapter, end_tokens, write_adapter};
+use neuroshard_formats::generation::GenerationConfig;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::{DecodingStage, Dims, Lora, ModelError, StageBatch};
-use neuroshard_train::export::{self, ExportDtype, HfDir, PeftAdapter, end_tokens, write_adapter};
-use neuroshard_train::generation::GenerationConfig;
 use serde_json::json;
 
 use super::network::MODEL;

@@ -5,9 +5,9 @@ mod canary;
 use std::sync::Arc;
 
 use neuroshard_data::{Batch, Loader, PrivacyUnit, PrivacyUnits};
+use neuroshard_formats::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{
     Plan, PoissonSampler, PrivacySecret, PrivateBatch, StopReasons, Trainer,

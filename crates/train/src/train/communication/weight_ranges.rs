@@ -8,11 +8,11 @@ use std::ops::Range;
 use std::sync::{Arc, PoisonError};
 
 use neuroshard_collective::{DeviceCommunicator, Partition, PartitionedTensor};
+use neuroshard_formats::checkpoint::TensorGroup;
 use neuroshard_kernels::ops::elementwise;
 use neuroshard_kernels::tensor::{DType, HostBuffer, Tensor, View, ViewMut};
 use neuroshard_model::{Bucket, TiedHead};
 
-use crate::checkpoint::TensorGroup;
 use crate::parallel::{Zero, ZeroLayout};
 use crate::train::optimizer::state::Rounding;
 use crate::train::persistence::resume;

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_collective::run_on_rank_zero;
+use neuroshard_formats::checkpoint;
 
-use crate::checkpoint;
 use crate::train::persistence::hugging_face::remove_exports_after;
 use crate::train::{Error, FaultKind, HardwareFault, Observer, RunSetup, TrainEvent, Trainer};
 

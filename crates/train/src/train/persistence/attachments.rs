@@ -2,12 +2,12 @@
 
 use neuroshard_base::naming::named;
 use neuroshard_collective as collective;
-use serde::de::DeserializeOwned;
-
-use crate::checkpoint::{Attachment, SavedCheckpoint};
-use crate::export::{
+use neuroshard_formats::checkpoint::{Attachment, SavedCheckpoint};
+use neuroshard_formats::export::{
     BaseModelName, CONFIG_FILE, KeptFile, TOKENIZER_FILE, side_files, trained_context,
 };
+use serde::de::DeserializeOwned;
+
 use crate::train::Error;
 use crate::train::provenance::{StageRecord, TrainingTexts};
 

@@ -9,6 +9,9 @@ use neuroshard_base::error_chain;
 use neuroshard_base::files::{self, StagedDir, Storage, StoredFile};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{SavedCheckpoint, TensorGroup};
+use neuroshard_formats::export::{BaseModelName, SavedModules};
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View};
 use neuroshard_model::{Bucket, Dims, TiedHead, compute_dtype, is_table, select_rows};
@@ -16,8 +19,6 @@ use neuroshard_model::{Bucket, Dims, TiedHead, compute_dtype, is_table, select_r
 use super::attachments::{context_length, warn_of_adapter_context, warn_of_adapter_stop_tokens};
 use super::parent_state::link_or_copy;
 use super::resume::{expected_weights, saved_dims};
-use crate::checkpoint::{self, SavedCheckpoint, TensorGroup};
-use crate::export::{BaseModelName, SavedModules};
 use crate::train::optimizer::token_rows::TokenRows;
 use crate::train::{Error, Trainer};
 

@@ -9,9 +9,9 @@ use std::thread::{Builder, JoinHandle};
 
 use neuroshard_base::{error_chain, files};
 use neuroshard_data::Dataset;
+use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_kernels::ops::Precision;
 
-use crate::checkpoint::SavedCheckpoint;
 use crate::train::observer::{Observer, TrainEvent};
 use crate::train::provenance::{ExportFormat, ExportManifest};
 use crate::train::settings::setup::RunSetup;

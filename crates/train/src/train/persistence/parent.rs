@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::format::json_in_order;
 use neuroshard_data::ReadPositions;
+use neuroshard_formats::checkpoint::Manifest;
 use neuroshard_model::{Dims, Growth};
 use serde::{Deserialize, Serialize};
 
-use crate::checkpoint::Manifest;
 use crate::train::Plan;
 
 /// The starting point of a run that began with `train --from`.

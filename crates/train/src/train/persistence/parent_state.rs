@@ -9,10 +9,11 @@ use std::path::Path;
 
 use neuroshard_base::files::{self, StagedDir, Storage, StoredFile};
 use neuroshard_base::metrics::RunDir;
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::SavedCheckpoint;
 
 use super::base_model::BaseModel;
 use super::resume::saved_dims;
-use crate::checkpoint::{self, SavedCheckpoint};
 use crate::train::Error;
 
 /// Gives the new run `dir` hard links to the files of its `parent`. Where there can be none, it

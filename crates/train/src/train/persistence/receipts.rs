@@ -15,10 +15,10 @@ use neuroshard_base::format::{self, Evidence};
 use neuroshard_base::json_lines::JsonLines;
 use neuroshard_base::metrics::StepLog;
 use neuroshard_collective::agree;
+use neuroshard_formats::checkpoint::StateRoots;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::checkpoint::StateRoots;
 use crate::train::observer::{Observer, TrainEvent};
 use crate::train::settings::identity::{arithmetic_of, hash_settings};
 use crate::train::{Disclosure, Error, Plan, RunSetup, Trainer};

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::OtherVersion;
-use neuroshard_kernels::tensor::Shape;
-use neuroshard_model::{Bucket, Dims, TiedHead};
-
-use crate::checkpoint;
-use crate::checkpoint::{
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{
     Contents, NamedShape, Progress, SavedCheckpoint, StateRoots, TensorGroup, TensorSlice,
     TensorSliceMut, TensorSpec, ZeroHashes,
 };
+use neuroshard_kernels::tensor::Shape;
+use neuroshard_model::{Bucket, Dims, TiedHead};
+
 use crate::parallel::ZeroLayout;
 use crate::train::optimizer::state::{Rounding, State, slice};
 use crate::train::{Error, Plan, Trainer};

@@ -9,13 +9,13 @@ use neuroshard_base::files::{DirLock, Readers};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_collective::agree;
 use neuroshard_data::Recipe;
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{Manifest, SavedCheckpoint};
 use serde::de::IgnoredAny;
 
 use super::attachments;
 use super::base_model::link_base;
 use super::parent_state::keep_parent_state;
-use crate::checkpoint;
-use crate::checkpoint::{Manifest, SavedCheckpoint};
 use crate::train::provenance::StageRecord;
 use crate::train::{Disclosure, Error, Observer, RunSetup, StartMode, TrainEvent, Trainer, growth};
 

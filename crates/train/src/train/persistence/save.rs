@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files::{self, FileBackoff};
 use neuroshard_collective::{Communicator, agree};
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{BackgroundWriter, CheckpointLosses, WrittenCheckpoint};
 
 use super::hugging_face::Exporter;
-use crate::checkpoint::{self, BackgroundWriter, CheckpointLosses, WrittenCheckpoint};
 use crate::parallel::SaveMode;
 use crate::train::communication::timeouts::Timeouts;
 use crate::train::observer::{Observer, TrainEvent};

@@ -1,7 +1,8 @@
 //! The secret of a private run, kept in its directory.
 
+use neuroshard_formats::checkpoint::Attachment;
+
 use super::{PrivacySecret, PrivateTraining};
-use crate::checkpoint::Attachment;
 use crate::train::{Error, RunSetup};
 
 /// The private trainer of a run, if it is private. A run that has taken steps must still have its

@@ -2,9 +2,9 @@
 
 use neuroshard_base::format::json_in_order;
 use neuroshard_data::PrivacyUnit;
+use neuroshard_formats::checkpoint::{Attachment, Manifest, SavedCheckpoint};
 use serde::{Deserialize, Serialize};
 
-use crate::checkpoint::{Attachment, Manifest, SavedCheckpoint};
 use crate::train::Error;
 
 /// `privacy.json` in a checkpoint: the model's (epsilon, delta) guarantee for any one unit.

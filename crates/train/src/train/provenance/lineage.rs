@@ -4,6 +4,8 @@ use std::path::Path;
 
 use neuroshard_base::files;
 use neuroshard_base::format::json_in_order;
+use neuroshard_formats::checkpoint::{Attachment, SavedCheckpoint};
+use neuroshard_formats::export;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -11,8 +13,6 @@ use super::{
     ExportLocation, ExportManifest, ExportWriter, FederationOrigin, InheritedConviction,
     ModelOrigin,
 };
-use crate::checkpoint::{Attachment, SavedCheckpoint};
-use crate::export;
 use crate::train::{Error, PrivacyStatement};
 
 /// What the users of a model should know about it and its ancestors. A checkpoint has it in its

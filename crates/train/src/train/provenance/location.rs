@@ -5,10 +5,10 @@ use std::path::{Component, Path, PathBuf};
 
 use neuroshard_base::files;
 use neuroshard_data::{InputList, InputLists};
+use neuroshard_formats::export::{Error, HfPart, PROVENANCE_FILE, StoredTensor, find_redirections};
 use walkdir::WalkDir;
 
 use super::{ExportFormat, ExportManifest};
-use crate::export::{Error, HfPart, PROVENANCE_FILE, StoredTensor, find_redirections};
 
 /// The name of the model card.
 pub const CARD_FILE: &str = "README.md";

@@ -24,11 +24,11 @@ pub use manifest::{
 };
 use neuroshard_base::files::{self, StagedFile};
 pub use neuroshard_data::DatasetIdentity;
+use neuroshard_formats::export;
+use neuroshard_formats::export::Error;
 pub use run_origin::{RunOrigin, public_name};
 pub use stages::{Stage, StageRecord};
 pub use texts::{SharedText, TrainingTexts};
-
-use crate::export::{self, Error};
 
 /// Creates the export `out`. `write` creates the model's directory or GGUF file at the path that it
 /// is given. The card is then added, and `manifest` with the hashes of all others. `parent_card` is

@@ -7,12 +7,13 @@ use neuroshard_base::bounded_toml;
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{self as data, DatasetIdentity, InputLists, mixture_hash};
+use neuroshard_formats::checkpoint;
+use neuroshard_formats::checkpoint::{SavedCheckpoint, StateRoots};
 use serde::{Deserialize, Serialize};
 
 use super::manifest::version_3::stages_from_sizes;
 use super::stages::{MAX_STAGES, limit_receipts, without_corpus_name};
 use super::{FederationOrigin, ModelOrigin, Stage, StageRecord, TrainingTexts};
-use crate::checkpoint::{self, SavedCheckpoint, StateRoots};
 use crate::train::{
     Disclosure, Error, Parent, PrivacyConfig, PrivacyStatement, SegmentReceiptHead,
     SegmentReceiptLog, is_part_of_job, is_retired,

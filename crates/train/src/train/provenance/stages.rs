@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 
 use neuroshard_data::{Dataset, DatasetIdentity, MixtureIdentity, ReadPositions};
+use neuroshard_formats::checkpoint::{Attachment, SavedCheckpoint, StateRoots};
 use serde::{Deserialize, Serialize};
 
 use super::ModelOrigin;
 use super::run_origin::{have_hash, is_recorded};
-use crate::checkpoint::{Attachment, SavedCheckpoint, StateRoots};
 use crate::train::{Error, Parent, Plan, SegmentReceiptLog};
 
 /// The steps of one plan. Its fields are those of a [`RunOrigin`](super::RunOrigin).

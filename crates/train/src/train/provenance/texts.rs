@@ -8,11 +8,11 @@ use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_data::{self as data, DatasetIdentity, InputEntry, InputList, InputLists};
+use neuroshard_formats::checkpoint::{Attachment, SavedCheckpoint};
 use serde::{Deserialize, Serialize};
 
 use super::run_origin::own_texts;
 use super::{ExportLocation, ModelOrigin};
-use crate::checkpoint::{Attachment, SavedCheckpoint};
 use crate::train::Error;
 
 /// Datasets without the names of their files or corpora, and their lists unless those are lost.

@@ -13,6 +13,7 @@ use std::sync::LazyLock;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::diagnostic::OtherVersion;
+use neuroshard_formats::checkpoint::ARITHMETIC;
 use neuroshard_model as model;
 use neuroshard_model::{Dims, optim};
 use schemars::schema_for;
@@ -21,7 +22,6 @@ use serde_json::{Value, json};
 use super::config::{Config, Numerics, Profile, Run};
 use super::facts::SettingFacts;
 use super::plan::PlanSections;
-use crate::checkpoint::ARITHMETIC;
 use crate::parallel;
 use crate::train::PrivacyConfig;
 

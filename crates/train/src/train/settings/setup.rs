@@ -9,9 +9,9 @@ use neuroshard_base::files::Readers;
 use neuroshard_base::metrics;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{Loader, ValidationSet};
+use neuroshard_formats::checkpoint::{Attachment, Retention};
 use neuroshard_kernels::ops::Kernels;
 
-use crate::checkpoint::{Attachment, Retention};
 use crate::parallel::Mesh;
 use crate::train::Plan;
 use crate::train::signals::StopSignal;

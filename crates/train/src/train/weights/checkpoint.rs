@@ -5,13 +5,13 @@ use std::path::Path;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::Storage;
 use neuroshard_collective::single_rank;
+use neuroshard_formats::checkpoint::{Attachment, SavedCheckpoint, TensorGroup, TensorSliceMut};
+use neuroshard_formats::export::{BaseModelName, SavedModules};
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::Dims;
 
 use super::{Error, ModelFiles, StoredWeights, load_through_host};
-use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup, TensorSliceMut};
-use crate::export::{BaseModelName, SavedModules};
 use crate::train::persistence::attachments::context_length;
 use crate::train::persistence::base_model::BaseModel;
 use crate::train::persistence::resume::{expected_weights, saved_dims};

@@ -3,9 +3,10 @@
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_data::DataError;
+use neuroshard_formats::{checkpoint, export};
 use neuroshard_kernels::ops::OpError;
 
-use crate::{checkpoint, export, train};
+use crate::train;
 
 /// A failure to read or to export a model.
 #[derive(Debug, thiserror::Error)]

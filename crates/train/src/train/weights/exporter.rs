@@ -5,15 +5,16 @@ use std::path::Path;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_data::Tokenizer;
+use neuroshard_formats::checkpoint::Attachment;
+use neuroshard_formats::export;
+use neuroshard_formats::export::{
+    AdapterWeights, BaseModelName, CONFIG_FILE, Contents, ExportDtype, ExportSummary, GgufContents,
+    HfConfig, KeptFile, TOKENIZER_FILE, TextFiles, Weight,
+};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_model::MergeLoss;
 
 use super::{Error, StoredWeights};
-use crate::checkpoint::Attachment;
-use crate::export::{
-    self, AdapterWeights, BaseModelName, CONFIG_FILE, Contents, ExportDtype, ExportSummary,
-    GgufContents, HfConfig, KeptFile, TOKENIZER_FILE, TextFiles, Weight,
-};
 use crate::train::Profile;
 use crate::train::private::SECRET_NAME_FILE;
 use crate::train::provenance::{

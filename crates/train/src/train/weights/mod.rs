@@ -15,17 +15,17 @@ pub use error::Error;
 pub use exporter::{Exporter, stored_dtype};
 use neuroshard_base::crypto::Hash;
 use neuroshard_data::{ChatTemplate, Tokenizer};
+use neuroshard_formats::checkpoint::{Attachment, weights_root};
+use neuroshard_formats::export::{
+    BaseModelName, CONFIG_FILE, GENERATION_CONFIG, HfWeightReader, SavedModules, end_tokens,
+    trained_context,
+};
 use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::{Dims, MergeLoss, add_token_deltas, is_lora_factor, merge_adapter};
 
 use super::persistence::resume::expected_weights;
 use super::provenance::{Lineage, ModelOrigin, TrainingTexts};
-use crate::checkpoint::{Attachment, weights_root};
-use crate::export::{
-    BaseModelName, CONFIG_FILE, GENERATION_CONFIG, HfWeightReader, SavedModules, end_tokens,
-    trained_context,
-};
 
 /// The small files of a model, under the names that they have in a checkpoint.
 pub trait ModelFiles {

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_collective::Communicator;
+use neuroshard_formats::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_model as model;
 use neuroshard_model::{DecodingPipeline, DecodingStage, StageBatch, StageRing};
-use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_train::train::StopSignal;
 use neuroshard_train::train::weights::{CheckpointWeights, StoredWeights};
 

@@ -14,14 +14,14 @@ use neuroshard_base::files;
 use neuroshard_base::format::{self, Evidence};
 use neuroshard_base::naming::named;
 use neuroshard_data::{DatasetIdentity, InputLists};
+use neuroshard_formats::checkpoint::ARITHMETIC;
+use neuroshard_formats::export::{DEFAULT_FILE_BYTES, Error, ExportDtype};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::texts::is_same;
 use super::{ConvictedWork, Lineage, RunOrigin, TrainingTexts, public_name};
-use crate::checkpoint::ARITHMETIC;
-use crate::export::{DEFAULT_FILE_BYTES, Error, ExportDtype};
 use crate::train::Profile;
 
 /// What an export claims about itself. It is not signed, so only an audit shows that it is true.

@@ -13,15 +13,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::dir::is_float;
-use super::header::{self, TensorEntry};
+use super::header::TensorEntry;
 use super::listing::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, BASE_HASH};
 use super::peft_modules::{ReplacedWeights, SavedModules};
 use super::peft_targets::PeftTargets;
-use super::peft_tokens::{self, PeftTokens, export_tokens};
+use super::peft_tokens::{PeftTokens, export_tokens};
 use super::reader::TensorReader;
-use super::settings::{self, is_unset};
+use super::settings::is_unset;
 use super::write::write_file;
-use super::{Error, ExportSummary, HfDir, KeptFile, SOURCE_ADAPTER, adapter_config};
+use super::{
+    Error, ExportSummary, HfDir, KeptFile, SOURCE_ADAPTER, adapter_config, header, peft_tokens,
+    settings,
+};
 
 /// An adapter that fits a model. The values of its tensors have not been checked yet.
 #[derive(Debug)]

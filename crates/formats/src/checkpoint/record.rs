@@ -2,17 +2,15 @@
 
 use std::path::Path;
 
-use neuroshard_base::format::{self, Format};
+use neuroshard_base::format;
+use neuroshard_base::format::Format;
 use serde::de::DeserializeOwned;
 
 use super::{Attachment, Error, SavedCheckpoint};
 
 impl SavedCheckpoint {
     /// The program's own record in the attachment `name`, if there is one.
-    pub(crate) fn json_attachment<T: DeserializeOwned>(
-        &self,
-        name: &str,
-    ) -> Result<Option<T>, Error> {
+    pub fn json_attachment<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
         let parse = |bytes: Vec<u8>| parse_json(&bytes, &self.path().join(name));
         self.attachment(name)?.map(parse).transpose()
     }
@@ -20,7 +18,7 @@ impl SavedCheckpoint {
 
 impl Attachment {
     /// The program's own record in it.
-    pub(crate) fn parse_json<T: DeserializeOwned>(&self) -> Result<T, Error> {
+    pub fn parse_json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         parse_json(&self.bytes, self.name.as_ref())
     }
 }

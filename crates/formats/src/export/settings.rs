@@ -8,6 +8,7 @@
 
 use std::path::Path;
 
+use Treatment::{Honored, Ignored, Irrelevant, MayNameCode, NamesCode, Refused};
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_data::TOKENIZER_CONFIG;
 use serde_json::{Map, Value, json};
@@ -18,7 +19,6 @@ use super::peft::MERGE;
 use super::side_files::SPECIAL_TOKENS_MAP;
 use super::tokenizer::{GENERATION_CONFIG, GENERATION_KEYS};
 use super::{CONFIG_FILE, Error};
-use Treatment::{Honored, Ignored, Irrelevant, MayNameCode, NamesCode, Refused};
 
 /// What becomes of a key. A null always counts as absent.
 #[derive(Clone, Copy)]

@@ -22,7 +22,7 @@ pub fn pin(checkpoint: &Path, child: &Path) -> Result<Option<PathBuf>, Error> {
     }
 }
 
-pub(crate) fn is_pinned(checkpoint: &Path) -> Result<bool, Error> {
+pub fn is_pinned(checkpoint: &Path) -> Result<bool, Error> {
     Ok(files::list_names(checkpoint)?.iter().any(|name| name.starts_with(PREFIX)))
 }
 

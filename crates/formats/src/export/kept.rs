@@ -7,7 +7,8 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard_base::files::{self, is_untrusted_link};
+use neuroshard_base::files;
+use neuroshard_base::files::is_untrusted_link;
 use neuroshard_data::{ADDED_TOKENS, CHAT_TEMPLATE, InputList, NAMED_TEMPLATES, SETTINGS_FILES};
 use serde_json::{Map, Value};
 

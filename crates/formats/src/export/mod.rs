@@ -26,15 +26,14 @@ mod reader;
 mod rope;
 mod settings;
 mod shards;
-pub(crate) mod side_files;
+pub mod side_files;
 mod stored_tensor;
 mod tensors;
 mod tokenizer;
 mod unsupported;
 mod write;
 
-pub(crate) use config::trained_context;
-pub use config::{CONFIG_FILE, HfConfig};
+pub use config::{CONFIG_FILE, HfConfig, trained_context};
 pub use contained::find_redirections;
 pub use dir::HfDir;
 pub use dtype::{ExportDtype, round_as_computed};

@@ -5,12 +5,13 @@ use neuroshard_collective::Communicator;
 use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::Tensor;
 
-use super::blocks::{self, Block, FileBacked};
+use super::blocks::{Block, FileBacked};
 use super::byte_range::{FileRange, ReadRange};
-use super::slice::{self, Index};
+use super::slice::Index;
 use super::subtree::{Duplicates, HashPiece, Tree};
 use super::{
-    Error, SLICE_ELEMENTS, SavedCheckpoint, TensorGroup, TensorSliceMut, TensorSpec, digest,
+    Error, SLICE_ELEMENTS, SavedCheckpoint, TensorGroup, TensorSliceMut, TensorSpec, blocks,
+    digest, slice,
 };
 
 impl SavedCheckpoint {
@@ -81,7 +82,7 @@ impl SavedCheckpoint {
     ///
     /// # Errors
     /// [`Error::Corrupt`] if one differs from the manifest, or the error of a failed read.
-    pub(crate) fn verify_weights(&self) -> Result<(), Error> {
+    pub fn verify_weights(&self) -> Result<(), Error> {
         const PART_ELEMENTS: usize = 1 << 20;
         let mut buffer = vec![0.0; PART_ELEMENTS];
         let rows = self.table().iter().enumerate();

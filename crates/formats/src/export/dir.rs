@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files::is_untrusted_link;
 use safetensors::Dtype;
 
-use super::Error;
 use super::config::{CONFIG_FILE, HfConfig};
-use super::header::{self, TensorEntry};
+use super::header::TensorEntry;
 use super::kept::{KeptFile, KeptFiles};
 use super::listing::{ADAPTER_WEIGHTS, HfListing, HfPart, INDEX_FILE, SINGLE_FILE};
 use super::peft_modules::ReplacedWeights;
@@ -17,6 +16,7 @@ use super::reader::{HfWeightReader, TensorReader};
 use super::side_files::remove_stale_vocabulary;
 use super::tensors::{EMBEDDING, LM_HEAD, Weight, weights};
 use super::tokenizer::TOKENIZER_FILE;
+use super::{Error, header};
 
 /// A directory with a supported model. Unless it was opened without weights, all tensors exist and
 /// have the right shapes; their values have not been checked yet.

@@ -109,7 +109,7 @@ impl Diagnose for Error {
 
 impl Error {
     /// Whether a write has failed because of its files, so that the ranks can try another.
-    pub(crate) fn is_write_failure(&self) -> bool {
+    pub fn is_write_failure(&self) -> bool {
         matches!(
             self,
             Self::Io { .. } | Self::WrongSize { .. } | Self::NotShared { .. } | Self::RankFailed(_)
@@ -117,7 +117,7 @@ impl Error {
     }
 
     /// An [`Error::Io`]; for `map_err`.
-    pub(super) fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io { doing, path, source }
     }

@@ -11,10 +11,10 @@ use neuroshard_model::{Dims, TokenSet, select_rows};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::Error;
-use super::header::{self, TensorEntry};
+use super::header::TensorEntry;
 use super::peft::{AdapterWeights, MERGE, PREFIX, PeftTensor, take_tensor};
 use super::reader::TensorReader;
+use super::{Error, header};
 
 /// The rows that an adapter has for the embedding or for the LM head.
 #[derive(Debug)]

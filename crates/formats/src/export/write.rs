@@ -5,21 +5,22 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use neuroshard_base::files::{self, StagedDir};
+use neuroshard_base::files;
+use neuroshard_base::files::StagedDir;
 use neuroshard_base::naming::named;
 use neuroshard_data::TOKENIZER_CONFIG;
 use safetensors::Dtype;
 use serde_json::{Map, Value};
 
 use super::config::{CONFIG_FILE, HfConfig};
-use super::kept::{self, KeptFile};
+use super::kept::KeptFile;
 use super::listing::INDEX_FILE;
 use super::shards::ShardLayout;
 use super::tensors::{HfTensor, Weight, weights};
 use super::tokenizer::{
     BosToken, GENERATION_CONFIG, TOKENIZER_FILE, generation_config, template_bos, tokenizer_config,
 };
-use super::{Error, ExportDtype};
+use super::{Error, ExportDtype, kept};
 
 /// The contents of the directory, except for the weights.
 #[derive(Debug)]

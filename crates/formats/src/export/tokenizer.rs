@@ -6,7 +6,8 @@ use neuroshard_data::{TOKENIZER_CONFIG, Tokenizer};
 use serde_json::{Value, json};
 
 use super::config::sorted_json;
-use super::kept::{self, KeptFile};
+use super::kept;
+use super::kept::KeptFile;
 
 /// The tokenizer files of a Hugging Face directory. The default is for a model without one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use neuroshard_base::metrics::{self, RunDir};
+use neuroshard_base::metrics;
+use neuroshard_base::metrics::RunDir;
 
 use super::{Error, list_steps};
 
@@ -30,19 +31,19 @@ impl CheckpointLosses {
     }
 
     /// The step of the best checkpoint, once there is one of `step`.
-    pub(crate) fn best_with(&self, step: u64) -> Option<u64> {
+    pub fn best_with(&self, step: u64) -> Option<u64> {
         self.best_of(self.saved.iter().copied().chain([step])).map(|(step, _)| step)
     }
 
-    pub(crate) fn is_evaluated(&self, step: u64) -> bool {
+    pub fn is_evaluated(&self, step: u64) -> bool {
         self.losses.contains_key(&step)
     }
 
-    pub(crate) fn add_evaluation(&mut self, step: u64, loss: f64) {
+    pub fn add_evaluation(&mut self, step: u64, loss: f64) {
         self.losses.insert(step, loss);
     }
 
-    pub(crate) fn add_checkpoint(&mut self, step: u64) {
+    pub fn add_checkpoint(&mut self, step: u64) {
         // The others can never be the best again.
         self.saved = BTreeSet::from_iter(self.best_with(step).into_iter().chain([step]));
     }

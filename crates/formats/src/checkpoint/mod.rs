@@ -35,8 +35,7 @@ mod subtree;
 mod verify;
 mod write;
 
-pub use background::BackgroundWriter;
-pub(crate) use background::WrittenCheckpoint;
+pub use background::{BackgroundWriter, WrittenCheckpoint};
 pub use digest::{ARITHMETIC, Progress, ZeroHashes, hash_bytes, hash_range, state_hash};
 pub use dir::{find_latest, list_steps, path_for_step, remove_unfinished, set_aside_after};
 pub use dtype::StoredDtype;
@@ -46,17 +45,13 @@ pub use losses::CheckpointLosses;
 pub use manifest::{Manifest, VERSION};
 use neuroshard_base::crypto::Hash;
 use neuroshard_kernels::tensor::{Shape, View, ViewMut};
-pub(crate) use pin::is_pinned;
-pub use pin::pin;
+pub use pin::{is_pinned, pin};
 pub use read::SavedCheckpoint;
 pub use retention::Retention;
-pub use roots::weights_root;
-pub(crate) use roots::{StateRoots, state_roots};
+pub use roots::{StateRoots, state_roots, weights_root};
 pub use seal::{UNSEALED, seal};
-pub(crate) use stream::write_tensors;
-pub use stream::{write_from_device, write_weights};
-pub(crate) use write::check_shared;
-pub use write::{Attachment, Contents, write};
+pub use stream::{write_from_device, write_tensors, write_weights};
+pub use write::{Attachment, Contents, check_shared, write};
 
 /// The files of a checkpoint without attachments: the manifest, the weights, and both moments.
 pub const FILES: [&str; 3] = [manifest::FILE, "weights.safetensors", "optimizer.safetensors"];

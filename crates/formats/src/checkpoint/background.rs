@@ -63,7 +63,7 @@ impl BackgroundWriter {
     }
 
     /// Sets [`Retention::best`] for the writes that start from now on.
-    pub(crate) fn keep_best(&mut self, step: Option<u64>) {
+    pub fn keep_best(&mut self, step: Option<u64>) {
         self.retention.best = step;
     }
 

@@ -79,7 +79,7 @@ pub fn write_weights<E: From<Error>>(
 
 /// Like [`write()`](super::write()) on a single rank, for `contents` without slices. `read` fills
 /// in one tensor after another, so that only one is in memory at a time.
-pub(crate) fn write_tensors<E: From<Error>>(
+pub fn write_tensors<E: From<Error>>(
     checkpoints: &Path,
     contents: &Contents<'_>,
     read: impl Fn(&TensorSpec, &mut [f32]) -> Result<(), E>,

@@ -7,18 +7,19 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files::{self, Storage, StoredFile};
+use neuroshard_base::files;
+use neuroshard_base::files::{Storage, StoredFile};
 use neuroshard_collective::{Communicator, agree_after_io, run_on_rank_zero};
 use neuroshard_kernels::ops::digest::host_checksum;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
 use super::byte_range::WriteRange;
-use super::flush::{self, Flush};
+use super::flush::Flush;
 use super::layout::{CheckpointLayout, FileLayout};
 use super::manifest::{FileEntry, Manifest, TensorEntry};
 use super::subtree::{Duplicates, HashPiece, Tree};
-use super::{Error, Progress, TensorSlice, TensorSpec, digest, dir, manifest, slice};
+use super::{Error, Progress, TensorSlice, TensorSpec, digest, dir, flush, manifest, slice};
 
 #[derive(Debug)]
 pub struct Contents<'a> {
@@ -235,7 +236,7 @@ fn open_shared(storage: &Storage, path: &Path) -> Result<StoredFile, Error> {
 
 /// Checks that every rank can write to a new file in `checkpoints`, as it must for each checkpoint.
 /// Otherwise a run would find out only after hours of training. Collective.
-pub(crate) fn check_shared(checkpoints: &Path, comm: &dyn Communicator) -> Result<(), Error> {
+pub fn check_shared(checkpoints: &Path, comm: &dyn Communicator) -> Result<(), Error> {
     let storage = comm.storage();
     // Files that rank 0 serves are the same for all ranks.
     if comm.size() == 1 || !matches!(storage, Storage::Shared) {

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files::{Storage, StoredFile};
-use neuroshard_base::format::{self, Evidence};
+use neuroshard_base::format;
+use neuroshard_base::format::Evidence;
 use serde::{Deserialize, Serialize};
 
 use super::digest::ARITHMETIC;

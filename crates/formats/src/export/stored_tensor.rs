@@ -8,7 +8,8 @@ use std::io::{self, BufReader, Read, Seek};
 use std::path::Path;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::files::{self, StoredFile};
+use neuroshard_base::files;
+use neuroshard_base::files::StoredFile;
 
 use super::{Error, header};
 use crate::checkpoint::hash_range;
@@ -23,7 +24,7 @@ pub struct StoredTensor {
 }
 
 impl StoredTensor {
-    pub(crate) fn list_safetensors(path: &Path) -> Result<BTreeSet<Self>, Error> {
+    pub fn list_safetensors(path: &Path) -> Result<BTreeSet<Self>, Error> {
         let entries = header::read(path)?.into_iter().map(|(name, entry)| Entry {
             name,
             dtype: format!("{:?}", entry.dtype),
@@ -33,7 +34,7 @@ impl StoredTensor {
         Self::hash_all(path, entries.collect()).map_err(Error::io("read", path))
     }
 
-    pub(crate) fn list_gguf(path: &Path) -> Result<BTreeSet<Self>, Error> {
+    pub fn list_gguf(path: &Path) -> Result<BTreeSet<Self>, Error> {
         let list = || Self::hash_all(path, GgufReader::open(path)?.read_entries()?);
         list().map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {

@@ -62,7 +62,7 @@ fn add_card(base: &mut Vec<u8>, adapter: Vec<u8>) {
 
 /// Gives the files of a `model` what it learns from a `dataset`: the tokenizer, the chat template
 /// and the stop tokens. Returns what that replaces.
-pub(crate) fn adapt_to_dataset(model: &mut Vec<KeptFile>, dataset: &[KeptFile]) -> Vec<String> {
+pub fn adapt_to_dataset(model: &mut Vec<KeptFile>, dataset: &[KeptFile]) -> Vec<String> {
     let mut replaced = Vec::new();
     let old = find(model, TOKENIZER_FILE).map(<[u8]>::to_vec);
     if let Some((old, new)) = old.zip(find(dataset, TOKENIZER_FILE)) {
@@ -86,7 +86,7 @@ pub(crate) fn adapt_to_dataset(model: &mut Vec<KeptFile>, dataset: &[KeptFile]) 
 }
 
 /// Removes all that describes the tokens of a model, which is about to learn others.
-pub(crate) fn forget_tokens(model: &mut Vec<KeptFile>) {
+pub fn forget_tokens(model: &mut Vec<KeptFile>) {
     model.retain(|file| {
         file.name == CONFIG_FILE || !file.is_understood() && !file.name.contains("tokenizer")
     });
@@ -95,7 +95,7 @@ pub(crate) fn forget_tokens(model: &mut Vec<KeptFile>) {
 
 /// Raises the limits at which transformers would cut the texts of a model whose context has grown
 /// from `old` to `new` tokens.
-pub(crate) fn raise_length_limits(model: &mut Vec<KeptFile>, old: usize, new: usize) {
+pub fn raise_length_limits(model: &mut Vec<KeptFile>, old: usize, new: usize) {
     for (name, key, least) in
         [(TOKENIZER_CONFIG, "model_max_length", 0), (GENERATION_CONFIG, "max_length", old)]
     {
@@ -270,7 +270,7 @@ pub(super) fn chat_templates(files: &[KeptFile]) -> BTreeMap<String, String> {
 }
 
 /// The tokens at which transformers stops a model with these files.
-pub(crate) fn stop_tokens(files: &[KeptFile]) -> Vec<u32> {
+pub fn stop_tokens(files: &[KeptFile]) -> Vec<u32> {
     find(files, GENERATION_CONFIG).or(find(files, CONFIG_FILE)).map_or_else(Vec::new, end_tokens)
 }
 
@@ -285,11 +285,7 @@ pub(super) fn object(files: &[KeptFile], name: &str) -> Map<String, Value> {
 }
 
 /// Applies `change` to the JSON file `name`, which keeps its bytes if that changes nothing.
-pub(crate) fn edit(
-    files: &mut Vec<KeptFile>,
-    name: &str,
-    change: impl FnOnce(&mut Map<String, Value>),
-) {
+pub fn edit(files: &mut Vec<KeptFile>, name: &str, change: impl FnOnce(&mut Map<String, Value>)) {
     let before = object(files, name);
     let mut after = before.clone();
     change(&mut after);

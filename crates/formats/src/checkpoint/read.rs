@@ -132,7 +132,7 @@ impl SavedCheckpoint {
     }
 
     /// All its open files, by name.
-    pub(crate) fn files(&self) -> impl Iterator<Item = (&str, &StoredFile)> {
+    pub fn files(&self) -> impl Iterator<Item = (&str, &StoredFile)> {
         let files = self.files.iter().map(|(name, file)| (name.as_str(), file));
         files.chain(self.manifest_file.iter().map(|file| (super::manifest::FILE, file)))
     }

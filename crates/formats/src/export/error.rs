@@ -58,16 +58,14 @@ impl Diagnose for Error {
 
 impl Error {
     /// Creates an [`Error::Io`], for `map_err`.
-    pub(crate) fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    #[doc(hidden)]
+    pub fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io { doing, path, source }
     }
 
-    pub(crate) fn rejected(
-        path: &Path,
-        what: impl Into<String>,
-        remedy: impl Into<String>,
-    ) -> Self {
+    #[doc(hidden)]
+    pub fn rejected(path: &Path, what: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self::Rejected { path: path.to_owned(), what: what.into(), remedy: remedy.into() }
     }
 }
