@@ -40,8 +40,6 @@
 
 pub mod cli;
 pub mod config;
-mod hub;
 pub mod job;
 mod launch;
-mod progress;
 pub mod report;

@@ -1,12 +1,12 @@
 //! Prints the report of a dataset's preparation: for `prepare`, for `status`, and for a new run.
 
 use neuroshard_base::event::Level;
+use neuroshard_run::progress;
 
 use super::Failure;
 use super::events::print_message;
 use super::output::Stdout;
 use crate::job::{DatasetReport, NamedReport};
-use crate::progress;
 
 /// Prints the reports of a run's datasets. Those of a mixture have a heading each.
 pub fn print_all(reports: &[NamedReport], out: &mut Stdout) -> Result<(), Failure> {

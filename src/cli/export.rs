@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use neuroshard_base::shell::quote;
 use neuroshard_formats::export::DEFAULT_FILE_BYTES;
+use neuroshard_run::job::TOKENIZER_FILE;
 use neuroshard_train::train::provenance::{
     ExportLocation, ExportManifest, ModelOrigin, check_destination,
 };
@@ -16,7 +17,7 @@ use super::terminal::count;
 use super::{CommandStatus, Failure};
 use crate::job::{
     ExportAudit, ExportDtype, ExportFormat, ExportSummary, ExportedWeights, FoundExport, Model,
-    ModelOptions, TOKENIZER_FILE,
+    ModelOptions,
 };
 
 #[derive(Debug, clap::Args)]

@@ -4,12 +4,15 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use neuroshard_run::config::{key_of, keys, parse_count, size_settings};
+use neuroshard_run::job::{Branch, BranchCommand, Request, hub_dataset};
+
 use super::hub_args::HubArgs;
 use super::next::command_line;
 use super::text_args::{TextArgs, text_flags};
 use super::{Failure, values};
-use crate::config::{key_of, keys, parse_count, size_settings};
-use crate::job::{self, Branch, BranchCommand, JobConfig, Request};
+use crate::job;
+use crate::job::JobConfig;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct JobArgs {
@@ -131,7 +134,7 @@ pub fn request(config: &JobConfig) -> Result<Request, job::Error> {
 fn branch_command(config: &JobConfig, branch: &Branch<'_>) -> String {
     let mut words = vec!["train".to_owned()];
     // The new run inherits the dataset. A name on the Hub would choose its sample again.
-    if !config.data.iter().any(|path| job::hub_dataset(path).is_some()) {
+    if !config.data.iter().any(|path| hub_dataset(path).is_some()) {
         words.extend(config.data.iter().map(|path| path.display().to_string()));
         words.extend(text_flags(&config.text));
     }

@@ -6,6 +6,9 @@ use clap::error::ContextKind;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use neuroshard_kernels::backend::DeviceKind;
 use neuroshard_kernels::backend::cuda::embedded;
+use neuroshard_run::config::{Devices, Hardware};
+use neuroshard_run::hub;
+use neuroshard_run::job::{PreparationLevel, Request, check_new_run};
 use neuroshard_train::parallel;
 
 use super::job_args::{decided_keys, request};
@@ -14,10 +17,10 @@ use super::output::Stdout;
 use super::run_args::RunArgs;
 use super::settings::key_of;
 use super::{Cli, CommandStatus, Failure, dataset_report, guesses, settings};
-use crate::config::{Devices, Hardware, RunConfig};
-use crate::job::{JobConfig, PreparationLevel, Request, ResolvedJob, ResumeMode};
+use crate::config::RunConfig;
+use crate::job::{JobConfig, ResolvedJob, ResumeMode};
 use crate::launch::{SbatchOption, SlurmJob, SlurmJobArray};
-use crate::{hub, job, launch};
+use crate::{job, launch};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -297,7 +300,7 @@ fn check_member(args: &Args, config: &RunConfig) -> Result<(), Failure> {
         format!("--nodes {nodes} --tasks-per-node {tasks}: {why}")
     })?;
     if args.gpus_per_node > 0 {
-        job::check_new_run(config, Devices::GpusOfOneKind)?;
+        check_new_run(config, Devices::GpusOfOneKind)?;
     }
     Ok(())
 }

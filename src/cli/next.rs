@@ -1,9 +1,10 @@
 //! Suggests what to run next, as lines that are ready to paste.
 
+pub(super) use neuroshard_run::job::command_line;
+
 use super::Failure;
 use super::output::Stdout;
 use super::terminal::ScreenLine;
-pub(super) use crate::job::command_line;
 
 /// Prints `next:` and one line per command with its purpose, such as `("serve it",
 /// command_line([..]))`. Prints nothing if there are no commands.

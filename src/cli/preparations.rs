@@ -1,5 +1,5 @@
-//! Shows the library's slow preparations ([`crate::progress`]) on stderr: as a bar on a terminal,
-//! and as one line each in a log.
+//! Shows the library's slow preparations ([`neuroshard_run::progress`]) on stderr: as a bar on a
+//! terminal, and as one line each in a log.
 
 use std::fmt;
 use std::sync::{Mutex, PoisonError};

@@ -11,6 +11,7 @@ use neuroshard_base::event::Level;
 use neuroshard_data::{
     Corpus, Manifest, MaxBadRecords, Options, PrepareProgress, PrepareStage, Report,
 };
+use neuroshard_run::job::LocatedText;
 use serde_json::json;
 
 use super::events::print_message;
@@ -139,7 +140,7 @@ impl Args {
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let options = if args.private { args.options().for_private_text() } else { args.options() };
     let selection = args.hub.selection();
-    let text = job::LocatedText::find(&args.inputs, &selection, &options.text, args.tokens)?;
+    let text = LocatedText::find(&args.inputs, &selection, &options.text, args.tokens)?;
     if args.tokens.is_some() && text.paths == args.inputs {
         let reason = "applies only to a dataset on the Hub, named as OWNER/DATASET";
         return Err(job::Error::invalid("--tokens", reason).into());

@@ -10,11 +10,12 @@ use neuroshard_base::metrics::StepRecord;
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_collective as collective;
 use neuroshard_page::SampleLog;
+use neuroshard_run::job::Job;
 use neuroshard_train::train::TrainEvent;
 
 use super::events;
 use super::terminal::{self, ScreenLine, StatusLine, StatusPart, Tone};
-use crate::job::{Job, StopSignal};
+use crate::job::StopSignal;
 
 /// Shows the progress of a job, until it is dropped.
 #[derive(Debug)]

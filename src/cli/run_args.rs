@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::shell::quote;
 use neuroshard_collective as collective;
+use neuroshard_run::job::{check_data, command_line, list_directory};
 
 use super::Failure;
 use super::job_args::JobArgs;
-use crate::job::{self, JobConfig, PathKind, ResumeMode, command_line};
+use crate::job::{JobConfig, PathKind, ResumeMode};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct RunArgs {
@@ -53,7 +54,7 @@ impl RunArgs {
         let mut config = JobConfig { dir, eval: self.eval.clone(), resume, ..job };
         // Of several processes, only rank 0 needs the text, and it checks that once they have met.
         if collective::launched_processes() == 1 {
-            config.data.iter().try_for_each(|path| job::check_data(path))?;
+            config.data.iter().try_for_each(|path| check_data(path))?;
         }
         let default = JobConfig::default().run_dir()?;
         if resume == ResumeMode::Always
@@ -89,7 +90,7 @@ fn only_run() -> Result<Option<PathBuf>, Failure> {
     if RunDir::new(here).config().is_file() && RunDir::new(here).checkpoints().is_dir() {
         return Ok(Some(here.into()));
     }
-    let listed = job::list_directory(here);
+    let listed = list_directory(here);
     let runs = listed.iter().filter(|(_, kind)| *kind == PathKind::Run);
     let runs = Vec::from_iter(runs.map(|(path, _)| path.strip_prefix(".").unwrap_or(path)));
     if runs.len() <= 1 {

@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
 use neuroshard_base::shell::quote;
 use neuroshard_http as http;
+use neuroshard_run::job::{DEFAULT_CONTEXT, MAX_TOKENS, free_bytes};
 use neuroshard_serve::{AccessPolicy, ServedModel, Server, ServerOptions, parse_origin};
 use neuroshard_train::train::StopSignal;
 use serde_json::json;
@@ -12,7 +13,7 @@ use super::model_args::ModelArgs;
 use super::output::{Stdout, print_to_stderr};
 use super::values::parse_size;
 use super::{CommandStatus, Failure};
-use crate::job::{DEFAULT_CONTEXT, MAX_TOKENS, Model, free_bytes};
+use crate::job::Model;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]

@@ -6,10 +6,10 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory};
 use neuroshard_base::shell::quote;
+pub(super) use neuroshard_run::config::key_of;
+use neuroshard_run::config::keys;
 
 use super::Cli;
-pub(super) use crate::config::key_of;
-use crate::config::keys;
 
 /// Commands (empty: all), a flag with or without a value (empty: always), and the keys that then
 /// have no effect. A final `.` or `_` makes a key a prefix, and a leading `!` exempts a key.

@@ -11,6 +11,8 @@ use neuroshard_kernels::ops::Precision;
 use neuroshard_model::Dims;
 use neuroshard_model::optim::Rates;
 use neuroshard_page::Sample;
+use neuroshard_run::config::preset_name;
+use neuroshard_run::job::{Job, PeakMemory, is_stories, resume_command};
 use neuroshard_train::parallel::{JobShape, Placement, RankMemory, RankPosition, SaveMode};
 use neuroshard_train::train::PrivacyConfig;
 
@@ -18,10 +20,7 @@ use super::Failure;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::terminal::{ScreenLine, count, stop_cause};
-use crate::config::preset_name;
-use crate::job::{
-    Explanation, Job, JobOutcome, PeakMemory, RunEnding, RunStatus, is_stories, resume_command,
-};
+use crate::job::{Explanation, JobOutcome, RunEnding, RunStatus};
 use crate::report::{self, Advice, Judgment, Suggestion, TrainingRun, live_page_path};
 
 /// Says what a job is about to train, and on what.

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use neuroshard_base::metrics::StepRecord;
 use neuroshard_collective as collective;
+use neuroshard_run::job::{Job, JobEvent};
 use neuroshard_train::train::TrainEvent;
 
 use super::interrupt::ExitOnSignal;
@@ -14,7 +15,7 @@ use super::progress::{JobProgress, SlowNotice};
 use super::run_args::RunArgs;
 use super::terminal::ScreenLine;
 use super::{CommandStatus, Failure, dataset_report, events, ranks, summary};
-use crate::job::{Job, JobEvent, JobOptions, JobOutcome, StopSignal};
+use crate::job::{JobOptions, JobOutcome, StopSignal};
 use crate::report::LivePage;
 
 #[derive(Debug, clap::Args)]

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use super::output::Stdout;
 use super::progress::SlowNotice;
 use super::{CommandStatus, Failure, print_error};
-use crate::job::{self, Check, PathKind, TrustAnchor, Verification, VerifyOutcome};
+use crate::job;
+use crate::job::{Check, PathKind, TrustAnchor, Verification, VerifyOutcome};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

@@ -10,6 +10,7 @@ use std::{env, fmt};
 use neuroshard_base::event;
 use neuroshard_collective as collective;
 use neuroshard_kernels::backend;
+use neuroshard_run::progress::TARGET;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::Writer;
@@ -21,7 +22,6 @@ use tracing_subscriber::{EnvFilter, Layer};
 use super::events::{render_message, utc_time};
 use super::output::{Stderr, printable};
 use super::preparations::Preparations;
-use crate::progress::TARGET;
 
 /// How a log shows warnings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
+use neuroshard_run::job::MAX_TOKENS;
 use neuroshard_serve::{CompletionMismatch, SavedCompletion, Usage, verify};
 use serde_json::json;
 
 use super::{
-    AuditOutcome, AuditReport, AuditSubject, DeviceConfig, MAX_TOKENS, Model, ModelOptions,
-    load_served,
+    AuditOutcome, AuditReport, AuditSubject, DeviceConfig, Model, ModelOptions, load_served,
 };
 
 /// Checks that `model` generates the response `text`, which is from the file `path`.

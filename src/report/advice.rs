@@ -7,11 +7,12 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
 use neuroshard_base::units::format_number;
 use neuroshard_formats::checkpoint::{CheckpointLosses, path_for_step};
+use neuroshard_run::job::{command_line, free_name, pool_directory, resume_command};
 
 use super::find::relative_to_here;
 use super::judgment::{Losses, Verdict, format_nats};
 use super::training::TrainingRun;
-use crate::job::{Section, command_line, free_name, pool_directory, resume_command};
+use crate::job::Section;
 
 /// A command, after a few words on its purpose.
 pub type Suggestion = (&'static str, String);

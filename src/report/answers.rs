@@ -3,13 +3,13 @@
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_page::{Answer, Fact, Severity, format_count, format_loss};
+use neuroshard_run::job::command_line;
 
 use super::advice::Advice;
 use super::diagnosis::Finding;
 use super::judgment::{Judgment, Verdict};
 use super::results::{ResultsTable, list};
 use super::training::TrainingRun;
-use crate::job::command_line;
 
 /// Answers "Is it learning?".
 pub(super) fn learning(run: &TrainingRun, judgment: &Judgment) -> Answer {

@@ -15,13 +15,15 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_base::{error_chain, files};
 use neuroshard_formats::checkpoint::list_steps;
 use neuroshard_page::{Fact, Page, Refresh};
+use neuroshard_run::job::{JobEvent, command_line};
 use neuroshard_train::train::TrainEvent;
 
 use super::condition::RunCondition;
 use super::steps::Steps;
 use super::training::TrainingRun;
 use super::{find, page};
-use crate::job::{self, JobEvent, JobOutcome, RunState, command_line};
+use crate::job;
+use crate::job::{JobOutcome, RunState};
 
 /// The path of the page that `neuroshard train` keeps in the run directory `dir`.
 pub fn live_page_path(dir: &Path) -> PathBuf {

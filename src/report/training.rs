@@ -120,7 +120,7 @@ impl TrainingRun {
         self.is_member = dir.is_member();
         let path = if self.is_member { dir.genesis() } else { dir.config() };
         let file = path.file_name().unwrap_or_default().to_string_lossy();
-        let text = check_link(&path).and_then(|()| crate::config::read_text(&path));
+        let text = check_link(&path).and_then(|()| neuroshard_run::config::read_text(&path));
         let table = text.as_ref().map_err(ToString::to_string);
         let table = table
             .and_then(|t| bounded_toml::from_str::<Table>(t).map_err(|e| e.message().to_owned()));

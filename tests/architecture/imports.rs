@@ -37,6 +37,23 @@ pub const CRATES: &[(&str, &[&str])] = &[
     ),
     ("page", &["base"]),
     ("protocol", &["base"]),
+    (
+        "run",
+        &[
+            "base",
+            "collective",
+            "data",
+            "diloco",
+            "formats",
+            "kernels",
+            "model",
+            "mpi",
+            "node",
+            "page",
+            "protocol",
+            "train",
+        ],
+    ),
     ("serve", &["base", "data", "formats", "http", "kernels", "model"]),
     ("train", &["base", "collective", "data", "formats", "kernels", "model"]),
     ("view", &["base", "http", "node", "page", "protocol", "train"]),
@@ -50,7 +67,7 @@ const FORBIDDEN: &[(&str, &[&str], &str)] = &[
 ];
 
 /// Who may name a backend. All other code receives a `&dyn Kernels`.
-const BACKEND_USERS: &[&str] = &["crates/kernels/", "crates/collective/src/", "src/"];
+const BACKEND_USERS: &[&str] = &["crates/collective/", "crates/kernels/", "crates/run/", "src/"];
 
 /// The dependencies in a crate's manifest, without those of its tests.
 fn dependencies(name: &str) -> Vec<String> {
@@ -121,7 +138,7 @@ fn only_the_servers_have_an_async_runtime() {
 /// `data`, `protocol` and `serve` are each one system. The others have several top-level modules.
 #[test]
 fn modules_have_no_import_cycles() {
-    let crates = ["base", "kernels", "train", "diloco", "node"];
+    let crates = ["base", "kernels", "formats", "train", "diloco", "node", "run"];
     let dirs = crates.map(|name| format!("crates/{name}/src"));
     for dir in dirs.iter().map(String::as_str).chain(["src"]) {
         let mut imports = BTreeMap::<String, BTreeSet<String>>::new();

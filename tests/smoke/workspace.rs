@@ -94,7 +94,7 @@ impl Workspace {
         let mut unlisted = neuroshard_base::files::list_names(&self.path(name)).unwrap();
         assert!(!unlisted.is_empty());
         unlisted.retain(|entry| !kind.is_own(entry));
-        assert!(unlisted.is_empty(), "src/job/lasting.rs lacks {unlisted:?} of {name}");
+        assert!(unlisted.is_empty(), "crates/run/src/job/lasting.rs lacks {unlisted:?} of {name}");
     }
 
     /// Returns the hash of the weights and optimizer state in the last checkpoint of `run`.

@@ -8,12 +8,12 @@ use std::path::Path;
 
 use neuroshard_kernels::cases::{Bound, Case};
 use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_run::job::COUNTS_VARIABLE;
 use serde::{Deserialize, Serialize};
 
 use super::JsonLines;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::job::COUNTS_VARIABLE;
 
 /// A line that `tests/emulator/sass/cost.cc` writes.
 #[derive(Deserialize)]

@@ -16,6 +16,7 @@ use neuroshard_base::files::{self, StagedFile};
 use neuroshard_kernels::cases::equal::further_cases;
 use neuroshard_kernels::cases::{Case, Selection};
 use neuroshard_kernels::ops::Precision;
+use neuroshard_run::job::COUNTS_VARIABLE;
 use neuroshard_train::bench::{Effort, Report, model_shapes};
 use neuroshard_train::parallel;
 use neuroshard_train::train::Plan;
@@ -26,7 +27,6 @@ use super::job_args::{positive_integer, size};
 use super::output::Stdout;
 use super::terminal::ScreenLine;
 use super::{CommandStatus, Failure};
-use crate::job::COUNTS_VARIABLE;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use neuroshard_kernels::backend::tuning::Launches;
 use neuroshard_kernels::backend::{self, KernelFactory};
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_run::config::{Devices, Hardware};
+use neuroshard_run::job::{PreparationLevel, Request, RunPreview, place_layers, plan_without_data};
 use neuroshard_train::bench::{Decoding, Training, Workload};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Plan, PrivacyConfig};
@@ -12,8 +14,7 @@ use neuroshard_train::train::{Plan, PrivacyConfig};
 use super::Args;
 use crate::cli::Failure;
 use crate::cli::job_args::JobArgs;
-use crate::config::{Devices, Hardware, RunConfig};
-use crate::job::{PreparationLevel, Request, RunPreview, place_layers, plan_without_data};
+use crate::config::RunConfig;
 
 /// One rank of the run that `train` would start with the same arguments.
 pub struct Subject {

@@ -1,15 +1,14 @@
 //! `chat` with prompts: answers them as one batch, and prints only the text to stdout.
 
 use neuroshard_data::OutputParser;
+use neuroshard_run::job::DEFAULT_CONTEXT;
 use serde_json::json;
 
 use super::input::read_prompts;
 use super::{Args, ReasoningPrinter};
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{CommandStatus, Failure};
-use crate::job::{
-    Completion, DEFAULT_CONTEXT, DecodingRequest, GenerateOptions, Model, ModelError,
-};
+use crate::job::{Completion, DecodingRequest, GenerateOptions, Model, ModelError};
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let prompts = read_prompts(args)?;

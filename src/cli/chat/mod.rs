@@ -11,10 +11,12 @@ use std::io::{self, IsTerminal};
 use std::mem;
 use std::path::PathBuf;
 
+use neuroshard_run::job::MAX_TOKENS;
+
 use super::model_args::ModelArgs;
 use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure};
-use crate::job::{MAX_TOKENS, Model, PromptFormat, Sampling};
+use crate::job::{Model, PromptFormat, Sampling};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

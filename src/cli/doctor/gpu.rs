@@ -6,13 +6,13 @@ use std::path::Path;
 use std::{env, fs};
 
 use neuroshard_base::files;
+use neuroshard_run::job::{EntryStatus, GpuReportEntry, diagnose_gpu};
 use neuroshard_train::bench::MeasuredOn;
 use serde_json::json;
 
 use super::{kernels, machine};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, keep_verdict};
-use crate::job::{EntryStatus, GpuReportEntry, diagnose_gpu};
 
 /// Tests all visible GPUs. The exit code says whether they can train in both profiles.
 pub fn run(as_json: bool, out: &mut Stdout) -> Result<CommandStatus, Failure> {

@@ -11,6 +11,7 @@ use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cpu::SimdLevel;
 use neuroshard_kernels::backend::cuda::device::CudaError;
 use neuroshard_kernels::backend::cuda::{driver, embedded};
+use neuroshard_run::job::{describe_driver, describe_gpu, open_device, plan_without_data};
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{RankMemory, RankPosition};
 use serde::Serialize;
@@ -20,7 +21,7 @@ use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::config::RunConfig;
-use crate::job::{Rank, describe_driver, describe_gpu, open_device, plan_without_data};
+use crate::job::Rank;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

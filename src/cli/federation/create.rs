@@ -8,6 +8,7 @@ use neuroshard_base::files;
 use neuroshard_base::shell::quote;
 use neuroshard_base::units::{format_bytes, format_duration, format_si};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, RoundTimes};
+use neuroshard_run::job::{GENESIS_FILE, Request, read_genesis};
 
 use super::datasets::DatasetPrinter;
 use super::narrator::Listener;
@@ -20,11 +21,12 @@ use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::values::positive;
 use crate::cli::{CommandStatus, Failure};
+use crate::job;
+use crate::job::StopSignal;
 use crate::job::federation::{
-    ArchiveSpace, Archiving, Founder, GENESIS_FILE, GenesisConfig, InvitationConfig, NodeConfig,
-    NodeDir, Predecessor, Publishing, SlowestMember, TrainerConfig, read_genesis,
+    ArchiveSpace, Archiving, Founder, GenesisConfig, InvitationConfig, NodeConfig, NodeDir,
+    Predecessor, Publishing, SlowestMember, TrainerConfig,
 };
-use crate::job::{self, Request, StopSignal};
 
 /// Arguments of `federation create`.
 #[derive(Debug, clap::Args)]

@@ -3,13 +3,13 @@
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::{Amount, ByzantineFraction, Grant};
+use neuroshard_run::job::check_gpu_heads;
 use neuroshard_train::parallel::{JobShape, RankMemory, RankPosition};
 
 use super::node_status::shown_name;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::cli::status::describe_dims;
-use crate::job::check_gpu_heads;
 use crate::job::federation::FaultTolerance;
 
 /// Prints the size of the model and of its rounds.

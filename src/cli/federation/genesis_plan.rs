@@ -8,6 +8,7 @@ use neuroshard_diloco::aggregate::MAX_PEERS;
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast, UpdateFormat};
 use neuroshard_diloco::history::frozen_file_bytes;
 use neuroshard_protocol::{Rules, StorageBounds};
+use neuroshard_run::job::{Request, federation_settings};
 use neuroshard_train::train::Run;
 use serde::Serialize;
 use serde_json::json;
@@ -17,8 +18,8 @@ use crate::cli::output::Stdout;
 use crate::cli::terminal::count;
 use crate::cli::values::positive;
 use crate::config::RunConfig;
-use crate::job::federation::{federation_settings, preview_genesis};
-use crate::job::{DeviceConfig, Request};
+use crate::job::DeviceConfig;
+use crate::job::federation::preview_genesis;
 
 /// The flags of `plan` that ask about a federation.
 #[derive(Debug, clap::Args)]

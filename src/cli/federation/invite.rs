@@ -16,10 +16,11 @@ use super::{MEMBER_DIR, member_dir};
 use crate::cli::next::command_line;
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{CommandStatus, Failure};
+use crate::job;
+use crate::job::StopSignal;
 use crate::job::federation::{
     Changes, InvitationConfig, MemberChange, NodeDir, PUBLIC_CODE, PeerId,
 };
-use crate::job::{self, StopSignal};
 
 #[derive(Debug, clap::Args)]
 #[command(

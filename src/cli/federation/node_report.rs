@@ -11,10 +11,11 @@ use super::node_status::shown_name;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::cli::terminal::{ScreenLine, StatusLine};
+use crate::job;
 use crate::job::federation::{
     Grant, Node, NodeConfig, NodeEvent, NodeInfo, Readiness, SITE_SETTINGS_FILE,
 };
-use crate::job::{self, FederationError, StopSignal};
+use crate::job::{FederationError, StopSignal};
 
 /// Joins if necessary, and starts the node. `None` after a stop request while joining.
 pub fn start_node(

@@ -78,7 +78,7 @@ fn submit(
 
 /// The pool's own directory, for that of a run or a node.
 fn pool_dir(dir: &Path) -> PathBuf {
-    crate::job::pool_directory(dir).unwrap_or_else(|| dir.to_owned())
+    neuroshard_run::job::pool_directory(dir).unwrap_or_else(|| dir.to_owned())
 }
 
 /// Prints the events of a machine that has joined a pool, and keeps its status line.

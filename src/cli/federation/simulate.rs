@@ -8,13 +8,14 @@ use neuroshard_diloco::aggregate::MAX_PEERS;
 use neuroshard_diloco::simulate::attack::{self, AttackKind, AttackPayload};
 use neuroshard_diloco::simulate::{FaultyMembers, MemberFault, Record, Scenario, simulate};
 use neuroshard_kernels::backend;
+use neuroshard_run::job::{is_stories, open_device};
 use serde_json::json;
 
 use crate::cli::output::Stdout;
 use crate::cli::settings::split_device_settings;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{GenesisFile, load_genesis};
-use crate::job::{is_stories, open_device, prepare_stories};
+use crate::job::prepare_stories;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

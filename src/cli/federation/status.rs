@@ -7,6 +7,7 @@ use neuroshard_base::units::format_duration;
 use neuroshard_diloco::history::History;
 use neuroshard_node::pool::{LeaderStatus, Removal};
 use neuroshard_page::{Page, RoundCell, Severity};
+use neuroshard_run::job::{list_directory, read_genesis};
 use neuroshard_view::dashboard::FederationRecord;
 use serde_json::json;
 
@@ -16,8 +17,8 @@ use crate::cli::output::Stdout;
 use crate::cli::status::{StatusView, pool_view};
 use crate::cli::{CommandStatus, Failure};
 use crate::job::federation::status::{NodeHealth, unix_time};
-use crate::job::federation::{NodeDir, VolunteerDir, read_genesis};
-use crate::job::{InvitationSummary, PathKind, list_directory};
+use crate::job::federation::{NodeDir, VolunteerDir};
+use crate::job::{InvitationSummary, PathKind};
 
 pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
     match kind {

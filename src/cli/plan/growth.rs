@@ -2,11 +2,11 @@
 
 use neuroshard_base::units::{format_quantity, format_si};
 use neuroshard_model::Dims;
+use neuroshard_run::config::least_tokens;
 use neuroshard_train::parallel::{JobShape, RankMemory, RankPosition};
 
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
-use crate::config::least_tokens;
 
 /// Prints the size of `job` and those that follow, up to the first with [`LAST_PARAMETERS`].
 pub fn print(job: JobShape, out: &mut Stdout) -> Result<(), Failure> {

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use neuroshard_collective::DeviceTransport;
 use neuroshard_kernels::backend::{self, DeviceKind};
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_run::config::{Devices, Hardware};
+use neuroshard_run::job::{
+    RunPreview, measure_rank_speed, ranks_on_a_device, select_device, verify_device,
+};
 use neuroshard_train::parallel::{self, MachineSpeeds, MemoryBudget};
 
 use crate::cli::Failure;
 use crate::cli::terminal::count;
 use crate::cli::values::{parse_size, positive};
-use crate::config::{Devices, Hardware};
-use crate::job::{RunPreview, measure_rank_speed, ranks_on_a_device, select_device, verify_device};
 
 #[derive(Debug, clap::Args)]
 pub struct MachineArgs {

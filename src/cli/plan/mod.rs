@@ -9,6 +9,8 @@ mod scaling;
 
 use hardware::{MachineArgs, PlannedMachine};
 use neuroshard_kernels::ops::Precision;
+use neuroshard_run::config::Layer;
+use neuroshard_run::job::{PreparationLevel, RunPreview, check_gpu_heads};
 use neuroshard_train::parallel::{
     DoesNotFit, Forecast, Layout, LayoutSearch, MachineSpeeds, PlacementInput, place,
 };
@@ -19,8 +21,8 @@ use super::output::Stdout;
 use super::run_args::RunArgs;
 use super::settings::key_of;
 use super::{CommandStatus, Failure, dataset_report};
-use crate::config::{Layer, RunConfig};
-use crate::job::{JobConfig, PreparationLevel, RunPreview, check_gpu_heads};
+use crate::config::RunConfig;
+use crate::job::JobConfig;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

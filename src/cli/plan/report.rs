@@ -5,6 +5,8 @@ use neuroshard_base::units::{
 };
 use neuroshard_kernels::ops::Precision;
 use neuroshard_model::ActivationMode;
+use neuroshard_run::config::preset_name;
+use neuroshard_run::job::{DataUse, PrivacyBudget, RunPreview};
 use neuroshard_train::parallel::{Layout, MachineSpeeds, RankMemory, SaveMode, gpu_slowdown};
 
 use super::PlannedRun;
@@ -12,8 +14,7 @@ use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::cli::status::describe_dims;
 use crate::cli::summary::SYNCHRONOUS_SAVING;
-use crate::config::preset_name;
-use crate::job::{DataUse, Explanation, PrivacyBudget, RunPreview};
+use crate::job::Explanation;
 
 pub fn print(planned: &PlannedRun, is_verbose: bool, out: &mut Stdout) -> Result<(), Failure> {
     let preview = &planned.preview;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::units::format_si;
 use neuroshard_data::Manifest;
+use neuroshard_run::job::list_directory;
 use serde_json::{Value, json};
 
 use super::StatusView;
@@ -12,7 +13,7 @@ use super::run::ReadRun;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{Failure, volunteer_dir};
-use crate::job::{PathKind, list_directory};
+use crate::job::PathKind;
 use crate::report::{self, ResultsTable};
 
 /// What is in the current directory, and the directory of a `volunteer` if that exists. Unlike a

@@ -5,22 +5,22 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::{abbreviate, one_line};
-use neuroshard_base::files;
-use neuroshard_base::naming;
 use neuroshard_base::units::format_number;
+use neuroshard_base::{files, naming};
 use neuroshard_data::{
     ChatTemplate, Corpus, DataError, InputEntry, InputList, Manifest, Preparation, Recipe,
     Tokenizer,
+};
+use neuroshard_run::hub::{HubName, RepositoryKind};
+use neuroshard_run::job::{
+    ModelSource, TOKENIZER_FILE, find_tokenizer, names, show_progress, split_weight,
 };
 
 use super::hub::{as_text, check_is_unambiguous, pin_commit};
 use super::shared_tokenizer::TokenizerGroup;
 use super::text::NamedText;
 use super::{AuditReport, NamedInputs, changed_values};
-use crate::hub::{HubName, RepositoryKind};
-use crate::job::data::{find_tokenizer, names, show_progress, split_weight};
-use crate::job::model::ModelSource;
-use crate::job::{Error, TOKENIZER_FILE};
+use crate::job::Error;
 
 /// A dataset as its author describes it.
 pub(crate) struct ClaimedDataset<'a> {

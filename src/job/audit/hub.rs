@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
+use neuroshard_run::hub;
+use neuroshard_run::hub::{HubDataset, HubName, RepositoryKind};
+use neuroshard_run::job::{split_at_plus, split_weight};
 
 use super::{AuditReport, ClaimedDataset};
-use crate::hub::{self, HubDataset, HubName, RepositoryKind};
 use crate::job::Error;
-use crate::job::data::split_weight;
-use crate::job::model::split_at_plus;
 
 /// Refuses a value of `option` that may mean a repository or `BASE+ADAPTER`, but is also a path.
 /// Other commands take the path, but an author can ship files under the name that an auditor types.

@@ -2,14 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::files;
-use neuroshard_base::naming;
+use neuroshard_base::{files, naming};
+use neuroshard_run::hub::{HubName, RepositoryKind};
+use neuroshard_run::job::{ModelSource, split_at_plus};
 
 use super::hub::{check_is_unambiguous, pin_commit};
 use super::{AuditReport, NamedInputs};
-use crate::hub::{HubName, RepositoryKind};
 use crate::job::Error;
-use crate::job::model::{ModelSource, split_at_plus};
 
 /// The name under which to open the parent, which it adds to the inputs. `claimed` is the author's
 /// `OWNER/MODEL@COMMIT`, or two of those as `BASE+ADAPTER`. It is opened only if the auditor names

@@ -17,6 +17,11 @@ use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_run::config::Devices;
+use neuroshard_run::job::{
+    StoredModel, attachments, check_plan, checkpoints_directory, newest_checkpoint, place_layers,
+    plan_for, read_stored_config, restore_stories,
+};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::run_audit::{
     ChosenSegments, FalseCheckpoint, Mismatch, ReplayStart, SavedStates, SegmentAudit, Segments,
@@ -30,13 +35,8 @@ use neuroshard_train::{parallel, run_audit};
 
 use super::claimed_job::{ClaimedJob, steps_before_receipts};
 use super::{AuditReport, AuditSubject};
-use crate::config::{Devices, RunConfig};
-use crate::job::data::restore_stories;
-use crate::job::inputs::newest_checkpoint;
-use crate::job::inspect::checkpoints_directory;
-use crate::job::model::StoredModel;
-use crate::job::stored_config::read_stored_config;
-use crate::job::{Error, Rank, attachments, check_plan, place_layers, plan_for};
+use crate::config::RunConfig;
+use crate::job::{Error, Rank};
 
 /// An audit of a run, ready to [`replay`](Self::replay).
 #[derive(Debug)]

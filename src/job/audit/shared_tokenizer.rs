@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_data::{Manifest, SharedTokenizer, Tokenizer};
+use neuroshard_run::job::{TOKENIZER_FILE, show_progress};
 
 use super::ClaimedDataset;
 use super::text::NamedText;
-use crate::job::data::show_progress;
-use crate::job::{Error, TOKENIZER_FILE};
+use crate::job::Error;
 
 /// The datasets whose texts may give one tokenizer.
 pub(super) struct TokenizerGroup<'a> {

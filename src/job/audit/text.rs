@@ -10,12 +10,13 @@ use neuroshard_base::crypto::{Domain, Hash, hash_file};
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_data::{self as data, InputEntry, InputFile, InputList, Manifest, Recipe};
+use neuroshard_run::hub::{HubDataset, HubName, RepositoryKind};
+use neuroshard_run::job::hub_dataset;
 use walkdir::WalkDir;
 
 use super::hub::{check_is_unambiguous, pin_commit};
 use super::{AuditReport, ClaimedDataset};
-use crate::hub::{HubDataset, HubName, RepositoryKind};
-use crate::job::{Error, hub_dataset};
+use crate::job::Error;
 
 /// The text that the auditor has named.
 #[derive(Default)]

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+#[cfg(doc)]
+use neuroshard_run::job::FederationError;
 use neuroshard_train::train::StopSignal;
 
 use crate::job::Error;
-#[cfg(doc)]
-use crate::job::federation::error::FederationError;
-use crate::job::federation::node::{self, NodeConfig, NodeEvent};
+use crate::job::federation::node;
+use crate::job::federation::node::{NodeConfig, NodeEvent};
 use crate::job::federation::node_dir::NodeDir;
 use crate::job::federation::site::NODE_VIEWS;
 use crate::job::federation::trainer::{MemberEvent, TrainerConfig};

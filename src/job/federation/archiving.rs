@@ -10,10 +10,10 @@ use neuroshard_base::units::format_bytes;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_node::node::SPOOL;
+use neuroshard_run::job::node_history;
 use neuroshard_train::train::provenance::FederationOrigin;
 
 use crate::job::Error;
-use crate::job::federation::agreed::node_history;
 use crate::job::federation::node_dir::NodeDir;
 
 /// Whether a member keeps an archive: every update, snapshot and block.

@@ -6,9 +6,9 @@ use neuroshard_base::files;
 use neuroshard_node::invitation::{InvitationError, InvitationKind};
 use neuroshard_node::node::{self, Invitation, JoinAddress};
 use neuroshard_node::pool::PoolInvitation;
+use neuroshard_run::job::FederationError;
 
 use crate::job::Error;
-use crate::job::federation::error::FederationError;
 use crate::job::federation::node_dir::NodeDir;
 
 /// Something with which a machine can join.

@@ -10,9 +10,9 @@ use neuroshard_base::units::format_duration;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole};
 use neuroshard_diloco::spool::{Spool, TrainerMonitor};
 use neuroshard_node::node::{self, NodeStatus, SPOOL};
+use neuroshard_run::job::FederationError;
 use neuroshard_train::train::StopSignal;
 
-use crate::job::federation::error::FederationError;
 use crate::job::federation::node::{Node, STACK_BYTES};
 use crate::job::federation::node_dir::NodeDir;
 use crate::job::federation::trainer::{FederatedTrainer, IdleLimit, MemberEvent, TrainerConfig};

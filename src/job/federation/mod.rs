@@ -24,7 +24,6 @@
 pub(super) mod agreed;
 mod api;
 mod archiving;
-pub(super) mod error;
 pub(super) mod founding;
 mod governance;
 mod invitation;
@@ -37,16 +36,10 @@ mod site;
 pub(super) mod trainer;
 mod volunteer;
 
-#[doc(hidden)]
-pub use agreed::verify_chain;
-pub(crate) use agreed::{
-    AgreedModel, FederatedJob, evaluate_model, federation_settings, node_history, sample_model,
-    set_dataset,
-};
+pub(crate) use agreed::{FederatedJob, evaluate_model, sample_model, set_dataset};
 pub use api::Node;
 pub use archiving::Archiving;
 pub(crate) use archiving::{ArchiveSpace, warn_of_missing_history};
-pub use error::FederationError;
 pub(crate) use founding::{FederationTarget, TextStore, preview_genesis};
 pub use founding::{Founder, GenesisConfig, Predecessor, SlowestMember};
 pub(crate) use governance::Names;
@@ -67,9 +60,12 @@ pub use neuroshard_protocol::{
     ATOMS_PER_NEURO, Action, Amount, AuditFinding, BlobRef, DisputeId, Grant, MemberChange,
     Offence, Seat, SpanId, WorkResult,
 };
+pub use neuroshard_run::job::FederationError;
+#[doc(hidden)]
+pub use neuroshard_run::job::verify_chain;
 pub use node::{Dashboard, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
 pub use node_dir::NodeDir;
-pub(crate) use node_dir::{GENESIS_FILE, read_genesis, shown_name};
+pub(crate) use node_dir::shown_name;
 #[doc(hidden)]
 pub use pool::Task;
 pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader, ServingPool};
@@ -104,8 +100,7 @@ pub mod errors {
     pub use neuroshard_protocol::{
         AmountParseError, MoveError, Refusal, RefusalReason, RulesError, SnapshotError,
     };
-
-    pub use super::error::ChainError;
+    pub use neuroshard_run::job::ChainError;
 }
 
 /// What [`NodeDir::status`] returns: the contents of `neuroshard status --json`.

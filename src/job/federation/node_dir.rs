@@ -10,12 +10,11 @@ use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{self, NodeStatus, StartCommands};
 use neuroshard_protocol::{Ledger, Payload, Transaction};
+use neuroshard_run::job::{
+    AgreedModel, FederationError, GENESIS_FILE, ModelWork, command_line, genesis_in,
+};
 
-use crate::job::federation::agreed::{AgreedModel, ModelWork};
-use crate::job::federation::error::FederationError;
-use crate::job::model::member::genesis_in;
-pub(crate) use crate::job::model::member::{GENESIS_FILE, read_genesis};
-use crate::job::{Error, MemberWeights, command_line};
+use crate::job::{Error, MemberWeights};
 
 /// The directory of a member's node: its key, its copy of the chain, and the spool of its trainer.
 ///

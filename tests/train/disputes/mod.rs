@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::{fs, thread};
 
 use lora::BaseWeights;
-use neuroshard::config::{self, GenesisFile, load_genesis};
+use neuroshard::config;
+use neuroshard::config::{GenesisFile, load_genesis};
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_collective as collective;
 use neuroshard_data::{Dataset, Loader, Options, prepare};

@@ -295,7 +295,7 @@ const GENERATION: Table = &[
 ];
 
 /// `neuroshard_data` reads the first of these. Of the others, the commands that tokenize refuse
-/// those that would change the tokens (`src/job/model/text_settings.rs`).
+/// those that would change the tokens (`crates/run/src/job/model/text_settings.rs`).
 const TOKENIZER: Table = &[
     (TOKEN_LISTS, Honored),
     ("added_tokens_decoder chat_template", Honored),

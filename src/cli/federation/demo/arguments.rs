@@ -12,16 +12,15 @@ use neuroshard_diloco::codec::SLAB;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
 use neuroshard_node::node::KEY_FILE;
+use neuroshard_run::config::{Founding, Layer};
+use neuroshard_run::job::{Request, read_genesis};
 use neuroshard_train::parallel::{self, RankMemory, RankPosition};
 
 use crate::cli::Failure;
 use crate::cli::next::command_line;
 use crate::cli::values::positive;
-use crate::config::{Founding, Layer};
-use crate::job::federation::{
-    FederatedJob, FederationTarget, NodeDir, TextStore, read_genesis, set_dataset,
-};
-use crate::job::{JobConfig, Request, prepare_stories};
+use crate::job::federation::{FederatedJob, FederationTarget, NodeDir, TextStore, set_dataset};
+use crate::job::{JobConfig, prepare_stories};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -22,6 +22,7 @@ use neuroshard_base::units::format_duration;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::node::{NodePhase, NodeStatus, Standing, unix_time};
+use neuroshard_run::job::AgreedModel;
 use neuroshard_train::train::StopSignal;
 use operators::Operators;
 use outcome::Outcome;
@@ -33,7 +34,7 @@ use crate::cli::events::report;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::MemberWeights;
-use crate::job::federation::{AgreedModel, NodeDir};
+use crate::job::federation::NodeDir;
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let begun = Instant::now();

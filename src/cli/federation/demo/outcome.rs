@@ -12,6 +12,8 @@ use neuroshard_node::node::{
 };
 use neuroshard_page::{Sample, SampleLog, format_loss};
 use neuroshard_protocol::Amount;
+use neuroshard_run::hub;
+use neuroshard_run::job::{AgreedModel, node_history};
 use neuroshard_train::train::Evaluation;
 use neuroshard_view::dashboard::FederationRecord;
 use serde_json::{Value, json};
@@ -25,9 +27,8 @@ use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::terminal::{ScreenLine, count, short_hash};
 use crate::cli::{CommandStatus, Failure};
-use crate::hub;
 use crate::job::MemberWeights;
-use crate::job::federation::{AgreedModel, NodeDir, evaluate_model, node_history};
+use crate::job::federation::{NodeDir, evaluate_model};
 
 /// What has come of a demo.
 pub struct Outcome {

@@ -8,6 +8,9 @@ use neuroshard_base::files;
 use neuroshard_base::json_lines::LineCursor;
 use neuroshard_base::metrics::{MetricsRecord, RunDir};
 use neuroshard_node::pool::NETWORK_BYTES;
+use neuroshard_run::config::{GivenSettings, Hardware};
+use neuroshard_run::hub;
+use neuroshard_run::job::plan_without_data;
 use neuroshard_train::parallel::{RankMemory, RankPosition};
 
 use super::POLL_PERIOD;
@@ -16,9 +19,6 @@ use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::terminal::ScreenLine;
 use crate::cli::{CommandStatus, Failure, dispatch, parse};
-use crate::config::{GivenSettings, Hardware};
-use crate::hub;
-use crate::job::plan_without_data;
 
 /// Runs the demo in `dir`, or resumes it. `overrides` are settings of its run.
 pub fn run(dir: &Path, overrides: &[String], out: &mut Stdout) -> Result<CommandStatus, Failure> {

@@ -10,13 +10,14 @@ use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
 use neuroshard_node::node::{FederationEvent, NodeStatus, unix_time};
 use neuroshard_page::Sample;
 use neuroshard_protocol::ByzantineFraction;
+use neuroshard_run::job::{AgreedModel, is_stories};
 
 use crate::cli::Failure;
 use crate::cli::federation::narrator::{Listener, Narrator, join_names};
 use crate::cli::output::Stdout;
 use crate::cli::terminal::{ScreenLine, StatusLine, StatusPart, count};
-use crate::job::federation::{AgreedModel, sample_model};
-use crate::job::{StopSignal, is_stories};
+use crate::job::StopSignal;
+use crate::job::federation::sample_model;
 
 /// The events and the status line of a demo.
 pub struct DemoView {

@@ -7,6 +7,9 @@ use neuroshard_base::{files, naming};
 use neuroshard_data::{self as data, Dataset, InputList, WeightedDir};
 use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::SavedCheckpoint;
+use neuroshard_run::job::{
+    ConvertedRun, TOKENIZER_FILE, check_vocab, likely_options, plan_for, tokenizer_file,
+};
 use neuroshard_train::parallel;
 use neuroshard_train::train::Parent;
 use neuroshard_train::train::provenance::{RunOrigin, Stage};
@@ -18,12 +21,7 @@ use super::stages::{StageDatasets, stages_before};
 use super::unrecorded::UnrecordedData;
 use crate::config::RunConfig;
 use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
-use crate::job::data::likely_options;
-use crate::job::model::ConvertedRun;
-use crate::job::{
-    AuditReport, Error, ExportFormat, Model, ModelError, ModelOptions, NamedInputs, TOKENIZER_FILE,
-    check_vocab, plan_for, tokenizer_file,
-};
+use crate::job::{AuditReport, Error, ExportFormat, Model, ModelError, ModelOptions, NamedInputs};
 
 /// What all ranks need to train a model again.
 #[derive(Serialize, Deserialize)]

@@ -20,6 +20,8 @@ use neuroshard_base::naming::named;
 use neuroshard_formats::checkpoint::ARITHMETIC;
 use neuroshard_formats::export;
 use neuroshard_formats::export::{DEFAULT_FILE_BYTES, StoredTensor};
+use neuroshard_run::job::ConvertedRun;
+use neuroshard_run::progress;
 use neuroshard_train::train::provenance::{
     ExportLocation, ExportManifest, Lineage, ModelOrigin, RunOrigin,
 };
@@ -32,11 +34,9 @@ use super::{
     NamedInputs, RunAudit, RunAuditOptions, TrustAnchor, audit_archive, check_is_unambiguous,
     find_parent,
 };
-use crate::job::model::ConvertedRun;
 use crate::job::{
     Error, ExportFormat, ExportedWeights, Model, ModelOptions, PathKind, Profile, Rank,
 };
-use crate::progress;
 
 /// An export with its manifest, ready to [`replay`](Self::replay).
 #[derive(Debug)]

@@ -6,9 +6,10 @@
 
 use neuroshard_model as model;
 use neuroshard_model::Dims;
+use neuroshard_run::config::{Context, GivenSettings, Layer, Origin};
 use neuroshard_train::train::is_part_of_job;
 
-use crate::config::{Context, GivenSettings, Layer, Origin, RunConfig};
+use crate::config::RunConfig;
 use crate::job::audit::changed_values;
 use crate::job::{AuditReport, Error};
 

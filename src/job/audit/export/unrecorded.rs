@@ -5,14 +5,13 @@
 
 use std::path::PathBuf;
 
-use neuroshard_base::files;
-use neuroshard_base::naming;
+use neuroshard_base::{files, naming};
 use neuroshard_data::{self as data, Dataset, Options, Preparation, WeightedDir};
+use neuroshard_run::job::{TOKENIZER_FILE, names, show_progress};
 use neuroshard_train::train::provenance::RunOrigin;
 
 use crate::job::audit::check_is_unambiguous;
-use crate::job::data::{names, show_progress};
-use crate::job::{AuditReport, Error, TOKENIZER_FILE};
+use crate::job::{AuditReport, Error};
 
 pub(super) struct UnrecordedData<'a> {
     pub run: &'a RunOrigin,

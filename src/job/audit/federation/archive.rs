@@ -10,14 +10,13 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_node::node::{self, NodeStatus};
 use neuroshard_protocol::{BlobRef, Seat, SnapshotRef, SpanId};
+use neuroshard_run::job::{
+    CHAIN_FILE, FederationError, SignedHistory, check_bundle, check_file, node_history, seat_name,
+};
 use serde::{Deserialize, Serialize};
 use walkdir::WalkDir;
 
 use crate::job::Error;
-use crate::job::federation::agreed::{
-    CHAIN_FILE, SignedHistory, check_bundle, check_file, node_history, seat_name,
-};
-use crate::job::federation::error::FederationError;
 
 /// What a history directory holds.
 #[derive(Clone, Debug, Serialize, Deserialize)]

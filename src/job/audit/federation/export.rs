@@ -5,19 +5,18 @@ use std::io::ErrorKind::NotFound;
 use std::ops::Range;
 use std::path::Path;
 
-use neuroshard_base::files;
-use neuroshard_base::naming;
+use neuroshard_base::{files, naming};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, OuterModel, OuterSetup};
+use neuroshard_run::job::{
+    AgreedModel, ModelStore, ModelWork, RoundMixture, check_file, lineage_of, model_files,
+    origin_of,
+};
 use neuroshard_train::train::StopSignal;
 use neuroshard_train::train::provenance::{FederationOrigin, Lineage, is_fixed_path};
 use walkdir::WalkDir;
 
 use super::archive::{Archive, ArchivedSpan};
-use crate::job::federation::agreed::{
-    AgreedModel, ModelWork, RoundMixture, check_file, lineage_of, model_files, origin_of,
-};
-use crate::job::model::ModelStore;
 use crate::job::{AuditReport, Error, ExportAudit, ExportFormat, Model, NamedInputs};
 
 /// An export, and the archive that it claims to come from.

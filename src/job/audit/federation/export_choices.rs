@@ -1,13 +1,13 @@
 //! Lists what the founders and the members of a federation were free to choose for its model.
 
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
+use neuroshard_run::job::ModelWork;
 use neuroshard_train::train::provenance::describe_rounds;
 use serde_json::{Value, json};
 
 use super::export::ArchivedExport;
 use crate::job::AuditReport;
 use crate::job::audit::changed_values;
-use crate::job::federation::agreed::ModelWork;
 
 impl ArchivedExport<'_> {
     /// Reports the settings, and the history of the model. All of it comes from the genesis file

@@ -9,16 +9,14 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, BundleFile, History};
 use neuroshard_formats::export::{BaseModelName, KeptFile};
 use neuroshard_protocol::BlobRef;
+use neuroshard_run::job::{ConvertedRun, ModelWork, check_bundle, model_files, with_local_data};
 use neuroshard_train::train::provenance::{CARD_FILE, Lineage, TrainingTexts};
 
 use super::export::ArchivedExport;
 use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
-use crate::job::federation::agreed::{
-    InitialModel, ModelWork, check_bundle, model_files, with_local_data,
-};
+use crate::job::federation::agreed::InitialModel;
 use crate::job::federation::founding::Predecessor;
 use crate::job::federation::node_dir::NodeDir;
-use crate::job::model::ConvertedRun;
 use crate::job::{AuditReport, Error, ExportFormat, PathKind};
 
 /// A dataset of the federation, as its archive has it.

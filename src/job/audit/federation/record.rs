@@ -11,6 +11,10 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, OuterSource};
 use neuroshard_node::node::{self, ChainFile};
 use neuroshard_protocol::Amount;
+use neuroshard_run::job::{
+    CHAIN_FILE, ChainError, GENESIS_FILE, check_bundle, check_file, command_line, node_history,
+    read_genesis, verify_chain,
+};
 
 use super::archive::{Archive, check_regular_files};
 use super::fraud_proof::verify_proof_file;
@@ -18,12 +22,8 @@ use super::invitation::InvitationSummary;
 use super::slashings::{SlashingError, Slashings};
 use crate::config::{GenesisFile, load_genesis};
 use crate::job::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
-use crate::job::federation::agreed::{
-    CHAIN_FILE, check_bundle, check_file, node_history, verify_chain,
-};
-use crate::job::federation::error::ChainError;
-use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir, read_genesis};
-use crate::job::{Error, Hash, PathKind, TrustAnchor, Verification, command_line};
+use crate::job::federation::node_dir::NodeDir;
+use crate::job::{Error, Hash, PathKind, TrustAnchor, Verification};
 
 /// Verifies a member's directory, an archive, a chain, a fraud proof, a genesis file or an
 /// invitation, according to `found.kind`.

@@ -8,9 +8,9 @@ use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{ChainFile, ChainFileError};
 use neuroshard_protocol::{Conviction, DisputeId, Ledger, LedgerEvent};
+use neuroshard_run::job::seat_name;
 
 use super::fraud_proof::{FraudProofError, verify_proof};
-use crate::job::federation::agreed::seat_name;
 
 /// Why a slashing is not confirmed. The first field names the member and the round.
 #[derive(Debug, thiserror::Error)]

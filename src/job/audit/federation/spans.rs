@@ -10,6 +10,8 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_page::count;
 use neuroshard_protocol::{Seat, Seats};
+use neuroshard_run::job::{CHAIN_FILE, federation_settings, node_history};
+use neuroshard_run::progress;
 use neuroshard_train::train::provenance::ModelOrigin;
 use serde_json::{Value, json};
 
@@ -22,10 +24,8 @@ use crate::job::audit::{
     ArchiveAuditOptions, AuditEvent, AuditOutcome, AuditReport, AuditSubject, ExportAudit,
     NamedInputs,
 };
-use crate::job::federation::agreed::{CHAIN_FILE, federation_settings, node_history};
 use crate::job::federation::node_dir::{NodeDir, shown_name};
 use crate::job::{Error, PathKind};
-use crate::progress;
 
 /// Replays spans of an archive. With an `export`, this first ties that to the archive and to the
 /// auditor's inputs, and replays the spans that are in it. Collective.

@@ -12,18 +12,17 @@ use neuroshard_data::Dataset;
 use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_page::count;
+use neuroshard_run::job::{
+    checkpoints_directory, command_line, newest_checkpoint, read_stored_config, restore_stories,
+};
 use neuroshard_train::run_audit::Mismatch;
 use neuroshard_train::train::{BaseModel, SegmentReceiptLog, saved_dims};
 
 use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use super::{Verification, VerifyOutcome};
 use crate::config::RunConfig;
+use crate::job::Error;
 use crate::job::audit::claimed_job::{ClaimedJob, steps_before_receipts};
-use crate::job::data::restore_stories;
-use crate::job::inputs::newest_checkpoint;
-use crate::job::inspect::checkpoints_directory;
-use crate::job::stored_config::read_stored_config;
-use crate::job::{Error, command_line};
 
 pub(super) fn verify_checkpoint(
     path: &Path,

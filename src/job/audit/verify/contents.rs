@@ -7,11 +7,11 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_data::{Corpus, MAX_PROOF_BYTES, check_proof};
+use neuroshard_run::progress::ByteProgress;
 
 use super::Verification;
 use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use crate::job::Error;
-use crate::progress::ByteProgress;
 
 pub(super) fn verify_dataset(
     dir: &Path,

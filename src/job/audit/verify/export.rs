@@ -8,15 +8,15 @@ use neuroshard_base::error_chain::abbreviate;
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_formats::export::{BaseModelName, HfListing, HfPart, PROVENANCE_FILE};
+use neuroshard_run::hub::{HubName, HubSnapshot, as_path};
+use neuroshard_run::job::{command_line, split_at_plus};
 use neuroshard_train::train::provenance::{
     ExportFormat, ExportLocation, ExportManifest, ModelOrigin,
 };
 
 use super::Verification;
 use super::VerifyOutcome::{Invalid, NotCovered, Verified};
-use crate::hub::{HubName, HubSnapshot, as_path};
-use crate::job::model::split_at_plus;
-use crate::job::{Error, PathKind, command_line};
+use crate::job::{Error, PathKind};
 
 /// A model that has a manifest, with its files on this machine.
 #[derive(Debug)]

@@ -6,12 +6,12 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::naming::named;
 use neuroshard_formats::export::HfPart;
 use neuroshard_model::Dims;
+use neuroshard_run::hub;
+use neuroshard_run::job::{HfLocation, ModelSource, Pretrained};
 use neuroshard_train::train::weights::StoredWeights;
 
 use super::Verification;
 use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
-use crate::hub;
-use crate::job::model::{HfLocation, ModelSource, Pretrained};
 use crate::job::{Error, PathKind};
 
 /// What the settings of a Hugging Face model say. Reading them downloads no weights of the model.

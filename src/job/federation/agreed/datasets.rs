@@ -8,13 +8,13 @@ use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, History, SequenceOpening};
 use neuroshard_protocol::{BlobRef, DataSource};
+use neuroshard_run::job::{
+    check_is_public, check_vocab, model_dirs, node_history, readers_of_inputs,
+};
 
 use super::initial_model::InitialModel;
 use super::job::FederatedJob;
-use crate::job::model::member::node_history;
-use crate::job::private_text::check_is_public;
-use crate::job::readers::{model_dirs, readers_of_inputs};
-use crate::job::{Error, Model, check_vocab};
+use crate::job::{Error, Model};
 
 /// Checks that a trainer could use the operator's copy of the genesis dataset. Once the `node` has
 /// its own, a damaged or purged copy must not keep it from restarting: it may owe a dispute move.
@@ -73,7 +73,7 @@ pub fn set_dataset(
         && genesis.model.lora_tokens.is_none()
     {
         let tokens = model.untrained_tokens(&dataset, genesis.train.seq_len)?;
-        crate::job::lora_tokens::announce(tokens, &dataset);
+        neuroshard_run::job::announce(tokens, &dataset);
         genesis.model.lora_tokens = Some(tokens.into());
     }
     let corpus = dataset.corpus();

@@ -10,18 +10,15 @@ use neuroshard_formats::checkpoint::Attachment;
 use neuroshard_formats::export::{BaseModelName, KeptFile, SOURCE_ADAPTER};
 use neuroshard_model::{Dims, MergeLoss, TokenSet};
 use neuroshard_protocol::BlobRef;
+use neuroshard_run::job::{
+    AgreedModel, FederationError, TOKENIZER_FILE, TextKind, TokenSearch, attachments,
+    tokenizer_file, warn_of_short_context, with_local_data,
+};
 use neuroshard_train::train::provenance::{Lineage, StageRecord};
 use neuroshard_train::train::weights::StoredWeights;
 use neuroshard_train::train::{self, PrivacyStatement};
 
-use crate::job::federation::error::FederationError;
-use crate::job::inherit::warn_of_short_context;
-use crate::job::lora_tokens::TokenSearch;
-use crate::job::model::TextKind;
-use crate::job::model::member::{AgreedModel, with_local_data};
-use crate::job::{
-    Error, MemberWeights, Model, ModelOptions, TOKENIZER_FILE, attachments, tokenizer_file,
-};
+use crate::job::{Error, MemberWeights, Model, ModelOptions};
 
 /// Anything that [`Model::open`] takes, or a snapshot of another federation.
 pub struct InitialModel {

@@ -10,13 +10,12 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_model as model;
 use neuroshard_protocol::DataSource;
+use neuroshard_run::job::{FederationError, check_vocab, federation_settings, plan_for};
 use neuroshard_train::train::{Plan, PrivateTraining};
 
 use super::datasets::check_tokens_are_provable;
 use crate::config::RunConfig;
-use crate::job::federation::error::FederationError;
-use crate::job::model::member::federation_settings;
-use crate::job::{Error, check_vocab, plan_for};
+use crate::job::Error;
 
 /// What the members of a federation train, on one dataset.
 pub struct FederatedJob {

@@ -6,13 +6,13 @@ use neuroshard_data::{Batch, Dataset};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_model::{MicroBatch, NeuroLlm};
+use neuroshard_run::job::{
+    AgreedModel, WeightLoader, free_bytes, generate, open_device, sample_bytes,
+};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{self, EvalOutcome, Evaluation, StopSignal};
 
-use crate::job::model::WeightLoader;
-use crate::job::model::member::AgreedModel;
-use crate::job::sample::{generate, sample_bytes};
-use crate::job::{Error, free_bytes, open_device};
+use crate::job::Error;
 
 /// What `model` writes. Empty if there is no memory for it.
 pub(crate) fn sample_model(model: &AgreedModel) -> Result<String, Error> {

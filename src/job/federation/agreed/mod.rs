@@ -15,11 +15,3 @@ pub(crate) use datasets::{
 pub(crate) use initial_model::InitialModel;
 pub(crate) use job::FederatedJob;
 pub(crate) use measure::{evaluate_model, sample_model};
-
-pub use crate::job::model::member::verify_chain;
-pub(crate) use crate::job::model::member::{
-    AgreedModel, CHAIN_FILE, ModelWork, RoundMixture, SignedHistory, check_bundle, check_file,
-    federation_settings, inherited_convictions, last_clean_rounds, last_clean_snapshot, lineage_of,
-    missing_dataset, model_files, newest_mixture, newest_sources, node_history, origin_of,
-    read_model_history, seat_name, training_texts, with_local_data,
-};

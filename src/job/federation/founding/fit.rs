@@ -3,11 +3,11 @@
 use neuroshard_base::naming::named;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::Genesis;
+use neuroshard_run::job::have_read_heldout;
 use neuroshard_train::train::provenance::TrainingTexts;
 
 use crate::job::Error;
 use crate::job::federation::agreed::InitialModel;
-use crate::job::seen_text::have_read_heldout;
 
 /// A budget may ignore the size of its text, and one round may be too long for a few chats, or for
 /// the epochs that the founder has `asked` for.

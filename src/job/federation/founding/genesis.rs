@@ -12,21 +12,20 @@ use neuroshard_diloco::genesis::{Genesis, GenesisMember, SlowestMember};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_node::node::{self, SPOOL};
 use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
+use neuroshard_run::config::{Founding, Layer};
+use neuroshard_run::job::{
+    FederationError, GENESIS_FILE, Length, Request, node_history, prepare_stories,
+    prepare_stories_for_model,
+};
 
 use super::fit::{skip_seen_text, warn_of_epochs};
 use super::predecessor::Predecessor;
 use super::target::{FederationTarget, ResolvedFederation, TextStore, check_model, epochs_of};
-use crate::config::{Founding, Layer};
-use crate::job::data::{prepare_stories, prepare_stories_for_model};
-use crate::job::federation::agreed::{InitialModel, node_history, set_dataset};
+use crate::job::federation::agreed::{InitialModel, set_dataset};
 use crate::job::federation::archiving::{ARCHIVE_MARKER, Archiving, AskArchiving};
-use crate::job::federation::error::FederationError;
 use crate::job::federation::governance::{DatasetEvent, DatasetObserver, check_name};
-use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir};
-use crate::job::request::Length;
-use crate::job::{
-    DirectoryKind, Error, HubSelection, JobConfig, MemberWeights, Request, TextOptions,
-};
+use crate::job::federation::node_dir::NodeDir;
+use crate::job::{DirectoryKind, Error, HubSelection, JobConfig, MemberWeights, TextOptions};
 
 /// The members and settings of a new federation: the arguments of `neuroshard federation create`.
 /// docs/reference/configuration.md lists all settings.
@@ -388,7 +387,7 @@ fn use_stories(
     let here = std::env::current_dir().unwrap_or_default();
     genesis.data.dir = Some(stories.strip_prefix(here).unwrap_or(&stories).to_owned());
     genesis.model.vocab = Some(vocab);
-    crate::progress::note(
+    neuroshard_run::progress::note(
         "no text was named, so this trains on the built-in stories, for trials only",
     );
     Ok(())

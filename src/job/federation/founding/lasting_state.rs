@@ -5,10 +5,10 @@ use std::path::Path;
 use neuroshard_base::files;
 use neuroshard_node::{customers, node};
 use neuroshard_protocol::Ledger;
+use neuroshard_run::job::{DirectoryKind, Inheritance};
 
 use crate::job::Error;
 use crate::job::federation::node_dir::NodeDir;
-use crate::job::lasting::{DirectoryKind, Inheritance};
 
 impl NodeDir {
     /// Takes the key of the node in `old`, and all else that a successor inherits. It replaces

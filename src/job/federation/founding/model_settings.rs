@@ -2,11 +2,10 @@
 
 use neuroshard_model as model;
 use neuroshard_model::Dims;
+use neuroshard_run::config::{Layer, TrainedModel};
+use neuroshard_run::job::{ParentModel, config_name, parent_settings};
 
-use crate::config::{Layer, TrainedModel};
 use crate::job::Error;
-use crate::job::conversion::ParentModel;
-use crate::job::inherit::{config_name, parent_settings};
 
 /// What a trained model means for a genesis file.
 pub(super) struct ModelSettings {

@@ -11,13 +11,14 @@ use neuroshard_model::optim;
 use neuroshard_model::optim::Schedule;
 use neuroshard_node::node::MemberList;
 use neuroshard_protocol::{Amount, ByzantineFraction, DataSource, Ledger, Member, RestorePoint};
+use neuroshard_run::job::{
+    AgreedModel, inherited_convictions, last_clean_rounds, model_files, node_history,
+    read_model_history, with_local_data,
+};
 use neuroshard_train::train::provenance::{InheritedConviction, Lineage};
 
 use super::inheritance::{balance_differences, grant_differences, largest_balances};
-use crate::job::federation::agreed::{
-    AgreedModel, InitialModel, inherited_convictions, last_clean_rounds, model_files, node_history,
-    read_model_history, with_local_data,
-};
+use crate::job::federation::agreed::InitialModel;
 use crate::job::federation::governance::{LedgerView, Names};
 use crate::job::federation::node_dir::NodeDir;
 use crate::job::federation::trainer::KeptLimit;
@@ -243,8 +244,7 @@ impl Predecessor {
             verify_blob(&history.snapshot_path(round), point.snapshot.blob).map_err(missing)?;
         }
         let mut files = model_files(&self.genesis, &history)?;
-        crate::job::federation::agreed::training_texts(&self.genesis, &history, &files)?
-            .attach(&mut files);
+        neuroshard_run::job::training_texts(&self.genesis, &history, &files)?.attach(&mut files);
         if !self.convictions.is_empty() {
             let lineage = Lineage::from_attachments(&files)?;
             lineage.with_convictions(self.convictions.iter().copied()).attach(&mut files);

@@ -8,16 +8,16 @@ use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_model::Dims;
+use neuroshard_run::config::{Founding, GenesisText, Layer, NewGenesis, Settings};
+use neuroshard_run::job::{
+    Length, ParentModel, PreparationLevel, Request, Target, options_for_text, prepare_cached,
+    resolve, tokenizer_of,
+};
 
 use super::model_settings::ModelSettings;
-use crate::config::{Founding, GenesisText, Layer, NewGenesis, Settings};
-use crate::job::conversion::ParentModel;
-use crate::job::data::{options_for_text, prepare_cached, tokenizer_of};
+use crate::job::Error;
 use crate::job::federation::agreed::InitialModel;
 use crate::job::federation::governance::{DatasetObserver, PreparedText};
-use crate::job::request::Length;
-use crate::job::resolve::{Target, resolve};
-use crate::job::{Error, PreparationLevel, Request};
 
 /// The members and the rules of a new federation.
 pub(crate) struct FederationTarget<'a> {

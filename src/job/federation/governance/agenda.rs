@@ -3,12 +3,11 @@
 use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::{Amendment, LearningRate, Ledger, Proposal, Seat};
+use neuroshard_run::job::{FederationError, node_history};
 
 use super::names::Names;
 use super::tolerance::{FaultTolerance, ToleranceChange};
 use crate::job::Error;
-use crate::job::federation::agreed::node_history;
-use crate::job::federation::error::FederationError;
 use crate::job::federation::node_dir::NodeDir;
 
 /// The open proposals, and the configuration in force.

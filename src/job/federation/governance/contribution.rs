@@ -12,13 +12,12 @@ use neuroshard_data::{self as data, Manifest, Options, PrepareProgress, Report};
 use neuroshard_diloco::history::BundleState;
 use neuroshard_node::node;
 use neuroshard_protocol::{BlobRef, DataSource, Seat};
+use neuroshard_run::job::{FederationError, node_history, readers_of_inputs};
 use neuroshard_train::train::StopSignal;
 
 use crate::job::Error;
-use crate::job::federation::agreed::{add_dataset, check_mixture, node_history};
-use crate::job::federation::error::FederationError;
+use crate::job::federation::agreed::{add_dataset, check_mixture};
 use crate::job::federation::node_dir::NodeDir;
-use crate::job::readers::readers_of_inputs;
 
 /// Progress in preparing or downloading a dataset. Either can take hours.
 #[derive(Clone, Debug)]

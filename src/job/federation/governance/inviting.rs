@@ -5,11 +5,11 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::naming::named;
 use neuroshard_node::node::{self, InvitationTerms, JoinAddress, JoinCodes, MemberList};
 use neuroshard_protocol::Grant;
+use neuroshard_run::job::FederationError;
 
 use super::agenda::LedgerView;
 use super::tolerance::ToleranceChange;
 use crate::job::Error;
-use crate::job::federation::error::FederationError;
 use crate::job::federation::node_dir::NodeDir;
 
 /// What an invitation offers: the arguments of `neuroshard federation invite`.

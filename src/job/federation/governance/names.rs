@@ -7,9 +7,9 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_diloco::genesis::{Genesis, is_plain_name};
 use neuroshard_node::node::{MemberList, short_id};
 use neuroshard_protocol::{Ledger, Member, Seat};
+use neuroshard_run::job::FederationError;
 
 use crate::job::Error;
-use crate::job::federation::error::FederationError;
 
 /// The names of the members that a node knows.
 #[derive(Clone, Debug, Default)]

@@ -13,6 +13,7 @@ use neuroshard_protocol::{
     Amendment, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, DataSource, Economy, Ledger, Payload,
     Seat, Transaction,
 };
+use neuroshard_run::job::{FederationError, node_history};
 use neuroshard_train::train::StopSignal;
 
 use super::agenda::{LedgerView, OpenProposal};
@@ -20,8 +21,6 @@ use super::changes::Changes;
 use super::contribution::{DatasetEvent, MixtureFiles};
 use super::tolerance::ToleranceChange;
 use crate::job::Error;
-use crate::job::federation::agreed::node_history;
-use crate::job::federation::error::FederationError;
 use crate::job::federation::node_dir::{NodeDir, retry_while_busy};
 
 /// A vote for a valid amendment that is not cast yet, so that its effects can be reviewed.

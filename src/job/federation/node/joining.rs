@@ -1,8 +1,7 @@
 //! Joins a running federation with an invitation.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -15,13 +14,13 @@ use neuroshard_node::node::{
     self, AdmissionProgress, Invitation, Invitee, KEY_FILE, NetworkOptions, Readiness, TrustCheck,
     Welcome, load_or_create_key, short_id,
 };
+use neuroshard_run::job::FederationError;
 use neuroshard_train::train::StopSignal;
 
 use super::process::{NodeConfig, NodeEvent};
 use crate::config::{GenesisFile, load_genesis};
 use crate::job::Error;
 use crate::job::federation::agreed::FederatedJob;
-use crate::job::federation::error::FederationError;
 
 /// A node that may have to join before it can start. Its directory is locked.
 pub(super) struct Joiner<'a> {

@@ -19,24 +19,22 @@ use neuroshard_node::node::{
 };
 use neuroshard_protocol::Grant;
 use neuroshard_protocol::replica::Pace;
+use neuroshard_run::job::{FederationError, read_genesis, readers_of_inputs, restore_stories};
 use neuroshard_train::train::StopSignal;
 
 use super::NodeViews;
 use super::joining::Joiner;
 use super::network::{NodeNetwork, bind_dashboard, with_free_port};
 use crate::job::Error;
-use crate::job::data::restore_stories;
 use crate::job::federation::agreed::{check_dataset_is_named, check_local_copy};
 use crate::job::federation::archiving::Archiving;
-use crate::job::federation::error::FederationError;
 use crate::job::federation::founding::Predecessor;
 use crate::job::federation::governance::check_name;
-use crate::job::federation::node_dir::{NodeDir, read_genesis};
+use crate::job::federation::node_dir::NodeDir;
 use crate::job::federation::publishing::Publishing;
 use crate::job::federation::trainer::KeptLimit;
-use crate::job::readers::readers_of_inputs;
 
-/// How a [`Node`] starts: the node's arguments of `neuroshard join` and `federation start`.
+/// How a `Node` starts: the node's arguments of `neuroshard join` and `federation start`.
 #[derive(Clone)]
 pub struct NodeConfig {
     /// The node's directory.
@@ -79,7 +77,7 @@ pub enum NodeEntry {
     Invitation(String),
 }
 
-/// What a [`Node`] reports to its observer.
+/// What a `Node` reports to its observer.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum NodeEvent<'a> {
@@ -287,11 +285,11 @@ impl NodeConfig {
         Self { entry: Some(NodeEntry::Invitation(text.into())), ..self }
     }
 
-    /// Joins the federation as [`Node::start`] does, but starts no node. Later starts need only the
+    /// Joins the federation as `Node::start` does, but starts no node. Later starts need only the
     /// directory.
     ///
     /// # Errors
-    /// As for [`Node::start`].
+    /// As for `Node::start`.
     pub fn join(&self, stop: &StopSignal, observer: impl Fn(NodeEvent<'_>)) -> Result<(), Error> {
         let _lock = self.claim(&observer)?;
         let chosen = self.network.resolve(self.dir.path())?;

@@ -14,14 +14,15 @@ use neuroshard_formats::checkpoint::find_latest;
 use neuroshard_model as model;
 use neuroshard_model::{Dims, Growth};
 use neuroshard_node::pool::{Candidate, NETWORK_BYTES};
+use neuroshard_run::config::least_tokens;
+use neuroshard_run::job::{JobStart, Request, attachments, plan_for};
 use neuroshard_train::defaults::lower_lr_for_growth;
 use neuroshard_train::parallel::{JobShape, MachineProfile, Pipeline};
 use neuroshard_train::train::{Plan, grow_run};
 
 use super::leader::PoolLeader;
-use crate::config::{RunConfig, least_tokens};
-use crate::job::resolved::JobStart;
-use crate::job::{Error, Request, ResolvedJob, attachments, plan_for};
+use crate::config::RunConfig;
+use crate::job::{Error, ResolvedJob};
 
 /// Whether a run grows now, or else what keeps it from its next size, which each variant has.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -171,8 +172,9 @@ impl fmt::Display for GrowthDecision {
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_run::job::plan_without_data;
+
     use super::*;
-    use crate::job::plan_without_data;
 
     #[test]
     fn growth_needs_a_reserve_and_enough_of_the_run() {

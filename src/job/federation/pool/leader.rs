@@ -15,6 +15,7 @@ use neuroshard_node::pool::{
     describe_unreliable, without_unreliable,
 };
 use neuroshard_protocol::participant::AuditOrder;
+use neuroshard_run::job::FederationError;
 use neuroshard_train::train::{Plan, StopSignal};
 
 use super::Task;
@@ -24,7 +25,6 @@ use super::machine::LocalMachine;
 use super::probe::{known_answer, probe_on};
 use super::recovery::failure;
 use super::sizes::{ModelSizes, describe, ids};
-use crate::job::federation::error::FederationError;
 use crate::job::{Error, Rank};
 
 /// The first machine of a pool, which has the files and directs the others.

@@ -15,6 +15,7 @@ use neuroshard_node::pool::{
     Formation, Machine, MachineEnding, MachineId, NETWORK_BYTES, Offer, PoolInvitation,
     PoolObserver,
 };
+use neuroshard_run::job::{FederationError, PoolSeat};
 use neuroshard_train::parallel::{MemoryBudget, available_bytes};
 use neuroshard_train::train::StopSignal;
 
@@ -25,9 +26,7 @@ use super::serving::HeldStage;
 use super::workloads::open_job;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
-use crate::job::federation::error::FederationError;
 use crate::job::federation::trainer::MemberRun;
-use crate::job::ranks::PoolSeat;
 use crate::job::{Error, JobOptions, Rank};
 
 /// The resources that an operator contributes to a pool.

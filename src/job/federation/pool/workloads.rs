@@ -16,6 +16,11 @@ use neuroshard_formats::checkpoint::{Retention, SavedCheckpoint, TensorGroup};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_node::node::SPOOL;
 use neuroshard_node::pool::FileAccess;
+use neuroshard_run::config::{Devices, Hardware};
+use neuroshard_run::job::{
+    Job, JobEvent, NO_PRIVACY_IN_POOL, PreparationLevel, Request, check_gpu_heads, deadline,
+    for_pool, with_local_data,
+};
 use neuroshard_train::parallel::{HostState, JobShape};
 use neuroshard_train::train::{FaultPolicy, RunEnding, TrainEvent, settle_growth};
 
@@ -23,14 +28,10 @@ use super::growth::check_can_grow;
 use super::leader::{Demand, PoolLeader};
 use super::sizes::ModelSizes;
 use super::{Task, TaskKind};
-use crate::config::{Devices, Hardware, RunConfig};
-use crate::job::federation::agreed::{FederatedJob, with_local_data};
+use crate::config::RunConfig;
+use crate::job::federation::agreed::FederatedJob;
 use crate::job::federation::trainer::{MemberEvent, MemberRun, leader_budget_warning};
-use crate::job::setup::{NO_PRIVACY_IN_POOL, deadline, for_pool};
-use crate::job::{
-    Error, Job, JobEvent, JobOptions, JobOutcome, PreparationLevel, Rank, Request, ResolvedJob,
-    check_gpu_heads,
-};
+use crate::job::{Error, JobOptions, JobOutcome, Rank, ResolvedJob};
 
 impl PoolLeader {
     /// Resolves a run for a pool, with a checkpoint that the leader can serve to its machines. Call

@@ -27,6 +27,7 @@ use neuroshard_diloco::history::History;
 use neuroshard_node::node::{NodeStatus, PROOFS};
 use neuroshard_page::Table;
 use neuroshard_protocol::DataSource;
+use neuroshard_run::job::{newest_sources, node_history};
 use neuroshard_train::train::StopSignal;
 use neuroshard_view::dashboard::FederationRecord;
 use weights::{
@@ -34,7 +35,6 @@ use weights::{
 };
 
 use crate::job::Error;
-use crate::job::federation::agreed::{newest_sources, node_history};
 use crate::job::federation::node_dir::NodeDir;
 use crate::job::federation::publishing::{SiteDir, SiteSettings, replace_public};
 

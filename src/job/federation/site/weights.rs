@@ -17,12 +17,12 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_node::node::{NodeStatus, RoundWait};
 use neuroshard_protocol::ModelHistory;
+use neuroshard_run::job::{AgreedModel, ModelWork, last_clean_snapshot, newest_mixture};
 use neuroshard_train::train::StopSignal;
 use neuroshard_train::train::provenance::ChainSummary;
 
 use super::content::{PAGE_FILE, weights_page};
 use crate::job::Error;
-use crate::job::federation::agreed::{AgreedModel, ModelWork, last_clean_snapshot, newest_mixture};
 use crate::job::federation::publishing::{make_public, retain};
 
 /// A version of the weights that is on the site.

@@ -16,6 +16,11 @@ use neuroshard_diloco::member::{
 use neuroshard_kernels::backend::malloc;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_protocol::DataSource;
+use neuroshard_run::config::Devices;
+use neuroshard_run::job::{
+    FederationError, PrivateText, check_gpu_heads, check_inputs_are_known, memory_of_ranks,
+    model_files, or_warn, place_in_memory, sample_bytes, sample_text, with_local_data,
+};
 use neuroshard_train::parallel::{HostState, MemoryBudget, Placement, allocatable_bytes};
 use neuroshard_train::train;
 use neuroshard_train::train::provenance::{Lineage, TrainingTexts};
@@ -24,12 +29,9 @@ use neuroshard_train::train::{
 };
 
 use super::dispute_memory::dispute_memory_warning;
-use crate::config::{Devices, RunConfig};
-use crate::job::federation::agreed::{FederatedJob, model_files, with_local_data};
-use crate::job::federation::error::FederationError;
-use crate::job::private_text::{PrivateText, check_inputs_are_known};
-use crate::job::sample::{or_warn, sample_bytes, sample_text};
-use crate::job::{Error, Rank, RankMesh, check_gpu_heads, memory_of_ranks, place_in_memory};
+use crate::config::RunConfig;
+use crate::job::federation::agreed::FederatedJob;
+use crate::job::{Error, Rank, RankMesh};
 
 /// The jobs that these ranks can compute.
 pub(crate) struct JobCatalog<'a> {
@@ -341,10 +343,11 @@ const OWNER_ONLY: u32 = 0o700;
 #[cfg(test)]
 mod tests {
     use neuroshard_base::crypto::SigningKey;
+    use neuroshard_run::job::federation_settings;
 
     use super::*;
     use crate::config::{GenesisFile, load_genesis};
-    use crate::job::federation::agreed::{federation_settings, set_dataset};
+    use crate::job::federation::agreed::set_dataset;
     use crate::job::prepare_stories;
 
     /// Reporting more would let the model grow beyond what its auditors can replay.

@@ -17,13 +17,13 @@ use neuroshard_diloco::member::{
 use neuroshard_diloco::spool::{self, Spool};
 use neuroshard_node::node::{BLOBS, SPOOL};
 use neuroshard_protocol::{Grant, MAX_BATCHES};
+use neuroshard_run::job::{deadline, missing_dataset};
 use neuroshard_train::train::{StopSignal, Timeouts};
 
 use super::catalog::JobCatalog;
 use super::epsilon_limit::{EpsilonLimit, KeptLimit};
 use crate::config::RunConfig;
-use crate::job::federation::agreed::missing_dataset;
-use crate::job::{Error, Rank, RankMesh, deadline};
+use crate::job::{Error, Rank, RankMesh};
 
 /// One invocation of a member's trainer or auditor job.
 #[derive(Clone)]

@@ -10,14 +10,14 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole};
 use neuroshard_node::node::KEY_FILE;
 use neuroshard_node::node::access::{self, AUDITOR, STATE};
+use neuroshard_run::job::{federation_settings, readers_of_inputs};
 use neuroshard_train::train::StopSignal;
 
 use super::epsilon_limit::{EpsilonLimit, KeptLimit};
 use super::member_run::{MemberEvent, MemberRun};
 use crate::config::RunConfig;
-use crate::job::federation::agreed::{FederatedJob, federation_settings};
+use crate::job::federation::agreed::FederatedJob;
 use crate::job::federation::node_dir::NodeDir;
-use crate::job::readers::readers_of_inputs;
 use crate::job::{Error, JobOptions, Rank};
 
 /// For which member a [`FederatedTrainer`] works, and how: the trainer's arguments of

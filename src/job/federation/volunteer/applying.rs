@@ -14,16 +14,15 @@ use neuroshard_node::node::{
     self, HostLink, HostReply, JoinError, LineProgress, Readiness, Welcome,
 };
 use neuroshard_protocol::{Ledger, Rules};
+use neuroshard_run::job::{FederationError, node_history, open_device};
 use neuroshard_train::train::StopSignal;
 
 use super::costs::Checks;
 use super::limits::about;
 use super::presence::POLL_PERIOD;
 use super::{Backoff, Costs, Volunteer, VolunteerEvent};
-use crate::job::federation::agreed::node_history;
-use crate::job::federation::error::FederationError;
+use crate::job::Error;
 use crate::job::federation::node::received_genesis;
-use crate::job::{Error, open_device};
 
 /// A host's run at one size of its model.
 pub(super) struct Run {

@@ -1,7 +1,6 @@
 //! What a run costs a volunteer, and whether its machine is large, fast and exact enough.
 
-use std::sync::Arc;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
@@ -12,12 +11,12 @@ use neuroshard_kernels::backend::malloc;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_node::node::{HostReply, JoinError, Readiness, VolunteerOffer, Welcome};
 use neuroshard_protocol::{CodeKind, MAX_MEMBERS, MAX_ROUND_STEPS};
+use neuroshard_run::job::{check_gpu_heads, time_steps};
 use neuroshard_train::parallel::{available_bytes, total_bytes};
 use neuroshard_train::train::Plan;
 
 use super::{VolunteerConfig, VolunteerDir, VolunteerLimits};
-use crate::job::speed::time_steps;
-use crate::job::{Error, check_gpu_heads};
+use crate::job::Error;
 
 /// What the genesis file and the host's offer mean for a volunteer.
 pub struct Costs {

@@ -19,13 +19,13 @@ use neuroshard_base::naming::named;
 use neuroshard_diloco::history::OuterSource;
 use neuroshard_node::node::{self, JoinAddress, KEY_FILE, SPOOL, WORK_FILE};
 use neuroshard_protocol::Amount;
+use neuroshard_run::job::{GENESIS_FILE, node_history};
 use serde::{Deserialize, Serialize};
 use walkdir::WalkDir;
 
 use super::limits::{Traffic, VolunteerLimits};
 use super::own_files::{self, REPORT_FORMAT, SETTINGS_FORMAT, TRAFFIC_FORMAT};
-use crate::job::federation::agreed::node_history;
-use crate::job::federation::node_dir::{GENESIS_FILE, NodeDir};
+use crate::job::federation::node_dir::NodeDir;
 use crate::job::{DirectoryKind, Error};
 
 /// The owner's handle on a volunteer, which may be running in another process.

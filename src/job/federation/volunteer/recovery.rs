@@ -8,11 +8,11 @@ use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_node::node::{self, JoinError};
+use neuroshard_run::job::FederationError;
 
 use super::Volunteer;
 use super::limits::about;
 use crate::job::Error;
-use crate::job::federation::error::FederationError;
 
 /// A pause that doubles with every attempt.
 #[derive(Default)]

@@ -14,11 +14,11 @@ use neuroshard_formats::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_model as model;
 use neuroshard_model::{DecodingPipeline, DecodingStage, StageBatch, StageRing};
+use neuroshard_run::job::WeightLoader;
 use neuroshard_train::train::StopSignal;
 use neuroshard_train::train::weights::{CheckpointWeights, StoredWeights};
 
 use super::ServingTask;
-use crate::job::model::WeightLoader;
 use crate::job::{Error, ModelError};
 
 /// This machine's stage, which outlasts a formation so that its layers are downloaded only once.

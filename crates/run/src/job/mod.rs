@@ -1,0 +1,168 @@
+//! Jobs: their settings, data and devices, their training, and the models that they leave.
+//!
+//! To follow how a run starts, read `request.rs`, `resolve.rs` and `run_target.rs` (what its names
+//! mean), `inputs.rs` (its settings on its hardware, and their checks), then `open.rs` (device,
+//! dataset, placement).
+
+mod arguments;
+mod arithmetic;
+mod branch;
+mod comparison;
+mod conversion;
+mod data;
+mod data_checks;
+mod device;
+mod device_links;
+mod error;
+#[cfg(feature = "federation")]
+mod federation_error;
+mod inherit;
+mod inputs;
+mod inspect;
+mod lasting;
+mod little_data;
+mod lora;
+mod lora_tokens;
+mod model;
+mod open;
+mod parent_pin;
+mod preview;
+mod private_text;
+mod ranks;
+mod readers;
+mod request;
+mod request_record;
+mod resolve;
+mod resolved;
+mod run_target;
+mod sample;
+mod seen_text;
+mod self_test;
+mod setup;
+mod speed;
+mod stored_config;
+mod train;
+mod weights_view;
+
+pub use arguments::{JobConfig, ResumeMode};
+pub(crate) use arithmetic::SET_GRID;
+pub use arithmetic::{check_gpu_heads, check_new_run, check_plan};
+pub use branch::{Branch, BranchCommand};
+pub use comparison::{ComparedScore, Comparison};
+pub use conversion::ParentModel;
+pub use data::{
+    HubSelection, LocatedText, NamedReport, find_tokenizer, hub_dataset, is_stories,
+    likely_options, names, options_for_text, prepare, prepare_cached, prepare_stories,
+    prepare_stories_for_model, restore_stories, show_progress, split_weight, tokenizer_of,
+};
+pub use device::{open_device, select_device, verify_device};
+pub use error::Error;
+#[cfg(feature = "federation")]
+#[doc(hidden)]
+pub use federation_error::ChainError;
+#[cfg(feature = "federation")]
+pub use federation_error::FederationError;
+pub use inherit::{config_name, parent_settings, warn_of_short_context};
+pub use inputs::{free_name, newest_checkpoint};
+pub use inspect::{
+    PathKind, RunState, RunStatus, checkpoints_directory, list_directory, pool_directory,
+    resume_command,
+};
+pub use lasting::{DirectoryKind, Inheritance, LastingEntry};
+pub use lora_tokens::{TokenSearch, announce};
+#[cfg(feature = "federation")]
+pub use model::member::AgreedModel;
+#[cfg(feature = "federation")]
+pub use model::member::CHAIN_FILE;
+#[cfg(feature = "federation")]
+pub use model::member::GENESIS_FILE;
+#[cfg(feature = "federation")]
+pub use model::member::ModelWork;
+#[cfg(feature = "federation")]
+pub use model::member::RoundMixture;
+#[cfg(feature = "federation")]
+pub use model::member::SignedHistory;
+#[cfg(feature = "federation")]
+pub use model::member::check_bundle;
+#[cfg(feature = "federation")]
+pub use model::member::check_file;
+#[cfg(feature = "federation")]
+pub use model::member::federation_settings;
+#[cfg(feature = "federation")]
+pub use model::member::genesis_in;
+#[cfg(feature = "federation")]
+pub use model::member::inherited_convictions;
+#[cfg(feature = "federation")]
+pub use model::member::last_clean_rounds;
+#[cfg(feature = "federation")]
+pub use model::member::last_clean_snapshot;
+#[cfg(feature = "federation")]
+pub use model::member::lineage_of;
+#[cfg(feature = "federation")]
+pub use model::member::missing_dataset;
+#[cfg(feature = "federation")]
+pub use model::member::model_files;
+#[cfg(feature = "federation")]
+pub use model::member::newest_mixture;
+#[cfg(feature = "federation")]
+pub use model::member::newest_sources;
+#[cfg(feature = "federation")]
+pub use model::member::node_history;
+#[cfg(feature = "federation")]
+pub use model::member::origin_of;
+#[cfg(feature = "federation")]
+pub use model::member::read_genesis;
+#[cfg(feature = "federation")]
+pub use model::member::read_model_history;
+#[cfg(feature = "federation")]
+pub use model::member::seat_name;
+#[cfg(feature = "federation")]
+pub use model::member::training_texts;
+#[cfg(feature = "federation")]
+#[doc(hidden)]
+pub use model::member::verify_chain;
+#[cfg(feature = "federation")]
+pub use model::member::with_local_data;
+pub use model::{
+    AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,
+    ConvertedRun, DEFAULT_CONTEXT, EvalObserver, EvalOptions, EvalReport, GenerateOptions,
+    Generation, GenerationEvent, HfLocation, ItemScores, MAX_TOKENS, MemberWeights, Model,
+    ModelError, ModelOptions, ModelSource, ModelStore, Pretrained, PromptFormat, Score,
+    StoredModel, TextKind, WeightLoader, free_bytes, split_at_plus, tokenizer_file,
+};
+pub use preview::{DataUse, PrivacyBudget, RunPreview};
+pub use private_text::{PrivateText, check_inputs_are_known, check_is_public};
+pub use ranks::{PeakMemory, PoolSeat, Rank, RankMesh};
+pub use readers::{model_dirs, readers_of_inputs};
+pub use request::{Length, Request, check_data};
+pub use resolve::{PreparationLevel, Target, resolve};
+pub use resolved::{JobStart, ResolvedJob};
+pub use sample::{generate, or_warn, sample_bytes, sample_text};
+pub use seen_text::have_read_heldout;
+pub use self_test::{
+    COUNTS_VARIABLE, EntryStatus, GPU_WORKER, GpuReportEntry, TRAIN_WORKER, describe_driver,
+    describe_gpu, diagnose_gpu,
+};
+pub use setup::{
+    NO_PRIVACY_IN_POOL, attachments, check_vocab, deadline, for_pool, memory_of_ranks,
+    place_in_memory, place_layers, plan_for, plan_without_data,
+};
+pub use speed::{measure_rank_speed, ranks_on_a_device, time_steps, trial_plan};
+pub use stored_config::read_stored_config;
+pub use train::{Job, JobEvent, JobOptions, JobOutcome};
+pub use weights_view::WeightsView;
+
+pub use crate::config::{Error as ConfigError, RunConfig};
+
+/// A command of the `neuroshard` program, with every word quoted for the shell.
+pub fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) -> String {
+    let program = neuroshard_base::naming::program().unwrap_or("neuroshard");
+    let words = words.into_iter().map(|word| neuroshard_base::shell::quote(word.as_ref()));
+    std::iter::once(neuroshard_base::shell::quote(program))
+        .chain(words)
+        .collect::<Vec<_>>()
+        .join(" ")
+}
+
+/// Name of the tokenizer file in a checkpoint.
+pub const TOKENIZER_FILE: &str = "tokenizer.json";

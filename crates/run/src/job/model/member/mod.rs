@@ -1,0 +1,31 @@
+//! The model in the directory of a federation's member, or in an archive.
+//!
+//! A member stores a snapshot and the updates since then. [`AgreedModel`] derives each weight from
+//! those when it is read, so it needs no trainer, and writes nothing.
+//!
+//! `chain` verifies the members' blocks, and `signed` reads a history only through those. `clean`
+//! chooses the rounds without false work, and `work` counts their tokens. `genesis` and `history`
+//! find the model's settings and files. `site` leaves out the files that strangers do not get, and
+//! `tokenizer` hands those about text to the preparation of a dataset.
+
+mod agreed;
+mod chain;
+mod clean;
+mod genesis;
+mod history;
+mod signed;
+mod site;
+mod tokenizer;
+mod work;
+
+pub use agreed::AgreedModel;
+pub use chain::{seat_name, verify_chain};
+pub use clean::{inherited_convictions, last_clean_rounds, last_clean_snapshot};
+pub use genesis::{GENESIS_FILE, federation_settings, genesis_in, read_genesis};
+pub use history::{
+    RoundMixture, lineage_of, missing_dataset, model_files, newest_mixture, newest_sources,
+    node_history, origin_of, training_texts, with_local_data,
+};
+pub use signed::{CHAIN_FILE, SignedHistory, check_bundle, check_file, read_model_history};
+pub(super) use tokenizer::tokenizer_dir;
+pub use work::ModelWork;
