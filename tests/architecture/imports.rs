@@ -13,6 +13,13 @@ pub const CRATES: &[(&str, &[&str])] = &[
     ("collective", &["base", "kernels"]),
     ("data", &["base"]),
     ("diloco", &["base", "collective", "data", "formats", "kernels", "model", "protocol", "train"]),
+    (
+        "federation",
+        &[
+            "base", "data", "diloco", "formats", "kernels", "model", "node", "page", "protocol",
+            "run", "train",
+        ],
+    ),
     ("formats", &["base", "collective", "data", "kernels", "model"]),
     ("http", &[]),
     ("kernels", &["base"]),
@@ -67,7 +74,8 @@ const FORBIDDEN: &[(&str, &[&str], &str)] = &[
 ];
 
 /// Who may name a backend. All other code receives a `&dyn Kernels`.
-const BACKEND_USERS: &[&str] = &["crates/collective/", "crates/kernels/", "crates/run/", "src/"];
+const BACKEND_USERS: &[&str] =
+    &["crates/collective/", "crates/federation/", "crates/kernels/", "crates/run/", "src/"];
 
 /// The dependencies in a crate's manifest, without those of its tests.
 fn dependencies(name: &str) -> Vec<String> {
@@ -152,21 +160,21 @@ fn modules_have_no_import_cycles() {
     }
 }
 
-/// A part is a folder or a file directly in `job/federation`. Importing through the re-exports of
-/// its mod.rs would hide which part is used.
+/// A part is a folder or a file directly in the crate's `src`. Importing through the re-exports
+/// of its lib.rs would hide which part is used.
 #[test]
 fn parts_of_the_federation_api_have_no_import_cycles() {
-    const DIR: &str = "src/job/federation";
+    const DIR: &str = "crates/federation/src";
     let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
     for path in sources(DIR, "rs") {
         let relative = path.strip_prefix(DIR).unwrap().with_extension("");
         let mut modules: Vec<_> = relative.iter().map(|it| it.to_str().unwrap()).collect();
-        modules.retain(|module| *module != "mod");
+        modules.retain(|module| !["mod", "lib"].contains(module));
         let Some(part) = modules.first() else { continue };
         let text = read(&path);
         let code = text.split("mod tests {").next().unwrap();
         let used = imports.entry(part.to_string()).or_default();
-        used.extend(modules_after("crate::job::federation::", code));
+        used.extend(modules_after("crate::", code));
         used.extend(modules_after(&"super::".repeat(modules.len()), code));
     }
     assert!(imports.len() > 5, "{DIR} has only {} parts", imports.len());

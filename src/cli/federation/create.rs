@@ -8,6 +8,7 @@ use neuroshard_base::files;
 use neuroshard_base::shell::quote;
 use neuroshard_base::units::{format_bytes, format_duration, format_si};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, RoundTimes};
+use neuroshard_federation::ArchiveSpace;
 use neuroshard_run::job::{GENESIS_FILE, Request, read_genesis};
 
 use super::datasets::DatasetPrinter;
@@ -24,8 +25,8 @@ use crate::cli::{CommandStatus, Failure};
 use crate::job;
 use crate::job::StopSignal;
 use crate::job::federation::{
-    ArchiveSpace, Archiving, Founder, GenesisConfig, InvitationConfig, NodeConfig, NodeDir,
-    Predecessor, Publishing, SlowestMember, TrainerConfig,
+    Archiving, Founder, GenesisConfig, InvitationConfig, NodeConfig, NodeDir, Predecessor,
+    Publishing, SlowestMember, TrainerConfig,
 };
 
 /// Arguments of `federation create`.

@@ -38,6 +38,7 @@ impl DatasetPrinter {
             DatasetEvent::Fetched(hash, dir) => {
                 print(format!("verified {}, in {}", name(hash), dir.display()));
             }
+            _ => {}
         }
     }
 }

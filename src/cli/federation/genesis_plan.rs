@@ -7,6 +7,7 @@ use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::aggregate::MAX_PEERS;
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast, UpdateFormat};
 use neuroshard_diloco::history::frozen_file_bytes;
+use neuroshard_federation::preview_genesis;
 use neuroshard_protocol::{Rules, StorageBounds};
 use neuroshard_run::job::{Request, federation_settings};
 use neuroshard_train::train::Run;
@@ -19,7 +20,6 @@ use crate::cli::terminal::count;
 use crate::cli::values::positive;
 use crate::config::RunConfig;
 use crate::job::DeviceConfig;
-use crate::job::federation::preview_genesis;
 
 /// The flags of `plan` that ask about a federation.
 #[derive(Debug, clap::Args)]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::member::MemberAttack;
+use neuroshard_federation::AnyInvitation;
 use neuroshard_node::invitation::{InvitationError, InvitationKind};
 use neuroshard_node::pool::{MIN_MACHINE_BYTES, MachineEnding, PoolInvitation};
 
@@ -22,8 +23,8 @@ use crate::cli::{CommandStatus, Failure};
 use crate::config::RunConfig;
 use crate::job::StopSignal;
 use crate::job::federation::{
-    AnyInvitation, Condition, EpsilonLimit, LocalMachine, MachineOptions, NodeAddress, NodeConfig,
-    NodeDir, NodeEntry, NodeNetwork, TrainerConfig,
+    Condition, EpsilonLimit, LocalMachine, MachineOptions, NodeAddress, NodeConfig, NodeDir,
+    NodeEntry, NodeNetwork, TrainerConfig,
 };
 
 /// Arguments of `join`.

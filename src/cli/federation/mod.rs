@@ -35,13 +35,13 @@ mod volunteer_report;
 use std::path::Path;
 
 pub use genesis_plan::ForecastArgs;
+pub(super) use neuroshard_federation::warn_of_missing_history;
 pub use pool_start::LeaderArgs;
 pub use serve::ServeArgs;
 pub use train::member_config;
 
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
-pub(super) use crate::job::federation::warn_of_missing_history;
 use crate::job::federation::{NodeDir, PeerId};
 
 #[derive(Debug, clap::Subcommand)]

@@ -5,6 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::shell::quote;
+use neuroshard_federation::SITE_SETTINGS_FILE;
 
 use super::narrator::{EventView, Listener};
 use super::node_status::shown_name;
@@ -12,9 +13,7 @@ use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::cli::terminal::{ScreenLine, StatusLine};
 use crate::job;
-use crate::job::federation::{
-    Grant, Node, NodeConfig, NodeEvent, NodeInfo, Readiness, SITE_SETTINGS_FILE,
-};
+use crate::job::federation::{Grant, Node, NodeConfig, NodeEvent, NodeInfo, Readiness};
 use crate::job::{FederationError, StopSignal};
 
 /// Joins if necessary, and starts the node. `None` after a stop request while joining.
@@ -96,6 +95,7 @@ fn print_event(
             view.lock().unwrap_or_else(PoisonError::into_inner).tell(event);
             Ok(())
         }
+        _ => Ok(()),
     }
 }
 

@@ -1,12 +1,12 @@
 //! The text of a member's status.
 
 use neuroshard_base::units::format_duration;
+pub(super) use neuroshard_federation::shown_name;
 use neuroshard_node::node::validator_fingerprint;
 use neuroshard_protocol::Validator;
 
 use crate::cli::terminal::ScreenLine;
 use crate::job::federation::NodeDir;
-pub(super) use crate::job::federation::shown_name;
 use crate::job::federation::status::{NodeStatus, Severity};
 
 /// The status that the node in `dir` has written, as of the Unix time `now`. Anybody may have made

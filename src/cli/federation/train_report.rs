@@ -6,11 +6,12 @@ use std::time::Duration;
 use neuroshard_base::event::Notice;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::TrainingEvent;
+use neuroshard_federation::Names;
 use neuroshard_node::node::{NodeStatus, StartCommands};
 
 use crate::cli::events;
 use crate::cli::terminal::ScreenLine;
-use crate::job::federation::{MemberEvent, Names, NodeDir, PeerId};
+use crate::job::federation::{MemberEvent, NodeDir, PeerId};
 
 /// Prints events, and adds up how the allocation was used.
 pub struct MemberPrinter<'a> {

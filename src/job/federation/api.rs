@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
+use neuroshard_federation::node::{NodeConfig, NodeEvent};
+use neuroshard_federation::{MemberEvent, NodeDir, TrainerConfig, node};
 #[cfg(doc)]
 use neuroshard_run::job::FederationError;
 use neuroshard_train::train::StopSignal;
 
 use crate::job::Error;
-use crate::job::federation::node;
-use crate::job::federation::node::{NodeConfig, NodeEvent};
-use crate::job::federation::node_dir::NodeDir;
 use crate::job::federation::site::NODE_VIEWS;
-use crate::job::federation::trainer::{MemberEvent, TrainerConfig};
 
 /// A member's running node, which signs, takes part in consensus and exchanges updates. It does not
 /// train: a [`FederatedTrainer`](crate::job::federation::FederatedTrainer) does, in another process

@@ -17,42 +17,23 @@
 #![doc = include_str!("../../../examples/federation.rs")]
 //! ```
 
-// Each of these modules uses only those before it: `error`, `agreed`, `node_dir`, `governance`,
-// `founding`, `trainer`, `site`, `node`, `member`, `invitation`, `pool`,
-// `volunteer`. They import from each other by name, and not through the re-exports below, so that a
-// test can rule out cycles.
-pub(super) mod agreed;
 mod api;
-mod archiving;
-pub(super) mod founding;
-mod governance;
-mod invitation;
-mod member;
-mod node;
-pub(super) mod node_dir;
 mod pool;
-mod publishing;
 mod site;
-pub(super) mod trainer;
 mod volunteer;
 
-pub(crate) use agreed::{FederatedJob, evaluate_model, sample_model, set_dataset};
 pub use api::Node;
-pub use archiving::Archiving;
-pub(crate) use archiving::{ArchiveSpace, warn_of_missing_history};
-pub(crate) use founding::{FederationTarget, TextStore, preview_genesis};
-pub use founding::{Founder, GenesisConfig, Predecessor, SlowestMember};
-pub(crate) use governance::Names;
-pub use governance::{
-    Agenda, Ballot, Changes, DatasetEvent, FaultTolerance, InvitationConfig, OpenProposal,
-    ToleranceChange, ToleratedFaults, VoteOutcome, Withdrawal,
-};
-pub(crate) use invitation::AnyInvitation;
 pub use neuroshard_base::address::NodeAddress;
 pub use neuroshard_base::crypto::PeerId;
 pub use neuroshard_data::{PrepareProgress, PrepareStage};
-pub use neuroshard_diloco::genesis::GenesisMember;
+pub use neuroshard_diloco::genesis::{GenesisMember, SlowestMember};
 pub use neuroshard_diloco::member::{MemberEnding, RoundReport, TrainerRole, TrainingEvent};
+pub use neuroshard_federation::{
+    Agenda, Archiving, Ballot, Changes, Dashboard, DatasetEvent, EpsilonLimit, FaultTolerance,
+    FederatedTrainer, Founder, GenesisConfig, IdleLimit, InvitationConfig, MemberEvent, NodeConfig,
+    NodeDir, NodeEntry, NodeEvent, NodeInfo, NodeNetwork, OpenProposal, Predecessor, Publishing,
+    ToleranceChange, ToleratedFaults, TrainerConfig, VoteOutcome, Withdrawal,
+};
 pub use neuroshard_node::node::{AutoBack, BindAddress, PUBLIC_CODE, Readiness};
 pub use neuroshard_node::p2p::TrafficMeter;
 pub use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
@@ -63,15 +44,9 @@ pub use neuroshard_protocol::{
 pub use neuroshard_run::job::FederationError;
 #[doc(hidden)]
 pub use neuroshard_run::job::verify_chain;
-pub use node::{Dashboard, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
-pub use node_dir::NodeDir;
-pub(crate) use node_dir::shown_name;
 #[doc(hidden)]
 pub use pool::Task;
 pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader, ServingPool};
-pub use publishing::Publishing;
-pub(crate) use publishing::SITE_SETTINGS_FILE;
-pub use trainer::{EpsilonLimit, FederatedTrainer, IdleLimit, MemberEvent, TrainerConfig};
 pub(crate) use volunteer::{
     Activity, Condition, Costs, HostedAccount, Service, ServiceStart, VolunteerConfig,
     VolunteerDir, VolunteerEvent, VolunteerLimits, volunteer,

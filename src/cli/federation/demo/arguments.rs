@@ -11,6 +11,7 @@ use neuroshard_data::Manifest;
 use neuroshard_diloco::codec::SLAB;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
+use neuroshard_federation::{FederatedJob, FederationTarget, TextStore, set_dataset};
 use neuroshard_node::node::KEY_FILE;
 use neuroshard_run::config::{Founding, Layer};
 use neuroshard_run::job::{Request, read_genesis};
@@ -19,7 +20,7 @@ use neuroshard_train::parallel::{self, RankMemory, RankPosition};
 use crate::cli::Failure;
 use crate::cli::next::command_line;
 use crate::cli::values::positive;
-use crate::job::federation::{FederatedJob, FederationTarget, NodeDir, TextStore, set_dataset};
+use crate::job::federation::NodeDir;
 use crate::job::{JobConfig, prepare_stories};
 
 #[derive(Debug, clap::Args)]

@@ -7,6 +7,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_base::metrics::EvalRecord;
 use neuroshard_diloco::genesis::Genesis;
+use neuroshard_federation::evaluate_model;
 use neuroshard_node::node::{
     ConvictionStatus, MemberStatus, NodeStatus, RoundWait, Standing, unix_time,
 };
@@ -28,7 +29,7 @@ use crate::cli::output::Stdout;
 use crate::cli::terminal::{ScreenLine, count, short_hash};
 use crate::cli::{CommandStatus, Failure};
 use crate::job::MemberWeights;
-use crate::job::federation::{NodeDir, evaluate_model};
+use crate::job::federation::NodeDir;
 
 /// What has come of a demo.
 pub struct Outcome {

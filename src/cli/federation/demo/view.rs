@@ -7,6 +7,7 @@ use neuroshard_base::files;
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
+use neuroshard_federation::sample_model;
 use neuroshard_node::node::{FederationEvent, NodeStatus, unix_time};
 use neuroshard_page::Sample;
 use neuroshard_protocol::ByzantineFraction;
@@ -17,7 +18,6 @@ use crate::cli::federation::narrator::{Listener, Narrator, join_names};
 use crate::cli::output::Stdout;
 use crate::cli::terminal::{ScreenLine, StatusLine, StatusPart, count};
 use crate::job::StopSignal;
-use crate::job::federation::sample_model;
 
 /// The events and the status line of a demo.
 pub struct DemoView {

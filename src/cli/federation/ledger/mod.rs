@@ -10,11 +10,12 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use neuroshard_base::crypto::SigningKey;
+use neuroshard_federation::Names;
 
 use super::member_dir;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::job::federation::{Names, NodeDir};
+use crate::job::federation::NodeDir;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {

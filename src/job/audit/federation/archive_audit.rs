@@ -5,6 +5,7 @@ use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_diloco::member::{JobSpec, ReplayOutcome, SpanEngine};
+use neuroshard_federation::JobCatalog;
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{AuditFinding, WorkResult};
 use neuroshard_train::train::{StopSignal, Timeouts};
@@ -12,7 +13,6 @@ use serde::Serialize;
 
 use super::archive::ArchivedSpan;
 use crate::config::RunConfig;
-use crate::job::federation::trainer::JobCatalog;
 use crate::job::{Error, Rank};
 
 /// The devices and datasets for replaying the spans of one archive.

@@ -7,6 +7,7 @@ use neuroshard_base::{files, naming};
 use neuroshard_data::{InputList, Manifest};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, BundleFile, History};
+use neuroshard_federation::{InitialModel, NodeDir, Predecessor};
 use neuroshard_formats::export::{BaseModelName, KeptFile};
 use neuroshard_protocol::BlobRef;
 use neuroshard_run::job::{ConvertedRun, ModelWork, check_bundle, model_files, with_local_data};
@@ -14,9 +15,6 @@ use neuroshard_train::train::provenance::{CARD_FILE, Lineage, TrainingTexts};
 
 use super::export::ArchivedExport;
 use crate::job::audit::{ClaimedDataset, check_datasets, find_parent, report_reading};
-use crate::job::federation::agreed::InitialModel;
-use crate::job::federation::founding::Predecessor;
-use crate::job::federation::node_dir::NodeDir;
 use crate::job::{AuditReport, Error, ExportFormat, PathKind};
 
 /// A dataset of the federation, as its archive has it.

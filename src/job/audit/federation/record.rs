@@ -9,6 +9,7 @@ use neuroshard_base::files::{self, ScratchDir};
 use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, OuterSource};
+use neuroshard_federation::NodeDir;
 use neuroshard_node::node::{self, ChainFile};
 use neuroshard_protocol::Amount;
 use neuroshard_run::job::{
@@ -22,7 +23,6 @@ use super::invitation::InvitationSummary;
 use super::slashings::{SlashingError, Slashings};
 use crate::config::{GenesisFile, load_genesis};
 use crate::job::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
-use crate::job::federation::node_dir::NodeDir;
 use crate::job::{Error, Hash, PathKind, TrustAnchor, Verification};
 
 /// Verifies a member's directory, an archive, a chain, a fraud proof, a genesis file or an

@@ -8,6 +8,7 @@ use neuroshard_base::files::ScratchDir;
 use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
+use neuroshard_federation::{NodeDir, shown_name};
 use neuroshard_page::count;
 use neuroshard_protocol::{Seat, Seats};
 use neuroshard_run::job::{CHAIN_FILE, federation_settings, node_history};
@@ -24,7 +25,6 @@ use crate::job::audit::{
     ArchiveAuditOptions, AuditEvent, AuditOutcome, AuditReport, AuditSubject, ExportAudit,
     NamedInputs,
 };
-use crate::job::federation::node_dir::{NodeDir, shown_name};
 use crate::job::{Error, PathKind};
 
 /// Replays spans of an archive. With an `export`, this first ties that to the archive and to the

@@ -9,6 +9,7 @@ use neuroshard_base::naming::named;
 use neuroshard_collective as collective;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::TrainerRole;
+use neuroshard_federation::MemberRun;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, Precision, matmul};
 use neuroshard_node::pool::{
@@ -26,7 +27,6 @@ use super::serving::HeldStage;
 use super::workloads::open_job;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
-use crate::job::federation::trainer::MemberRun;
 use crate::job::{Error, JobOptions, Rank};
 
 /// The resources that an operator contributes to a pool.

@@ -4,13 +4,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use neuroshard_base::diagnostic::{Blame, Diagnose};
+use neuroshard_federation::sleep;
 use neuroshard_node::pool::{Candidate, FailureOrigin, Formation, StageFailure};
 use neuroshard_train::train::{self, FaultKind, HardwareFault};
 
 use super::leader::PoolLeader;
 use super::sizes::ids;
 use crate::job::Error;
-use crate::job::federation::member::sleep;
 
 impl PoolLeader {
     /// Assigns the blame for a formation of `placed`, in which the leader had `error`. Its own is

@@ -11,6 +11,7 @@ use neuroshard_base::units::format_bytes;
 use neuroshard_data::{ChoiceTask, Manifest};
 use neuroshard_diloco::member::{MemberEnding, TrainerRole, TrainingEvent};
 use neuroshard_diloco::spool::Spool;
+use neuroshard_federation::{FederatedJob, MemberEvent, MemberRun, leader_budget_warning};
 use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::{Retention, SavedCheckpoint, TensorGroup};
 use neuroshard_kernels::ops::Precision;
@@ -29,8 +30,6 @@ use super::leader::{Demand, PoolLeader};
 use super::sizes::ModelSizes;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
-use crate::job::federation::agreed::FederatedJob;
-use crate::job::federation::trainer::{MemberEvent, MemberRun, leader_budget_warning};
 use crate::job::{Error, JobOptions, JobOutcome, Rank, ResolvedJob};
 
 impl PoolLeader {

@@ -1,8 +1,8 @@
 //! Attaches the dashboard and the public site to a node.
 
+use neuroshard_federation::node::NodeViews;
 use neuroshard_view::dashboard::PageServer;
 
-use crate::job::federation::node::NodeViews;
 use crate::job::federation::site::Publisher;
 
 /// The dashboard and the public site, as far as the node's settings ask for them.

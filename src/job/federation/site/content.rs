@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use neuroshard_base::shell::quote;
 use neuroshard_base::units::{format_duration, format_si};
+use neuroshard_federation::SiteSettings;
 use neuroshard_node::node::{
     NodePhase, NodeStatus, RoundWait, VolunteerEntry, WorkTotals, unix_time,
 };
@@ -17,7 +18,6 @@ use neuroshard_page::{
 use neuroshard_view::dashboard::FederationRecord;
 
 use super::weights::{PublishedWeights, WEIGHTS_DIR};
-use crate::job::federation::publishing::SiteSettings;
 
 /// Everything that the public page is made of.
 pub(super) struct PublicPage<'a> {

@@ -24,6 +24,7 @@ use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
+use neuroshard_federation::{NodeDir, SiteDir, SiteSettings, replace_public};
 use neuroshard_node::node::{NodeStatus, PROOFS};
 use neuroshard_page::Table;
 use neuroshard_protocol::DataSource;
@@ -35,8 +36,6 @@ use weights::{
 };
 
 use crate::job::Error;
-use crate::job::federation::node_dir::NodeDir;
-use crate::job::federation::publishing::{SiteDir, SiteSettings, replace_public};
 
 /// Keeps a member's site up to date. When it is dropped, it writes the page a last time.
 #[derive(Debug)]

@@ -15,6 +15,7 @@ use neuroshard_base::naming::named;
 use neuroshard_base::units::format_bytes;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
+use neuroshard_federation::{make_public, retain};
 use neuroshard_node::node::{NodeStatus, RoundWait};
 use neuroshard_protocol::ModelHistory;
 use neuroshard_run::job::{AgreedModel, ModelWork, last_clean_snapshot, newest_mixture};
@@ -23,7 +24,6 @@ use neuroshard_train::train::provenance::ChainSummary;
 
 use super::content::{PAGE_FILE, weights_page};
 use crate::job::Error;
-use crate::job::federation::publishing::{make_public, retain};
 
 /// A version of the weights that is on the site.
 #[derive(Clone, Debug, PartialEq, Eq)]

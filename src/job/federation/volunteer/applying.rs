@@ -9,6 +9,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_diloco::history::{Locator, OuterSetup, ReplayInputs};
+use neuroshard_federation::node::received_genesis;
 use neuroshard_kernels::backend;
 use neuroshard_node::node::{
     self, HostLink, HostReply, JoinError, LineProgress, Readiness, Welcome,
@@ -22,7 +23,6 @@ use super::limits::about;
 use super::presence::POLL_PERIOD;
 use super::{Backoff, Costs, Volunteer, VolunteerEvent};
 use crate::job::Error;
-use crate::job::federation::node::received_genesis;
 
 /// A host's run at one size of its model.
 pub(super) struct Run {

@@ -17,6 +17,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_base::naming::named;
 use neuroshard_diloco::history::OuterSource;
+use neuroshard_federation::NodeDir;
 use neuroshard_node::node::{self, JoinAddress, KEY_FILE, SPOOL, WORK_FILE};
 use neuroshard_protocol::Amount;
 use neuroshard_run::job::{GENESIS_FILE, node_history};
@@ -25,7 +26,6 @@ use walkdir::WalkDir;
 
 use super::limits::{Traffic, VolunteerLimits};
 use super::own_files::{self, REPORT_FORMAT, SETTINGS_FORMAT, TRAFFIC_FORMAT};
-use crate::job::federation::node_dir::NodeDir;
 use crate::job::{DirectoryKind, Error};
 
 /// The owner's handle on a volunteer, which may be running in another process.

@@ -28,6 +28,8 @@ pub use limits::{Condition, VolunteerLimits};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_diloco::member::MemberAttack;
+use neuroshard_federation::node::NodeNetwork;
+use neuroshard_federation::sleep;
 use neuroshard_node::node::{BindAddress, JoinAddress};
 use neuroshard_train::train::StopSignal;
 pub use presence::{Activity, VolunteerEvent};
@@ -36,8 +38,6 @@ use recovery::Backoff;
 pub use service::{Service, ServiceStart};
 
 use crate::job::Error;
-use crate::job::federation::member::sleep;
-use crate::job::federation::node::NodeNetwork;
 
 /// The arguments of `neuroshard join` for a volunteer.
 pub struct VolunteerConfig {

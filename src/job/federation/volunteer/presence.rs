@@ -9,6 +9,8 @@ use std::{fmt, panic, thread};
 use neuroshard_base::event::{Event, Level, Notice};
 use neuroshard_base::files;
 use neuroshard_base::units::format_si;
+use neuroshard_federation::node::DASHBOARD_ADDRESS;
+use neuroshard_federation::sleep;
 use neuroshard_node::node::{Readiness, round_amount, unix_time};
 use neuroshard_protocol::Amount;
 use neuroshard_train::train::StopSignal;
@@ -18,8 +20,6 @@ use super::directory::{LastReport, VolunteerDir};
 use super::limits::{Limiter, about};
 use super::{Costs, VolunteerConfig};
 use crate::job::Error;
-use crate::job::federation::member::sleep;
-use crate::job::federation::node::DASHBOARD_ADDRESS;
 
 /// What a volunteer reports to its observer.
 pub enum VolunteerEvent<'a> {

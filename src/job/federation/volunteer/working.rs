@@ -11,6 +11,10 @@ use neuroshard_base::units::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::BundleState;
 use neuroshard_diloco::member::MemberEnding;
+use neuroshard_federation::node::{Dashboard, Node, NodeConfig, NodeNetwork};
+use neuroshard_federation::{
+    Ballot, FederatedTrainer, IdleLimit, TrainerConfig, needs_trainer, open_spool, sleep,
+};
 use neuroshard_kernels::backend::malloc;
 use neuroshard_node::node::{self, NodePhase, NodeStatus, Severity};
 use neuroshard_run::job::{FederationError, node_history};
@@ -22,11 +26,7 @@ use super::applying::Run;
 use super::costs::usable_disk_bytes;
 use super::presence::POLL_PERIOD;
 use super::{Activity, Backoff, Volunteer, VolunteerConfig};
-use crate::job::federation::governance::Ballot;
-use crate::job::federation::member::{needs_trainer, open_spool, sleep};
-use crate::job::federation::node::{Dashboard, Node, NodeConfig, NodeNetwork};
 use crate::job::federation::site::NODE_VIEWS;
-use crate::job::federation::trainer::{FederatedTrainer, IdleLimit, TrainerConfig};
 use crate::job::{Error, JobOptions};
 
 /// What a volunteer remembers while it watches its node.

@@ -1,0 +1,213 @@
+//! [`NodeDir`]: the operator's handle on a member's node.
+
+use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::Duration;
+
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::files;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_node::node;
+use neuroshard_node::node::{NodeStatus, StartCommands};
+use neuroshard_protocol::{Ledger, Payload, Transaction};
+use neuroshard_run::job::{
+    AgreedModel, Error, FederationError, GENESIS_FILE, MemberWeights, ModelWork, command_line,
+    genesis_in,
+};
+
+/// The directory of a member's node: its key, its copy of the chain, and the spool of its trainer.
+///
+/// All methods go through files, so the node may run in this process or in another. Those that
+/// write remove write access for group and others from the process's umask, because whoever can
+/// write to the directory can act for the member. They refuse one with a symlink that leaves it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeDir {
+    path: PathBuf,
+}
+
+impl NodeDir {
+    /// Names the directory, which need not exist yet.
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        Self { path: path.into() }
+    }
+
+    /// The path, as it was given.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Comes before anything is written or deleted in it, because it may be a stranger's.
+    #[doc(hidden)]
+    pub fn open_for_writing(&self) -> Result<(), Error> {
+        node::access::deny_writes_by_others();
+        Ok(files::reject_links_out_of(&self.path)?)
+    }
+
+    /// Returns the member's public key. Creates the directory and the key if they are missing.
+    ///
+    /// # Errors
+    /// If the key cannot be read or written, or a node that has run here has lost its key.
+    pub fn create_key(&self) -> Result<PeerId, Error> {
+        self.open_for_writing()?;
+        node::check_directory(&self.path, None)?;
+        node::access::create(&self.path)?;
+        Ok(node::load_or_create_key(&self.path)?.public_key())
+    }
+
+    /// The status that the node wrote last. [`NodeStatus::health`] tells whether it is current.
+    ///
+    /// # Errors
+    /// [`FederationError::NoNode`], or another if it has not written one yet.
+    pub fn status(&self) -> Result<NodeStatus, Error> {
+        if let Some(status) = NodeStatus::load(&self.path)? {
+            return Ok(status);
+        }
+        self.genesis()?;
+        Err(Diagnostic::new(format!("the node in {} has not run yet", self.path.display()))
+            .with_remedy(format!(
+                "start it with `neuroshard federation start {}`",
+                neuroshard_base::shell::quote(&self.path)
+            ))
+            .into())
+    }
+
+    /// The node's status, if the node is running.
+    #[doc(hidden)]
+    pub fn live_status(&self) -> Option<NodeStatus> {
+        NodeStatus::read(&self.path).filter(|status| status.is_alive(node::unix_time()))
+    }
+
+    /// Writes the federation's last clean model to the directory `run`, which
+    /// [`Model::open`](neuroshard_run::job::Model::open) reads. Returns how many rounds the model
+    /// includes.
+    ///
+    /// # Errors
+    /// If `run` is not empty, or the node lacks the dataset or the history.
+    pub fn write_model(&self, run: &Path) -> Result<u64, Error> {
+        let model = AgreedModel::open(&self.path, MemberWeights::default())?;
+        model.write_run(run)?;
+        Ok(model.rounds())
+    }
+
+    /// The oldest round in the model that has an update by one of the `authors`. It looks no
+    /// further back than the node's chain does.
+    #[doc(hidden)]
+    pub fn first_round_with(&self, authors: &[PeerId]) -> Result<Option<u64>, Error> {
+        let work = ModelWork::read(&self.path, &self.genesis()?, self.ledger()?.open_round())?;
+        let first = work.updates().find(|update| authors.contains(&update.span.author));
+        Ok(first.map(|update| update.round))
+    }
+
+    /// Lets a key that was copied from `old` vote from the first block of the federation
+    /// `successor`. A copied key otherwise abstains, because it may have votes that it does not
+    /// remember. So this works once for each successor, and `old` keeps the record of that.
+    pub(super) fn vote_at_once_in_successor(
+        &self,
+        old: &NodeDir,
+        successor: Hash,
+    ) -> Result<(), Error> {
+        if self.has_genesis() || self.signing_key()?.public_key() != old.signing_key()?.public_key()
+        {
+            return Ok(());
+        }
+        let record = old.path.join(format!("continued-{successor}"));
+        if files::exists(&record) || old.genesis()?.hash() == successor {
+            tracing::warn!(
+                "this key may have voted in this federation from another directory, so its node \
+                 abstains at first; `neuroshard status DIR` then says what to do"
+            );
+            return Ok(());
+        }
+        node::vote_at_once(&self.path)?;
+        Ok(files::replace(&record, b"")?)
+    }
+
+    #[doc(hidden)]
+    pub fn has_genesis(&self) -> bool {
+        files::exists(&self.path.join(GENESIS_FILE))
+    }
+
+    /// The node's copy of the genesis file.
+    #[doc(hidden)]
+    pub fn genesis(&self) -> Result<Genesis, Error> {
+        genesis_in(&self.path)
+    }
+
+    /// Stores the genesis file. Fails if that of another federation is there.
+    #[doc(hidden)]
+    pub fn set_genesis(&self, genesis: &Genesis) -> Result<(), Error> {
+        if self.has_genesis() && self.genesis()?.hash() != genesis.hash() {
+            return Err(FederationError::OtherFederation(self.path.clone()).into());
+        }
+        Ok(files::replace(&self.path.join(GENESIS_FILE), genesis.to_toml().as_bytes())?)
+    }
+
+    #[doc(hidden)]
+    pub fn signing_key(&self) -> Result<SigningKey, Error> {
+        let key = SigningKey::load(&self.path.join(node::KEY_FILE));
+        Ok(key.map_err(node::Error::Key)?)
+    }
+
+    #[doc(hidden)]
+    pub fn ledger(&self) -> Result<Ledger, Error> {
+        Ok(node::read_ledger(&self.path)?)
+    }
+
+    /// Signs `payload(height of the next block)` and waits until it is committed. Retries while
+    /// other transactions of the same key get there first. Returns the height of its block.
+    #[doc(hidden)]
+    pub fn submit(&self, key: &SigningKey, payload: impl Fn(u64) -> Payload) -> Result<u64, Error> {
+        retry_while_busy(|| {
+            let ledger = self.ledger()?;
+            let payload = payload(ledger.next_height());
+            let transaction = Transaction::new(key, ledger.rules().federation, payload);
+            Ok(node::submit_transaction(&self.path, &transaction)?)
+        })
+    }
+
+    /// The commands that the status suggests, for any working directory.
+    #[doc(hidden)]
+    pub fn start_commands(&self) -> StartCommands {
+        let dir = self.path.canonicalize().unwrap_or_else(|_| self.path.clone());
+        let dir = dir.display().to_string();
+        StartCommands {
+            node: command_line(["federation", "start", &dir]),
+            join: command_line(["join", "FILE", "--dir", &dir]),
+            auditor: command_line(["federation", "start", &dir, "--only", "auditor"]),
+            pool: command_line(["pool", "start", "federation", "start", &dir, "--only", "trainer"]),
+            trainer: command_line(["federation", "start", &dir, "--only", "trainer"]),
+            vote: command_line(["federation", "vote", &dir]),
+            propose: command_line(["federation", "propose", &dir]),
+            invite: command_line(["federation", "invite", &dir]),
+            chat: command_line(["chat", &dir]),
+            pause: command_line(["federation", "pause", &dir]),
+            resume: command_line(["federation", "resume", &dir]),
+        }
+    }
+}
+
+/// Repeats `attempt` while it returns `None`, because another transaction has taken its block.
+pub(super) fn retry_while_busy<T>(
+    attempt: impl Fn() -> Result<Option<T>, Error>,
+) -> Result<T, Error> {
+    for _ in 0..MAX_SUBMIT_TRIES {
+        if let Some(outcome) = attempt()? {
+            return Ok(outcome);
+        }
+        sleep(SUBMIT_PAUSE);
+    }
+    Err(Diagnostic::new(
+        "other transactions of the same key keep winning the race; nothing has changed",
+    )
+    .with_remedy("try again")
+    .into())
+}
+
+/// A federation's name after the label `federation`, which the default name would only repeat.
+pub fn shown_name(name: &str) -> &str {
+    if name == "federation" { "unnamed" } else { name }
+}
+
+const MAX_SUBMIT_TRIES: usize = 100;
+const SUBMIT_PAUSE: Duration = Duration::from_millis(300);

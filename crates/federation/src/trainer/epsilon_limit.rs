@@ -1,0 +1,219 @@
+//! [`EpsilonLimit`]: the privacy budget that the owner of a private text allows.
+//!
+//! The founders choose the noise, but the text is not theirs. So the member keeps its own limit,
+//! and its trainer compares the federation's mechanism with it before it reads the text.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::format::Format;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_base::{files, naming};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_node::node::access::STATE;
+use neuroshard_run::job::Error;
+use neuroshard_train::privacy;
+use neuroshard_train::privacy::DpSgd;
+use neuroshard_train::train::{Plan, PrivacyConfig};
+use serde::{Deserialize, Serialize};
+
+/// The largest epsilon that a private member's trainer may spend on its text.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EpsilonLimit {
+    /// At most this, in a federation and all its successors together.
+    AtMost(f64),
+    /// Any. It may even publish updates without noise.
+    Unlimited,
+}
+
+impl FromStr for EpsilonLimit {
+    type Err = Diagnostic;
+
+    fn from_str(text: &str) -> Result<Self, Diagnostic> {
+        match text.parse::<f64>() {
+            Ok(epsilon) if epsilon > 0.0 && epsilon.is_finite() => Ok(Self::AtMost(epsilon)),
+            _ if text == UNLIMITED => Ok(Self::Unlimited),
+            _ => Err(Diagnostic::new(format!("expected a number above 0, or {UNLIMITED}"))),
+        }
+    }
+}
+
+impl fmt::Display for EpsilonLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::AtMost(epsilon) => epsilon.fmt(f),
+            Self::Unlimited => f.write_str(UNLIMITED),
+        }
+    }
+}
+
+/// The limit in a member's directory.
+pub(crate) struct KeptLimit {
+    trainer: PathBuf,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LimitFile {
+    epsilon: EpsilonLimit,
+}
+
+impl KeptLimit {
+    pub fn new(member: &Path) -> Self {
+        Self { trainer: member.join(STATE) }
+    }
+
+    /// Fails if the federation adds no noise, and the owner has not agreed to that: now with
+    /// `named`, or earlier. It needs no dataset.
+    pub fn check_noise(&self, genesis: &Genesis, named: Option<EpsilonLimit>) -> Result<(), Error> {
+        if genesis.privacy.is_on() || self.read_unless(named)? == Some(EpsilonLimit::Unlimited) {
+            return Ok(());
+        }
+        Err(Diagnostic::new(
+            "this federation has no privacy budget, so your updates would have no noise and could \
+             reveal your text",
+        )
+        .with_remedy(format!(
+            "ask for a federation with privacy.epsilon. To train without noise, add {} \
+             {UNLIMITED}",
+            naming::named("max_epsilon")
+        ))
+        .into())
+    }
+
+    /// Fails if the federation could spend more than the limit on a text with this `plan` and
+    /// these many `units`. Keeps the limit for later starts.
+    pub fn enforce(
+        &self,
+        genesis: &Genesis,
+        plan: &Plan,
+        units: u64,
+        named: Option<EpsilonLimit>,
+    ) -> Result<(), Error> {
+        let needed = whole_epsilon(genesis, plan, units)?;
+        let limit = match self.read_unless(named)? {
+            Some(limit) => limit,
+            // It has begun under a release that kept no limit.
+            None if self.has_secret() && needed.is_finite() => EpsilonLimit::AtMost(needed),
+            None if genesis.privacy.is_on() && genesis.privacy.unit.is_none() => {
+                let problem = "this federation protects single sequences, and not whole documents";
+                return Err(Diagnostic::new(problem)
+                    .with_remedy(format!(
+                        "to accept that, name your budget with {}",
+                        naming::named("max_epsilon")
+                    ))
+                    .into());
+            }
+            None => DEFAULT,
+        };
+        self.write(limit)?;
+        self.check_noise(genesis, Some(limit))?;
+        let problem = match limit {
+            SPENT => "this federation does not count what its model has spent already".to_owned(),
+            EpsilonLimit::AtMost(most) if needed > most => format!(
+                "this federation spends an epsilon of {:.2} on your text, but your limit is {most}",
+                round_up(needed)
+            ),
+            _ => return Ok(()),
+        };
+        let enough = Some(round_up(needed)).filter(|epsilon| epsilon.is_finite());
+        let enough = enough.map_or(EpsilonLimit::Unlimited, EpsilonLimit::AtMost);
+        Err(Diagnostic::new(problem)
+            .with_remedy(format!(
+                "ask for a federation with more noise. To spend that much, add {} \
+                 {enough}",
+                naming::named("max_epsilon")
+            ))
+            .into())
+    }
+
+    /// Whether the member has ever been started on a private text.
+    pub fn is_in_use(&self) -> bool {
+        self.has_secret() || files::exists(&self.trainer.join(FILE))
+    }
+
+    /// Leaves nothing to spend if the directory `old` of a predecessor has had a private text, so
+    /// that only the owner's word renews the budget.
+    pub fn exhaust_after(&self, old: &Path) -> Result<(), Error> {
+        let old = Self::new(old);
+        if old.is_in_use() && old.read_unless(None)? != Some(EpsilonLimit::Unlimited) {
+            self.write(SPENT)?;
+        }
+        Ok(())
+    }
+
+    /// The same, unless the member has begun to train in this federation.
+    pub fn exhaust_unless_begun(&self) -> Result<(), Error> {
+        if self.has_secret() { Ok(()) } else { self.write(SPENT) }
+    }
+
+    fn has_secret(&self) -> bool {
+        files::exists(&RunDir::new(&self.trainer).privacy_secret())
+    }
+
+    fn read_unless(&self, named: Option<EpsilonLimit>) -> Result<Option<EpsilonLimit>, Error> {
+        match named {
+            Some(limit) => Ok(Some(limit)),
+            None => Ok(FORMAT.read(&self.trainer.join(FILE))?.map(|it: LimitFile| it.epsilon)),
+        }
+    }
+
+    fn write(&self, epsilon: EpsilonLimit) -> Result<(), Error> {
+        files::create_dir(&self.trainer, 0o700)?;
+        let path = self.trainer.join(FILE);
+        FORMAT.write(&path, &LimitFile { epsilon })?;
+        files::keep(&path);
+        Ok(())
+    }
+}
+
+/// The epsilon of all steps that the budget covers. A large delta cannot make it look smaller.
+fn whole_epsilon(genesis: &Genesis, plan: &Plan, units: u64) -> Result<f64, Error> {
+    let Some(noise) = plan.privacy.noise else { return Ok(f64::INFINITY) };
+    let usual = PrivacyConfig { delta: None, ..plan.privacy }.delta(units);
+    let delta = plan.privacy.delta(units).min(usual);
+    let rate = plan.privacy.sampling_rate(plan.train.batch_sequences, units);
+    DpSgd::new(rate, noise, genesis.privacy_steps().total)
+        .and_then(|training| privacy::epsilon(&training, delta))
+        .map(|bound| bound.epsilon)
+        .map_err(|error| Error::invalid("privacy", error))
+}
+
+fn round_up(epsilon: f64) -> f64 {
+    (epsilon * 100.0).ceil() / 100.0
+}
+
+/// The limit of an owner who has named none.
+const DEFAULT: EpsilonLimit = EpsilonLimit::AtMost(8.0);
+const SPENT: EpsilonLimit = EpsilonLimit::AtMost(0.0);
+const UNLIMITED: &str = "unlimited";
+const FILE: &str = "epsilon-limit.json";
+const FORMAT: Format = Format::json(1, &[]);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_owner_renews_a_budget_that_a_successor_does_not_count() {
+        let temp = tempfile::tempdir().unwrap();
+        let old = temp.path().join("old");
+        let new = KeptLimit::new(&temp.path().join("new"));
+        new.exhaust_after(&old).unwrap();
+        assert!(!new.is_in_use());
+        KeptLimit::new(&old).write(DEFAULT).unwrap();
+        new.exhaust_after(&old).unwrap();
+
+        let mut genesis = Genesis::default();
+        genesis.privacy.noise = Some(50.0);
+        let mut plan = genesis.plan(genesis.hash()).unwrap();
+        plan.privacy = genesis.privacy;
+        let refusal = new.enforce(&genesis, &plan, 1000, None).unwrap_err().to_string();
+        assert!(refusal.contains("has spent already"), "{refusal}");
+        new.enforce(&genesis, &plan, 1000, Some(DEFAULT)).unwrap();
+        new.enforce(&genesis, &plan, 1000, None).unwrap();
+    }
+}
