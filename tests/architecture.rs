@@ -33,6 +33,7 @@ const CFG: &[&str] = &[
     "crates/mpi/src/lib.rs",
     "crates/run/src/job/ranks.rs",
     // The boundaries of the feature `federation`.
+    "crates/audit/src/lib.rs",
     "crates/base/src/crypto/mod.rs",
     "crates/run/src/config/mod.rs",
     "crates/run/src/config/reference/mod.rs",
@@ -50,7 +51,6 @@ const CFG: &[&str] = &[
     "src/cli/serve.rs",
     "src/cli/train.rs",
     "src/config.rs",
-    "src/job/audit/mod.rs",
     "src/job/mod.rs",
     "src/lib.rs",
 ];

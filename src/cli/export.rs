@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use neuroshard_audit::FoundExport;
 use neuroshard_base::shell::quote;
 use neuroshard_formats::export::DEFAULT_FILE_BYTES;
 use neuroshard_run::job::TOKENIZER_FILE;
@@ -16,8 +17,7 @@ use super::output::Stdout;
 use super::terminal::count;
 use super::{CommandStatus, Failure};
 use crate::job::{
-    ExportAudit, ExportDtype, ExportFormat, ExportSummary, ExportedWeights, FoundExport, Model,
-    ModelOptions,
+    ExportAudit, ExportDtype, ExportFormat, ExportSummary, ExportedWeights, Model, ModelOptions,
 };
 
 #[derive(Debug, clap::Args)]

@@ -12,24 +12,12 @@
 //! * [`run_worker`] belongs first in `main`. It lets GPU tests and parsers run in child processes.
 
 mod api;
-mod audit;
 mod completion_audit;
 #[cfg(feature = "federation")]
 pub mod federation;
 mod served;
 
 pub use api::{Job, JobEvent, run_worker};
-#[cfg(feature = "federation")]
-pub(crate) use audit::InvitationSummary;
-pub(crate) use audit::{
-    ArchiveAuditOptions, AuditEvent, AuditOutcome, FoundExport, HuggingFaceSummary, audit_archive,
-    read_inclusion_proof,
-};
-pub use audit::{
-    AuditClaim, AuditFact, AuditInput, AuditReport, AuditSubject, AuditVerdict, Check, ClaimResult,
-    ExportAudit, ExportAuditOptions, InputBasis, NamedInputs, RunAudit, RunAuditOptions,
-    TrustAnchor, Verification, VerifyOutcome, verify,
-};
 pub(crate) use completion_audit::audit_completion;
 #[cfg(feature = "federation")]
 pub use federation::FederationError;
@@ -39,6 +27,12 @@ pub use federation::errors::ChainError;
 #[cfg(feature = "federation")]
 #[doc(hidden)]
 pub use federation::{Task as PoolTask, verify_chain};
+use neuroshard_audit::AuditOutcome;
+pub use neuroshard_audit::{
+    AuditClaim, AuditFact, AuditInput, AuditReport, AuditSubject, AuditVerdict, Check, ClaimResult,
+    ExportAudit, ExportAuditOptions, InputBasis, NamedInputs, RunAudit, RunAuditOptions,
+    TrustAnchor, Verification, VerifyOutcome, verify,
+};
 pub use neuroshard_base::crypto::Hash;
 pub use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic, Origin, Section};
 pub use neuroshard_base::metrics::{

@@ -9,6 +9,24 @@ use super::{in_all_crates, inside, module_of, read, sources};
 
 /// The crates below the root, each with those that it depends on.
 pub const CRATES: &[(&str, &[&str])] = &[
+    (
+        "audit",
+        &[
+            "base",
+            "collective",
+            "data",
+            "diloco",
+            "federation",
+            "formats",
+            "kernels",
+            "model",
+            "node",
+            "page",
+            "protocol",
+            "run",
+            "train",
+        ],
+    ),
     ("base", &[]),
     ("collective", &["base", "kernels"]),
     ("data", &["base"]),
@@ -74,8 +92,14 @@ const FORBIDDEN: &[(&str, &[&str], &str)] = &[
 ];
 
 /// Who may name a backend. All other code receives a `&dyn Kernels`.
-const BACKEND_USERS: &[&str] =
-    &["crates/collective/", "crates/federation/", "crates/kernels/", "crates/run/", "src/"];
+const BACKEND_USERS: &[&str] = &[
+    "crates/audit/",
+    "crates/collective/",
+    "crates/federation/",
+    "crates/kernels/",
+    "crates/run/",
+    "src/",
+];
 
 /// The dependencies in a crate's manifest, without those of its tests.
 fn dependencies(name: &str) -> Vec<String> {

@@ -1,9 +1,11 @@
 //! `neuroshard audit` of a member or an archive: replays spans of a federation, offline.
 
+use neuroshard_audit::{ArchiveAuditOptions, audit_archive};
+
 use super::{Args, ReportPrinter, on_ranks};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::job::{ArchiveAuditOptions, PathKind, audit_archive};
+use crate::job::PathKind;
 
 pub fn run(args: &Args, kind: PathKind, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     on_ranks(args, out, |rank, out| {

@@ -1,11 +1,12 @@
 //! `neuroshard audit EXPORT`: computes an export again, and compares the files.
 
+use neuroshard_audit::FoundExport;
 use neuroshard_train::train::is_part_of_job;
 
 use super::{Args, ReportPrinter, on_ranks};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::job::{ExportAudit, ExportAuditOptions, FoundExport};
+use crate::job::{ExportAudit, ExportAuditOptions};
 
 pub fn run(args: &Args, found: FoundExport, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let kind = found.kind;

@@ -1,12 +1,13 @@
 //! Prints the [`AuditReport`] of any kind of audit, and turns its verdict into an exit code.
 
+use neuroshard_audit::AuditEvent;
 use serde_json::{Value, json};
 
 use crate::cli::output::Stdout;
 use crate::cli::progress::SlowNotice;
 use crate::cli::{CommandStatus, Failure, keep_verdict};
 use crate::job::{
-    AuditEvent, AuditReport, AuditSubject, AuditVerdict, ClaimResult, InputBasis, PathKind, Rank,
+    AuditReport, AuditSubject, AuditVerdict, ClaimResult, InputBasis, PathKind, Rank,
 };
 
 /// Prints a report while it grows, so that nobody waits for days to learn that an input is missing.

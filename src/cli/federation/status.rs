@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use neuroshard_audit::InvitationSummary;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::units::format_duration;
 use neuroshard_diloco::history::History;
@@ -16,9 +17,9 @@ use crate::cli::next::next_commands;
 use crate::cli::output::Stdout;
 use crate::cli::status::{StatusView, pool_view};
 use crate::cli::{CommandStatus, Failure};
+use crate::job::PathKind;
 use crate::job::federation::status::{NodeHealth, unix_time};
 use crate::job::federation::{NodeDir, VolunteerDir};
-use crate::job::{InvitationSummary, PathKind};
 
 pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
     match kind {

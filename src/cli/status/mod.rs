@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 pub(super) use model::describe_dims;
+use neuroshard_audit::read_inclusion_proof;
 use neuroshard_data::{DOCUMENT_START, MASKED, Manifest, check_proof, token_id};
 use neuroshard_run::job::pool_directory;
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ use super::next::next_commands;
 use super::output::Stdout;
 use super::volunteer_dir::{self, path_or_volunteer};
 use super::{CommandStatus, Failure, federation, keep_verdict};
-use crate::job::{PathKind, read_inclusion_proof};
+use crate::job::PathKind;
 use crate::report::{ResultsTable, run_names};
 
 #[derive(Debug, clap::Args)]

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use neuroshard_audit::HuggingFaceSummary;
 use neuroshard_base::units::{format_quantity, format_si};
 use neuroshard_formats::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_model::Dims;
@@ -13,7 +14,6 @@ use super::StatusView;
 use crate::cli::Failure;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
-use crate::job::HuggingFaceSummary;
 
 /// Its JSON is the manifest, with the shape and hash of every tensor.
 pub fn checkpoint_view(path: &Path) -> Result<StatusView, Failure> {
