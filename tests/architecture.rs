@@ -45,6 +45,7 @@ const CFG: &[&str] = &[
     "crates/run/src/job/model/source.rs",
     "crates/run/src/job/model/store.rs",
     "crates/run/src/lib.rs",
+    "crates/serve/src/lib.rs",
     "crates/view/src/lib.rs",
     "src/cli/mod.rs",
     "src/cli/plan/mod.rs",

@@ -64,7 +64,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (saved, context) = args.open_model()?;
     let listener = args.listen()?;
     let stop = StopSignal::with_signal_handlers()?;
-    let model = crate::job::load_served(&saved, context)?;
+    let model = neuroshard_serve::load_served(&saved, context)?;
     // Leave memory for other programs.
     let cache_bytes = free_bytes(model.kernels.as_ref()) / 2;
     serve(args, &saved, model, cache_bytes, listener, &stop, out)

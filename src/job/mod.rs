@@ -12,13 +12,10 @@
 //! * [`run_worker`] belongs first in `main`. It lets GPU tests and parsers run in child processes.
 
 mod api;
-mod completion_audit;
 #[cfg(feature = "federation")]
 pub mod federation;
-mod served;
 
 pub use api::{Job, JobEvent, run_worker};
-pub(crate) use completion_audit::audit_completion;
 #[cfg(feature = "federation")]
 pub use federation::FederationError;
 #[cfg(feature = "federation")]
@@ -27,7 +24,6 @@ pub use federation::errors::ChainError;
 #[cfg(feature = "federation")]
 #[doc(hidden)]
 pub use federation::{Task as PoolTask, verify_chain};
-use neuroshard_audit::AuditOutcome;
 pub use neuroshard_audit::{
     AuditClaim, AuditFact, AuditInput, AuditReport, AuditSubject, AuditVerdict, Check, ClaimResult,
     ExportAudit, ExportAuditOptions, InputBasis, NamedInputs, RunAudit, RunAuditOptions,
@@ -55,6 +51,7 @@ pub use neuroshard_run::job::{
     NamedReport, PathKind, PromptFormat, Rank, RankMesh, ResolvedJob, ResumeMode, RunState,
     RunStatus, Score, WeightsView, prepare, prepare_stories,
 };
+use neuroshard_serve::to_served;
 pub use neuroshard_train::defaults::Explanation;
 pub use neuroshard_train::run_audit::{Error as RunAuditError, Segments};
 pub use neuroshard_train::train::provenance::{ExportFormat, ExportedWeights};
@@ -62,8 +59,5 @@ pub use neuroshard_train::train::{
     AnswerEndings, Error as TrainError, Evaluation, Plan, Profile, RunEnding, StopReasons,
     StopSignal, TrainEvent,
 };
-#[doc(hidden)]
-pub use served::load_served;
-pub(crate) use served::to_served;
 
 pub use crate::config::{Error as ConfigError, RunConfig};

@@ -56,7 +56,6 @@ pub const CRATES: &[(&str, &[&str])] = &[
             "model",
             "page",
             "protocol",
-            "serve",
             "train",
         ],
     ),
@@ -79,7 +78,13 @@ pub const CRATES: &[(&str, &[&str])] = &[
             "train",
         ],
     ),
-    ("serve", &["base", "data", "formats", "http", "kernels", "model"]),
+    (
+        "serve",
+        &[
+            "audit", "base", "data", "formats", "http", "kernels", "model", "node", "protocol",
+            "run",
+        ],
+    ),
     ("train", &["base", "collective", "data", "formats", "kernels", "model"]),
     ("view", &["base", "http", "node", "page", "protocol", "train"]),
 ];

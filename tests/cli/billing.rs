@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
-use neuroshard::job::{Model, load_served};
+use neuroshard::job::Model;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::{ModelError, PackedModel};
 use neuroshard_serve::{
     AccessPolicy, ApiError, Billing, Charge, SavedCompletion, ServedModel, Server, ServerOptions,
-    verify,
+    load_served, verify,
 };
 use serde_json::{Value, json};
 

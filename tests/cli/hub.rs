@@ -3,7 +3,8 @@
 use std::fs;
 use std::process::Command;
 
-use neuroshard::job::{Model, load_served};
+use neuroshard::job::Model;
+use neuroshard_serve::load_served;
 use serde_json::{Value, json};
 
 use crate::fine_tuning::pretrained;

@@ -14,9 +14,9 @@ use hyper::body::{Bytes, Incoming};
 use hyper::{Request, Response};
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_http as http;
-use neuroshard_node::billing::CustomerKey;
 use neuroshard_node::p2p::StreamListener;
 use neuroshard_serve::LIMITS;
+use neuroshard_serve::billing::CustomerKey;
 use serde_json::{Value, json};
 
 use crate::process::{neuroshard, train};

@@ -35,7 +35,7 @@ impl SellerAccount {
 /// The accounts of all customers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Book {
+pub struct Book {
     /// The seat that the customers have paid.
     pub seat: Seat,
     pub customers: BTreeMap<String, Customer>,
@@ -50,7 +50,7 @@ pub(crate) struct Book {
 /// In atoms. Reservations for running completions count as used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Customer {
+pub struct Customer {
     /// The total in the ledger.
     paid: u64,
     pub used: u64,
@@ -90,10 +90,7 @@ pub fn inherit_credit(
 }
 
 /// Fails if a directory in which a server has sold has lost its accounts.
-pub(crate) fn check_not_lost(
-    dir: &Path,
-    payments: &BTreeMap<PeerId, u64>,
-) -> Result<(), Diagnostic> {
+pub fn check_not_lost(dir: &Path, payments: &BTreeMap<PeerId, u64>) -> Result<(), Diagnostic> {
     let path = dir.join(FILE);
     let has_payments = payments.values().any(|amount| *amount > 0);
     if !has_payments || !files::exists(dir) || files::exists(&path) {
@@ -213,7 +210,7 @@ impl Customer {
 }
 
 /// With two servers, a balance could be spent twice.
-pub(crate) fn lock(dir: &Path) -> Result<DirLock, Diagnostic> {
+pub fn lock(dir: &Path) -> Result<DirLock, Diagnostic> {
     DirLock::take(dir)?.map_err(|_| {
         Diagnostic::new(format!("{} is in use: another server sells for this node", dir.display()))
             .with_remedy("stop that first")
@@ -224,7 +221,7 @@ fn canonical(dir: &Path) -> Result<PathBuf, files::Error> {
     dir.canonicalize().map_err(files::Error::new("read", dir))
 }
 
-pub(crate) const FILE: &str = "customers.json";
+pub const FILE: &str = "customers.json";
 /// Version 3 only adds fields.
 const FORMAT: Format = Format::json(2, &[Ok]);
 const LOSS_REMEDY: &str = "restore it from a backup. Without one, move its folder elsewhere; the \

@@ -1,5 +1,5 @@
 //! The network services of a federation: QUIC connections and blob transfer ([`p2p`]), a member's
-//! daemon ([`node`]), and pools of remote machines ([`pool`]). [`billing`] and [`tunnel`] add
+//! daemon ([`node`]), and pools of remote machines ([`pool`]). `billing` and `tunnel` add
 //! payments and encrypted connections to the inference server of `neuroshard-serve`. Members,
 //! volunteers and pools share the text of an [`invitation`].
 //!
@@ -10,11 +10,9 @@
 #[cfg(test)]
 extern crate self as neuroshard_node;
 
-pub mod billing;
 pub mod customers;
 pub mod invitation;
 pub mod node;
 pub mod p2p;
 pub mod pool;
 pub mod pool_error;
-pub mod tunnel;

@@ -10,14 +10,21 @@
 //!   runs the parser of reasoning and tool calls.
 //! * `response` builds the JSON or the event stream; `receipt` is its completion receipt.
 //! * `client_id` keeps the prefix caches of clients apart.
+//! * `load` makes a stored model ready to be served.
 //! * `logprobs` formats the scores of tokens.
-//! * `saved_completion` parses a saved response; `verify` replays it and writes it again.
+//! * `saved_completion` parses a saved response; `verify` replays it and writes it again, and
+//!   `audit` reports the result.
 //!
-//! The server knows nothing about federations. Other crates attach payments through [`Billing`],
-//! an encrypted tunnel through [`Transport`], and a pool through the model in a [`ServedModel`].
+//! The server itself knows nothing about federations. With the cargo feature `federation`,
+//! `billing` attaches payments through [`Billing`], and `tunnel` encrypted connections through
+//! [`Transport`]. A pool attaches through the model in a [`ServedModel`]. This crate is a leaf: the
+//! core never imports it.
 
 mod access;
 mod api;
+mod audit;
+#[cfg(feature = "federation")]
+pub mod billing;
 mod blocking;
 mod client_id;
 mod completion_text;
@@ -25,6 +32,7 @@ mod engine;
 mod error;
 mod fields;
 mod grammar;
+mod load;
 mod logprobs;
 mod model;
 mod output_options;
@@ -34,14 +42,18 @@ mod response;
 mod saved_completion;
 mod server;
 mod transport;
+#[cfg(feature = "federation")]
+pub mod tunnel;
 mod verify;
 
 pub use access::{AccessPolicy, parse_origin};
 pub use api::{Billing, Charge, EVENT_STREAM, JSON, error_response, read_body, response};
+pub use audit::audit_completion;
 pub use client_id::{CLIENT_ID_HEADER, ClientIds};
 pub use engine::PIPELINE_LANES;
 pub use error::{ApiError, Error};
 pub use grammar::{GRAMMAR_WORKER, TokenTrie};
+pub use load::{load_served, to_served};
 pub use model::{ModelIdentity, ServedModel};
 pub(crate) use receipt::{ChoiceReceipt, CompletionReceipt};
 pub use request::{ApiEndpoint, CompletionRequest};

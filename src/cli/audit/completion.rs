@@ -4,11 +4,13 @@ use std::fs;
 use std::io::Read;
 use std::path::Path;
 
+use neuroshard_serve::audit_completion;
+
 use super::{Args, ReportPrinter};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::RunConfig;
-use crate::job::{PathKind, audit_completion};
+use crate::job::PathKind;
 
 pub fn run(args: &Args, model: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let text = read(&args.path).map_err(|error| Failure::from(error).at(args.path.display()))?;

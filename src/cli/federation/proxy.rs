@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use neuroshard_base::shell::quote;
 use neuroshard_http as http;
 use neuroshard_node::p2p::PeerAddress;
-use neuroshard_node::tunnel::{Payer, Proxy};
+use neuroshard_serve::tunnel::{Payer, Proxy};
 use neuroshard_serve::{AccessPolicy, parse_origin};
 use neuroshard_train::train::StopSignal;
 

@@ -7,9 +7,9 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files::StagedFile;
 use neuroshard_diloco::history::check_tag;
-use neuroshard_node::billing::CustomerKey;
 use neuroshard_node::node;
 use neuroshard_protocol::{Amount, Ledger, Payload, Recipient, Seat, Transaction};
+use neuroshard_serve::billing::CustomerKey;
 
 use super::{Names, NodeDir, member_dir, print_committed, signing_key, volunteer};
 use crate::cli::next::{command_line, next_commands};

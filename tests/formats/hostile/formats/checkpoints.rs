@@ -4,11 +4,12 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use neuroshard::job::{Model, ModelOptions, load_served};
+use neuroshard::job::{Model, ModelOptions};
 use neuroshard_collective::single_rank;
 use neuroshard_formats::checkpoint::{
     Manifest, SavedCheckpoint, TensorGroup, UNSEALED, hash_bytes, seal,
 };
+use neuroshard_serve::load_served;
 use neuroshard_train::train::{Parent, Plan};
 
 use super::federation::GENESIS;

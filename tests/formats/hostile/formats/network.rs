@@ -7,14 +7,13 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use neuroshard::job::{Model, PoolTask, load_served};
+use neuroshard::job::{Model, PoolTask};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_collective::Mailbox;
 use neuroshard_collective::socket::handshake;
 use neuroshard_collective::socket::handshake::{Hello, Introduction, Nonce, Proven, Reply};
 use neuroshard_data::{ChatTemplate, DataError};
-use neuroshard_node::billing::CustomerKey;
 use neuroshard_node::node::{
     AdmissionProgress, AdmissionRefusal, Invitation, NodeRequest, Readiness, SignedContact, Welcome,
 };
@@ -22,9 +21,10 @@ use neuroshard_node::p2p::{
     NodeIdentity, RangeRequest, RelayPass, Switch, VerifiedFile, read_proxy_response,
 };
 use neuroshard_node::pool::{self, FileAccess, FileFailure, PoolInvitation, wire};
-use neuroshard_node::tunnel::ServerDescription;
+use neuroshard_serve::billing::CustomerKey;
+use neuroshard_serve::tunnel::ServerDescription;
 use neuroshard_serve::{
-    AccessPolicy, ApiEndpoint, CompletionRequest, SavedCompletion, ServedModel, verify,
+    AccessPolicy, ApiEndpoint, CompletionRequest, SavedCompletion, ServedModel, load_served, verify,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -10,12 +10,12 @@ use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use neuroshard_base::crypto::SigningKey;
-use neuroshard_serve::{ConnectionHandler, LIMITS, Server, Transport};
+use neuroshard_node::p2p::{PeerAddress, StreamListener};
 pub use payer::Payer;
 pub use proxy::{Proxy, ServerDescription};
 use tokio::time::timeout;
 
-use crate::p2p::{PeerAddress, StreamListener};
+use crate::{ConnectionHandler, LIMITS, Server, Transport};
 
 /// A server that may also accept encrypted connections from a [`Proxy`].
 pub struct EncryptedServer {

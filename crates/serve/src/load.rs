@@ -1,9 +1,9 @@
 //! Loads a model for serving, or for auditing a served completion.
 
 use neuroshard_model::PackedModel;
-use neuroshard_serve::{ModelIdentity, ServedModel, TokenTrie};
+use neuroshard_run::job::{Model, ModelError};
 
-use crate::job::{Model, ModelError};
+use crate::{ModelIdentity, ServedModel, TokenTrie};
 
 /// Loads `model` for at most `context` tokens of prompt and completion together.
 pub fn load_served(model: &Model, context: usize) -> Result<ServedModel, ModelError> {

@@ -4,7 +4,8 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use data_encoding::BASE32_NOPAD;
 use hyper::StatusCode;
 use neuroshard_base::crypto::{Domain, PeerId, PeerSignature, SigningKey};
-use neuroshard_serve::ApiError;
+
+use crate::ApiError;
 
 /// A bearer token for spending what one account has prepaid to one seller, and nothing else.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

@@ -4,17 +4,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use neuroshard_audit::{AuditOutcome, AuditReport, AuditSubject};
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
-use neuroshard_run::job::MAX_TOKENS;
-use neuroshard_serve::{CompletionMismatch, SavedCompletion, Usage, verify};
+use neuroshard_kernels::backend::Config as DeviceConfig;
+use neuroshard_run::job::{MAX_TOKENS, Model, ModelOptions};
 use serde_json::json;
 
-use super::{
-    AuditOutcome, AuditReport, AuditSubject, DeviceConfig, Model, ModelOptions, load_served,
-};
+use super::load_served;
+use crate::{CompletionMismatch, SavedCompletion, Usage, verify};
 
 /// Checks that `model` generates the response `text`, which is from the file `path`.
-pub(crate) fn audit_completion(
+pub fn audit_completion(
     path: &Path,
     text: &str,
     model: &Path,
@@ -22,7 +22,7 @@ pub(crate) fn audit_completion(
 ) -> Result<AuditOutcome, Diagnostic> {
     let place = path.display();
     let saved = SavedCompletion::parse(text).map_err(|error| match error {
-        neuroshard_serve::Error::Version(_) => error.diagnose().at(&place),
+        crate::Error::Version(_) => error.diagnose().at(&place),
         // Its text has its cause already.
         _ => format!("{place}: {error}").into(),
     })?;

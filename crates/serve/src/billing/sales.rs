@@ -16,12 +16,12 @@ use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::files::DirLock;
 use neuroshard_base::naming::named;
+use neuroshard_node::customers::{Book, SellerAccount, check_not_lost, lock};
 use neuroshard_protocol::{Amount, Seat};
-use neuroshard_serve::{ApiError, Billing, Charge};
 use serde_json::{Value, json};
 
 use super::CustomerKey;
-use crate::customers::{Book, SellerAccount, check_not_lost, lock};
+use crate::{ApiError, Billing, Charge};
 
 /// Reads the seller's account from the current ledger.
 pub type FindPayments = Box<dyn Fn() -> Result<Option<SellerAccount>, LedgerError> + Send + Sync>;
@@ -266,7 +266,7 @@ mod tests {
         let paid = AtomicU64::new(0);
         let find = Box::new(move || Ok(account(0, id, paid.swap(100, Ordering::Relaxed))));
         let sales = Arc::new(Sales::open(dir.path(), seller, Amount(1000), find).unwrap());
-        let path = dir.path().join(crate::customers::FILE);
+        let path = dir.path().join(neuroshard_node::customers::FILE);
         std::fs::remove_file(&path).unwrap();
         std::fs::create_dir(&path).unwrap();
         let error = sales.reserve(&key, 60).err().unwrap();

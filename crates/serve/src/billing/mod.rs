@@ -1,6 +1,6 @@
 //! Payments in NEURO for the completions of an inference server.
 //!
-//! [`Sales`] is the server's [`Billing`](neuroshard_serve::Billing), and keeps each customer's
+//! [`Sales`] is the server's [`Billing`](crate::Billing), and keeps each customer's
 //! balance. A [`CustomerKey`] is the API key that identifies the payer.
 
 mod customer_key;

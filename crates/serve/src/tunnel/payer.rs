@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::{Hash, KEY_FILE, SigningKey, random_bytes};
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::files::{self, StagedFile};
+use neuroshard_base::files;
+use neuroshard_base::files::StagedFile;
 use neuroshard_base::shell::quote;
 
 /// An account that pays only for clients that know its secret. Every user of a machine can connect

@@ -17,18 +17,18 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::naming::named;
 use neuroshard_http as http;
+use neuroshard_node::p2p::{PeerAddress, StreamConnector};
 use neuroshard_protocol::Amount;
-use neuroshard_serve::{
-    AccessPolicy, ApiError, CLIENT_ID_HEADER, ClientIds, EVENT_STREAM, JSON, LIMITS,
-    error_response, new_runtime, read_body, response,
-};
 use serde::Deserialize;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 use super::{Payer, wait_for_close};
 use crate::billing::CustomerKey;
-use crate::p2p::{PeerAddress, StreamConnector};
+use crate::{
+    AccessPolicy, ApiError, CLIENT_ID_HEADER, ClientIds, EVENT_STREAM, JSON, LIMITS,
+    error_response, new_runtime, read_body, response,
+};
 
 /// A server's description of its model.
 #[derive(Clone, Debug, Deserialize)]
