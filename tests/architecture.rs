@@ -214,6 +214,7 @@ fn long_running_code_retries_file_errors() {
         "crates/diloco/src/spool/",
         "crates/http/src/",
         "crates/node/src/",
+        "crates/pool/src/network/",
         "crates/serve/src/",
         "crates/formats/src/checkpoint/",
         "crates/train/src/train/",

@@ -85,7 +85,7 @@ pub fn lead_pool(
     let device = args.model.device.model_options()?.device;
     let device = if saved.is_on_gpu() { device } else { device.with_gpu(None) };
     let leader = pool.start("serving-pool".as_ref(), device, &stop, out)?;
-    let (pool, model) = crate::job::federation::ServingPool::open(leader, &saved, context)?;
+    let (pool, model) = neuroshard_pool::ServingPool::open(leader, &saved, context)?;
     std::thread::scope(|scope| {
         let stages = scope.spawn(|| pool.run().inspect_err(|_| stop.request()));
         let served = serve(args, &saved, model, pool.cache_bytes, listener, &stop, out);

@@ -94,7 +94,7 @@ pub fn lead_pool(
     let stop = &StopSignal::with_signal_handlers()?;
     let begun = Instant::now();
     let interruptible = ExitOnSignal::new(stop);
-    let job = crate::job::federation::PoolLeader::resolve(&request(config)?)?;
+    let job = neuroshard_pool::PoolLeader::resolve(&request(config)?)?;
     drop(interruptible);
     let dir = job.config.run.dir.clone();
     // Its machines have left, so a leader would wait for them forever.

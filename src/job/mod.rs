@@ -51,7 +51,6 @@ pub use neuroshard_run::job::{
     NamedReport, PathKind, PromptFormat, Rank, RankMesh, ResolvedJob, ResumeMode, RunState,
     RunStatus, Score, WeightsView, prepare, prepare_stories,
 };
-use neuroshard_serve::to_served;
 pub use neuroshard_train::defaults::Explanation;
 pub use neuroshard_train::run_audit::{Error as RunAuditError, Segments};
 pub use neuroshard_train::train::provenance::{ExportFormat, ExportedWeights};

@@ -50,7 +50,6 @@ pub const CRATES: &[(&str, &[&str])] = &[
             "collective",
             "data",
             "diloco",
-            "formats",
             "http",
             "kernels",
             "model",
@@ -60,6 +59,26 @@ pub const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("page", &["base"]),
+    (
+        "pool",
+        &[
+            "base",
+            "collective",
+            "data",
+            "diloco",
+            "federation",
+            "formats",
+            "http",
+            "kernels",
+            "model",
+            "node",
+            "page",
+            "protocol",
+            "run",
+            "serve",
+            "train",
+        ],
+    ),
     ("protocol", &["base"]),
     (
         "run",
@@ -102,7 +121,9 @@ const BACKEND_USERS: &[&str] = &[
     "crates/collective/",
     "crates/federation/",
     "crates/kernels/",
+    "crates/pool/",
     "crates/run/",
+    "crates/serve/",
     "src/",
 ];
 
@@ -165,7 +186,11 @@ fn crates_depend_only_on_those_below() {
 fn only_the_servers_have_an_async_runtime() {
     for (name, _) in CRATES {
         let has_tokio = dependencies(name).iter().any(|it| it == "tokio");
-        assert_eq!(has_tokio, ["http", "node", "serve", "view"].contains(name), "crates/{name}");
+        assert_eq!(
+            has_tokio,
+            ["http", "node", "pool", "serve", "view"].contains(name),
+            "crates/{name}"
+        );
     }
     for path in sources("src", "rs") {
         assert!(!read(&path).contains("tokio::"), "{}", path.display());

@@ -3,10 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
-use neuroshard_node::invitation::{InvitationError, InvitationKind};
+use neuroshard_node::invitation::{InvitationError, InvitationKind, PoolInvitation};
 use neuroshard_node::node;
 use neuroshard_node::node::{Invitation, JoinAddress};
-use neuroshard_node::pool::PoolInvitation;
 use neuroshard_run::job::{Error, FederationError};
 
 use crate::node_dir::NodeDir;

@@ -8,8 +8,9 @@ use std::time::Duration;
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_federation::AnyInvitation;
-use neuroshard_node::invitation::{InvitationError, InvitationKind};
-use neuroshard_node::pool::{MIN_MACHINE_BYTES, MachineEnding, PoolInvitation};
+use neuroshard_node::invitation::{InvitationError, InvitationKind, PoolInvitation};
+use neuroshard_pool::network::{MIN_MACHINE_BYTES, MachineEnding};
+use neuroshard_pool::{LocalMachine, MachineOptions};
 
 use super::narrator::Listener;
 use super::start::{is_local_dataset, local_dataset, refuse_launcher};
@@ -23,8 +24,8 @@ use crate::cli::{CommandStatus, Failure};
 use crate::config::RunConfig;
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Condition, EpsilonLimit, LocalMachine, MachineOptions, NodeAddress, NodeConfig, NodeDir,
-    NodeEntry, NodeNetwork, TrainerConfig,
+    Condition, EpsilonLimit, NodeAddress, NodeConfig, NodeDir, NodeEntry, NodeNetwork,
+    TrainerConfig,
 };
 
 /// Arguments of `join`.

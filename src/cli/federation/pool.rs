@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use neuroshard_node::pool::{MIN_MACHINE_BYTES, OperatorRequest, PoolEvent, PoolObserver};
+use neuroshard_pool::network::{MIN_MACHINE_BYTES, OperatorRequest, PoolEvent, PoolObserver};
 
 use super::pool_start;
 use crate::cli::output::Stdout;

@@ -9,14 +9,14 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_node::node::{BindAddress, NetworkOptions};
-use neuroshard_node::pool::PoolEvent;
+use neuroshard_pool::network::PoolEvent;
+use neuroshard_pool::{LocalMachine, MachineOptions, PoolLeader};
 use neuroshard_run::job::command_line;
 
 use super::pool::parse_memory;
 use super::{MemberCommand, start};
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{Command, CommandStatus, Failure, events, parent, parse, serve, terminal, train};
-use crate::job::federation::{LocalMachine, MachineOptions, PoolLeader};
 use crate::job::{DeviceConfig, ResumeMode, StopSignal};
 
 #[derive(Debug, clap::Args)]

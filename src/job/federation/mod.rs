@@ -18,7 +18,6 @@
 //! ```
 
 mod api;
-mod pool;
 mod site;
 mod volunteer;
 
@@ -36,6 +35,8 @@ pub use neuroshard_federation::{
 };
 pub use neuroshard_node::node::{AutoBack, BindAddress, PUBLIC_CODE, Readiness};
 pub use neuroshard_node::p2p::TrafficMeter;
+#[doc(hidden)]
+pub use neuroshard_pool::Task;
 pub use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 pub use neuroshard_protocol::{
     ATOMS_PER_NEURO, Action, Amount, AuditFinding, BlobRef, DisputeId, Grant, MemberChange,
@@ -44,9 +45,6 @@ pub use neuroshard_protocol::{
 pub use neuroshard_run::job::FederationError;
 #[doc(hidden)]
 pub use neuroshard_run::job::verify_chain;
-#[doc(hidden)]
-pub use pool::Task;
-pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader, ServingPool};
 pub(crate) use volunteer::{
     Activity, Condition, Costs, HostedAccount, Service, ServiceStart, VolunteerConfig,
     VolunteerDir, VolunteerEvent, VolunteerLimits, volunteer,

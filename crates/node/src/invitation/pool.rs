@@ -14,7 +14,7 @@ use crate::p2p::PeerAddress;
 #[derive(Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct PoolInvitation {
     pub leader: PeerAddress,
-    pub(crate) token: Hash,
+    pub token: Hash,
 }
 
 impl PoolInvitation {

@@ -47,7 +47,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use blobs::BlobProvider;
 pub use blobs::{BlobPin, BlobStore, FetchError, PlaceLimits, RangeRequest, VerifiedFile};
 pub(crate) use blobs::{FetchReport, SMALL_BLOB_BYTES};
-pub(crate) use channels::{Channel, ChannelEnd, ChannelNetwork};
+pub use channels::{Channel, ChannelEnd, ChannelNetwork};
 pub use config::Config;
 use endpoint::{
     BLOB_PROTOCOL, Gate, MESSAGE_PROTOCOL, RELAY_PROTOCOL, REQUEST_PROTOCOL, protocol_name,
@@ -77,8 +77,7 @@ pub(crate) use requests::MAX_REQUEST_BYTES;
 use requests::RequestHandler;
 pub use requests::{IncomingRequest, RequestError};
 use routes::Routes;
-pub(crate) use streams::SecureStream;
-pub use streams::{StreamConnector, StreamListener};
+pub use streams::{SecureStream, StreamConnector, StreamListener};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use watch::DirectDialer;

@@ -7,7 +7,7 @@ use std::thread;
 use neuroshard_base::files;
 use neuroshard_base::json_lines::LineCursor;
 use neuroshard_base::metrics::{MetricsRecord, RunDir};
-use neuroshard_node::pool::NETWORK_BYTES;
+use neuroshard_pool::network::NETWORK_BYTES;
 use neuroshard_run::config::{GivenSettings, Hardware};
 use neuroshard_run::hub;
 use neuroshard_run::job::plan_without_data;

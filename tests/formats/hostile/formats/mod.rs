@@ -26,7 +26,7 @@ use neuroshard_diloco::history::Bundle;
 use neuroshard_formats::export::HfDir;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_node::pool::wire;
+use neuroshard_pool::network::wire;
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 

@@ -16,11 +16,10 @@ use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::{Retention, SavedCheckpoint, TensorGroup};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_node::node::SPOOL;
-use neuroshard_node::pool::FileAccess;
-use neuroshard_run::config::{Devices, Hardware};
+use neuroshard_run::config::{Devices, Hardware, RunConfig};
 use neuroshard_run::job::{
-    Job, JobEvent, NO_PRIVACY_IN_POOL, PreparationLevel, Request, check_gpu_heads, deadline,
-    for_pool, with_local_data,
+    Error, Job, JobEvent, JobOptions, JobOutcome, NO_PRIVACY_IN_POOL, PreparationLevel, Rank,
+    Request, ResolvedJob, check_gpu_heads, deadline, for_pool, with_local_data,
 };
 use neuroshard_train::parallel::{HostState, JobShape};
 use neuroshard_train::train::{FaultPolicy, RunEnding, TrainEvent, settle_growth};
@@ -29,13 +28,12 @@ use super::growth::check_can_grow;
 use super::leader::{Demand, PoolLeader};
 use super::sizes::ModelSizes;
 use super::{Task, TaskKind};
-use crate::config::RunConfig;
-use crate::job::{Error, JobOptions, JobOutcome, Rank, ResolvedJob};
+use crate::network::FileAccess;
 
 impl PoolLeader {
     /// Resolves a run for a pool, with a checkpoint that the leader can serve to its machines. Call
     /// this before anyone is invited.
-    pub(crate) fn resolve(request: &Request) -> Result<ResolvedJob, Error> {
+    pub fn resolve(request: &Request) -> Result<ResolvedJob, Error> {
         // Any kind of device may join.
         let hardware = Hardware { is_pool: true, devices: Devices::Mixed, ..Hardware::default() };
         // An invalid directory is reported with the other settings.

@@ -18,10 +18,8 @@ use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_kernels::ops::attention::CACHE_BLOCK;
 use neuroshard_model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
-use neuroshard_node::pool::{
-    Candidate, FailureOrigin, FileAccess, Formation, describe_unreliable, without_unreliable,
-};
-use neuroshard_serve::{PIPELINE_LANES, ServedModel};
+use neuroshard_run::job::{Error, Model};
+use neuroshard_serve::{PIPELINE_LANES, ServedModel, to_served};
 use neuroshard_train::train::BaseModel;
 use placement::ServingCosts;
 pub(super) use ring::HeldStage;
@@ -32,7 +30,9 @@ use super::leader::POLL_PERIOD;
 use super::sizes::ids;
 use super::workloads::checkpoint_files;
 use super::{PoolLeader, Task, TaskKind};
-use crate::job::{Error, Model, to_served};
+use crate::network::{
+    Candidate, FailureOrigin, FileAccess, Formation, describe_unreliable, without_unreliable,
+};
 
 /// What the machines of a formation serve.
 #[derive(Clone, Serialize, Deserialize)]

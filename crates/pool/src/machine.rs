@@ -12,11 +12,9 @@ use neuroshard_diloco::member::TrainerRole;
 use neuroshard_federation::MemberRun;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, Precision, matmul};
-use neuroshard_node::pool::{
-    Formation, Machine, MachineEnding, MachineId, NETWORK_BYTES, Offer, PoolInvitation,
-    PoolObserver,
-};
-use neuroshard_run::job::{FederationError, PoolSeat};
+use neuroshard_node::invitation::PoolInvitation;
+use neuroshard_run::config::RunConfig;
+use neuroshard_run::job::{Error, FederationError, JobOptions, PoolSeat, Rank};
 use neuroshard_train::parallel::{MemoryBudget, available_bytes};
 use neuroshard_train::train::StopSignal;
 
@@ -26,8 +24,9 @@ use super::secret::machine_secret;
 use super::serving::HeldStage;
 use super::workloads::open_job;
 use super::{Task, TaskKind};
-use crate::config::RunConfig;
-use crate::job::{Error, JobOptions, Rank};
+use crate::network::{
+    Formation, Machine, MachineEnding, MachineId, NETWORK_BYTES, Offer, PoolObserver,
+};
 
 /// The resources that an operator contributes to a pool.
 #[derive(Clone, Debug, Default)]

@@ -10,6 +10,8 @@ use std::{fs, thread};
 
 use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_base::files::unfinished_path;
+use neuroshard_node::p2p;
+use neuroshard_node::p2p::ChannelEnd;
 use neuroshard_train::train::StopSignal;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
@@ -19,7 +21,6 @@ use super::link::PIECE_BYTES;
 use super::port::Port;
 use super::wire::{Close, MAX_BYTES, Opening, Version};
 use super::*;
-use crate::p2p::{self, ChannelEnd};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MEMORY_BYTES: u64 = 8 << 20;

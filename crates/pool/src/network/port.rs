@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_http::slots::Slots;
+use neuroshard_node::p2p;
+use neuroshard_node::p2p::{Channel, ChannelNetwork, PeerAddress, SecureStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::link::PoolLink;
-use super::wire::{self, Close, MAX_BYTES, Opening, Version};
-use super::{PEER_TIMEOUT, PoolError, lock};
-use crate::p2p::{self, Channel, ChannelNetwork, PeerAddress, SecureStream};
+use super::wire::{Close, MAX_BYTES, Opening, Version};
+use super::{PEER_TIMEOUT, PoolError, lock, wire};
 
 /// What the tasks of a machine share.
 #[derive(Debug)]

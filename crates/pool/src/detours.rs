@@ -6,11 +6,11 @@
 
 use std::time::{Duration, Instant};
 
-use neuroshard_node::pool::Candidate;
 use neuroshard_protocol::participant::AuditOrder;
 
 use super::leader::Demand;
 use super::sizes::ReplayRoom;
+use crate::network::Candidate;
 
 /// A formation for one order.
 pub(super) struct Detour {

@@ -13,16 +13,14 @@ use neuroshard_data::Dataset;
 use neuroshard_formats::checkpoint::find_latest;
 use neuroshard_model as model;
 use neuroshard_model::{Dims, Growth};
-use neuroshard_node::pool::{Candidate, NETWORK_BYTES};
-use neuroshard_run::config::least_tokens;
-use neuroshard_run::job::{JobStart, Request, attachments, plan_for};
+use neuroshard_run::config::{RunConfig, least_tokens};
+use neuroshard_run::job::{Error, JobStart, Request, ResolvedJob, attachments, plan_for};
 use neuroshard_train::defaults::lower_lr_for_growth;
 use neuroshard_train::parallel::{JobShape, MachineProfile, Pipeline};
 use neuroshard_train::train::{Plan, grow_run};
 
 use super::leader::PoolLeader;
-use crate::config::RunConfig;
-use crate::job::{Error, ResolvedJob};
+use crate::network::{Candidate, NETWORK_BYTES};
 
 /// Whether a run grows now, or else what keeps it from its next size, which each variant has.
 #[derive(Clone, Copy, Debug, PartialEq)]

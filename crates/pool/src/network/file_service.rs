@@ -8,16 +8,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use neuroshard_base::diagnostic::{Blame, Diagnostic, OsError};
-use neuroshard_base::files::{self, RemoteFiles};
+use neuroshard_base::files;
+use neuroshard_base::files::RemoteFiles;
+use neuroshard_node::p2p::Channel;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::runtime::Handle;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::link::PIECE_BYTES;
-use super::lock;
-use super::wire::{self, Close, MAX_BYTES};
-use crate::p2p::Channel;
+use super::wire::{Close, MAX_BYTES};
+use super::{lock, wire};
 
 /// The files that the leader serves. Symlinks are followed above these paths, but not at or below
 /// them, because they may come from a stranger.

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId, random_bytes};
-use neuroshard_base::files;
-use neuroshard_base::format::{self, Format};
+use neuroshard_base::format::Format;
+use neuroshard_base::{files, format};
+use neuroshard_node::p2p::PeerAddress;
 use serde::{Deserialize, Serialize};
 
 use super::status::{LeaderStatus, Removal};
 use super::{MachineId, PoolError, PoolInvitation};
-use crate::p2p::PeerAddress;
 
 /// The current invitation, the machines that have joined, and those that were removed.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]

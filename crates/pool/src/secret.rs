@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use neuroshard_base::crypto::{Domain, Hash, KEY_FILE, PeerId, SigningKey};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
-use neuroshard_node::pool::{MachineId, PoolError};
-use neuroshard_run::job::FederationError;
+use neuroshard_node::pool_error::PoolError;
+use neuroshard_run::job::{Error, FederationError};
 
-use crate::job::Error;
+use crate::network::MachineId;
 
 /// The secret of the machine `id` for the pool of this `leader`. If the user's key for pools cannot
 /// be stored, it lasts only as long as this process.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
+use neuroshard_node::p2p::{Channel, PeerAddress, SecureStream};
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::JoinSet;
@@ -15,9 +16,8 @@ use super::access::Credentials;
 use super::health::WRONG_ANSWER;
 use super::leader::{Entry, Roster, Shared};
 use super::port::Opened;
-use super::wire::{self, Close, Command, MAX_BYTES, MachineReport, Opening};
-use super::{Candidate, MachineId, Offer, PoolEvent, StageFailure, file_service, lock};
-use crate::p2p::{Channel, PeerAddress, SecureStream};
+use super::wire::{Close, Command, MAX_BYTES, MachineReport, Opening};
+use super::{Candidate, MachineId, Offer, PoolEvent, StageFailure, file_service, lock, wire};
 
 /// Admits machines until the port is closed.
 pub(super) async fn serve(shared: Arc<Shared>) {

@@ -3,9 +3,10 @@
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::units::format_si;
 use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
-use neuroshard_node::pool::{Candidate, NETWORK_BYTES, without_unreliable};
 use neuroshard_page::count;
 use neuroshard_train::parallel::{HostState, JobShape, MachineProfile, Pipeline};
+
+use crate::network::{Candidate, NETWORK_BYTES, without_unreliable};
 
 /// The job at each size that the model may have, from the initial one on.
 pub(super) struct ModelSizes(pub Vec<JobShape>);

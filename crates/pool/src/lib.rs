@@ -5,11 +5,15 @@
 //! splits a model for inference instead. `recovery` decides what follows a failure, and `probe` is
 //! the known-answer test of all machines. `growth` decides when a run takes a larger model.
 //! `secret` is what a leader recognizes a machine by.
+//!
+//! [`network`] admits the machines and connects them. This crate is a leaf: the core never imports
+//! it.
 
 mod detours;
 mod growth;
 mod leader;
 mod machine;
+pub mod network;
 mod probe;
 mod recovery;
 mod secret;
@@ -23,11 +27,10 @@ use std::time::Duration;
 
 pub use leader::PoolLeader;
 pub use machine::{LocalMachine, MachineOptions};
+use neuroshard_run::config::RunConfig;
+use neuroshard_run::job::ResolvedJob;
 use serde::{Deserialize, Serialize};
 pub use serving::ServingPool;
-
-use crate::config::RunConfig;
-use crate::job::ResolvedJob;
 
 /// What the ranks of a formation compute. Its paths are the leader's.
 #[derive(Serialize, Deserialize)]

@@ -15,6 +15,7 @@ use neuroshard_base::diagnostic::{Blame, Diagnostic};
 use neuroshard_base::files::Storage;
 use neuroshard_collective as collective;
 use neuroshard_collective::{Communicator, Completer, Link, Mailbox, Request, StallWatch};
+use neuroshard_node::p2p::{Channel, PeerAddress};
 use neuroshard_train::parallel::Pipeline;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;
@@ -24,9 +25,8 @@ use tokio::time::{sleep, timeout};
 
 use super::port::Port;
 use super::probe::Prober;
-use super::wire::{self, Assignment, Close, MAX_BYTES, Opening};
-use super::{FailureOrigin, PEER_TIMEOUT, PoolError, StageFailure, lock};
-use crate::p2p::{Channel, PeerAddress};
+use super::wire::{Assignment, Close, MAX_BYTES, Opening};
+use super::{FailureOrigin, PEER_TIMEOUT, PoolError, StageFailure, lock, wire};
 
 /// One machine's part in a pipeline of some of the pool's machines.
 #[derive(Debug)]

@@ -11,6 +11,8 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_base::files::Storage;
 use neuroshard_http::wait_until;
+use neuroshard_node::p2p;
+use neuroshard_node::p2p::{Channel, ChannelEnd, PeerAddress, SecureStream};
 use neuroshard_train::train::StopSignal;
 use tokio::io::AsyncRead;
 use tokio::runtime::{Handle, Runtime};
@@ -22,13 +24,12 @@ use super::link::PoolLink;
 use super::port::{Opened, Port};
 use super::probe::Prober;
 use super::wire::{
-    self, Assignment, Close, Command, MAX_BYTES, MAX_COMMAND_BYTES, MachineReport, Opening,
+    Assignment, Close, Command, MAX_BYTES, MAX_COMMAND_BYTES, MachineReport, Opening,
 };
 use super::{
     Formation, KnownAnswer, Offer, PEER_TIMEOUT, PoolError, PoolEvent, PoolInvitation,
-    PoolObserver, ProbeFn, StageFailure,
+    PoolObserver, ProbeFn, StageFailure, wire,
 };
-use crate::p2p::{self, Channel, ChannelEnd, PeerAddress, SecureStream};
 
 /// A machine's part in a pool.
 #[derive(Clone)]

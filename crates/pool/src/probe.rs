@@ -9,13 +9,13 @@ use neuroshard_data::Batch;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_model as model;
-use neuroshard_node::pool::{KnownAnswer, PoolError, ProbeFn};
-use neuroshard_run::job::{FederationError, trial_plan};
+use neuroshard_node::pool_error::PoolError;
+use neuroshard_run::job::{Error, FederationError, trial_plan};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train;
 use neuroshard_train::train::{Numerics, Plan, Profile, StopReasons, Trainer};
 
-use crate::job::Error;
+use crate::network::{KnownAnswer, ProbeFn};
 
 /// Draws a seed, and computes its answer both with the leader's `kernels` and with the portable
 /// CPU kernels, so that a faulty leader does not condemn the others.

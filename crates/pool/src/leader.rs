@@ -9,13 +9,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use neuroshard_diloco::spool::Spool;
+use neuroshard_node::invitation::PoolInvitation;
 use neuroshard_node::p2p;
-use neuroshard_node::pool::{
-    Candidate, FailureOrigin, FileAccess, Formation, Leader, PoolInvitation, PoolObserver,
-    describe_unreliable, without_unreliable,
-};
 use neuroshard_protocol::participant::AuditOrder;
-use neuroshard_run::job::FederationError;
+use neuroshard_run::job::{Error, FederationError, Rank};
 use neuroshard_train::train::{Plan, StopSignal};
 
 use super::Task;
@@ -25,7 +22,10 @@ use super::machine::LocalMachine;
 use super::probe::{known_answer, probe_on};
 use super::recovery::failure;
 use super::sizes::{ModelSizes, describe, ids};
-use crate::job::{Error, Rank};
+use crate::network::{
+    Candidate, FailureOrigin, FileAccess, Formation, Leader, PoolObserver, describe_unreliable,
+    without_unreliable,
+};
 
 /// The first machine of a pool, which has the files and directs the others.
 pub struct PoolLeader {

@@ -40,13 +40,12 @@ pub use link::{Formation, read_messages};
 pub use machine::{Machine, MachineEnding};
 use neuroshard_base::event::{Event, Notice};
 use neuroshard_base::units::format_si;
+use neuroshard_node::invitation::PoolInvitation;
+use neuroshard_node::pool_error::PoolError;
 pub use probe::{KnownAnswer, ProbeFn};
 pub use reliability::{describe_unreliable, without_unreliable};
 pub use status::{LeaderStatus, OperatorRequest, Removal};
 pub use wire::{FailureOrigin, MachineId, Offer, StageFailure};
-
-pub use crate::invitation::PoolInvitation;
-pub use crate::pool_error::PoolError;
 
 /// What happens in a pool, for its operators.
 #[derive(Clone, Debug, PartialEq)]

@@ -10,7 +10,10 @@ use std::time::{Duration, Instant};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, random_bytes};
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::files::{self, DirLock, Storage};
+use neuroshard_base::files;
+use neuroshard_base::files::{DirLock, Storage};
+use neuroshard_node::p2p;
+use neuroshard_node::p2p::Channel;
 use neuroshard_train::parallel::MachineProfile;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::UnboundedSender;
@@ -27,7 +30,6 @@ use super::{
     FailureOrigin, FileAccess, Formation, KnownAnswer, MachineId, Offer, PEER_TIMEOUT, PoolError,
     PoolInvitation, PoolObserver, ProbeFn, StageFailure, admission, lock,
 };
-use crate::p2p::{self, Channel};
 
 /// The machine that admits the others, serves the files, and is rank 0 of every formation.
 pub struct Leader {

@@ -6,9 +6,9 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::naming::named;
 use neuroshard_kernels::ops::Precision;
 use neuroshard_model::{BlockParams, Dims, KvCache};
-use neuroshard_node::pool::{Candidate, MIN_MACHINE_BYTES, NETWORK_BYTES};
+use neuroshard_run::job::Error;
 
-use crate::job::Error;
+use crate::network::{Candidate, MIN_MACHINE_BYTES, NETWORK_BYTES};
 
 /// A machine and its layers.
 type Stage = (Candidate, Range<usize>);

@@ -6,13 +6,13 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::error_chain::abbreviate;
 use neuroshard_formats::checkpoint::ARITHMETIC;
+use neuroshard_node::p2p::Channel;
 use neuroshard_train::parallel::{MachineProfile, MemoryBudget};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::KnownAnswer;
-use crate::p2p::Channel;
 
 /// The resources that a machine offers to a pool.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

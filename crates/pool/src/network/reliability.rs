@@ -97,7 +97,7 @@ mod tests {
     use neuroshard_base::crypto::PeerId;
 
     use super::*;
-    use crate::pool::Offer;
+    use crate::network::Offer;
 
     /// The indices of the machines that are kept, of these with their memory and their failures.
     fn kept(needed_bytes: u64, machines: &[(u64, u32)]) -> Vec<u32> {

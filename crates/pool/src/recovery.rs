@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use neuroshard_base::diagnostic::{Blame, Diagnose};
 use neuroshard_federation::sleep;
-use neuroshard_node::pool::{Candidate, FailureOrigin, Formation, StageFailure};
-use neuroshard_train::train::{self, FaultKind, HardwareFault};
+use neuroshard_run::job::Error;
+use neuroshard_train::train;
+use neuroshard_train::train::{FaultKind, HardwareFault};
 
 use super::leader::PoolLeader;
 use super::sizes::ids;
-use crate::job::Error;
+use crate::network::{Candidate, FailureOrigin, Formation, StageFailure};
 
 impl PoolLeader {
     /// Assigns the blame for a formation of `placed`, in which the leader had `error`. Its own is

@@ -14,12 +14,11 @@ use neuroshard_formats::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_model as model;
 use neuroshard_model::{DecodingPipeline, DecodingStage, StageBatch, StageRing};
-use neuroshard_run::job::WeightLoader;
+use neuroshard_run::job::{Error, ModelError, WeightLoader};
 use neuroshard_train::train::StopSignal;
 use neuroshard_train::train::weights::{CheckpointWeights, StoredWeights};
 
 use super::ServingTask;
-use crate::job::{Error, ModelError};
 
 /// This machine's stage, which outlasts a formation so that its layers are downloaded only once.
 pub struct HeldStage {
@@ -34,7 +33,7 @@ impl HeldStage {
     }
 
     /// Works as a rank other than the leader's, until the formation ends or a stop is requested.
-    pub(in super::super) fn serve(
+    pub(crate) fn serve(
         &mut self,
         task: &ServingTask,
         world: &dyn Communicator,
