@@ -42,4 +42,3 @@ pub mod cli;
 pub mod config;
 pub mod job;
 mod launch;
-pub mod report;

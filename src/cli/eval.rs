@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::metrics::{Estimate, TextScore};
 use neuroshard_base::units::format_duration;
+use neuroshard_view::report::{ResultRow, ResultsTable};
 use serde_json::{Value, json};
 
 use super::model_args::{ModelArgs, describe_source};
@@ -12,7 +13,6 @@ use super::output::{Stdout, print_to_stderr};
 use super::volunteer_dir::path_or_volunteer;
 use super::{CommandStatus, Failure};
 use crate::job::{ComparedScore, Comparison, EvalOptions, Evaluation, Model, NamedSplit};
-use crate::report::{ResultRow, ResultsTable};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

@@ -15,13 +15,14 @@ use neuroshard_run::config::preset_name;
 use neuroshard_run::job::{Job, PeakMemory, is_stories, resume_command};
 use neuroshard_train::parallel::{JobShape, Placement, RankMemory, RankPosition, SaveMode};
 use neuroshard_train::train::PrivacyConfig;
+use neuroshard_view::report;
+use neuroshard_view::report::{Advice, Judgment, Suggestion, TrainingRun, live_page_path};
 
 use super::Failure;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::terminal::{ScreenLine, count, stop_cause};
 use crate::job::{Explanation, JobOutcome, RunEnding, RunStatus};
-use crate::report::{self, Advice, Judgment, Suggestion, TrainingRun, live_page_path};
 
 /// Says what a job is about to train, and on what.
 pub fn opening(job: &Job) -> Result<Vec<ScreenLine>, Failure> {

@@ -7,6 +7,7 @@ use neuroshard_base::metrics::StepRecord;
 use neuroshard_collective as collective;
 use neuroshard_run::job::{Job, JobEvent};
 use neuroshard_train::train::TrainEvent;
+use neuroshard_view::report::LivePage;
 
 use super::interrupt::ExitOnSignal;
 use super::job_args::request;
@@ -16,7 +17,6 @@ use super::run_args::RunArgs;
 use super::terminal::ScreenLine;
 use super::{CommandStatus, Failure, dataset_report, events, ranks, summary};
 use crate::job::{JobOptions, JobOutcome, StopSignal};
-use crate::report::LivePage;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

@@ -105,7 +105,23 @@ pub const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("train", &["base", "collective", "data", "formats", "kernels", "model"]),
-    ("view", &["base", "http", "node", "page", "protocol", "train"]),
+    (
+        "view",
+        &[
+            "base",
+            "data",
+            "diloco",
+            "federation",
+            "formats",
+            "http",
+            "model",
+            "node",
+            "page",
+            "protocol",
+            "run",
+            "train",
+        ],
+    ),
 ];
 
 /// Imports that cargo would allow: (where, what it may not name, why).
@@ -200,7 +216,7 @@ fn only_the_servers_have_an_async_runtime() {
 /// `data`, `protocol` and `serve` are each one system. The others have several top-level modules.
 #[test]
 fn modules_have_no_import_cycles() {
-    let crates = ["base", "kernels", "formats", "train", "diloco", "node", "run"];
+    let crates = ["base", "kernels", "formats", "train", "diloco", "node", "run", "view"];
     let dirs = crates.map(|name| format!("crates/{name}/src"));
     for dir in dirs.iter().map(String::as_str).chain(["src"]) {
         let mut imports = BTreeMap::<String, BTreeSet<String>>::new();

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_view::report::read_page;
 use serde_json::Value;
 
 use crate::chat_data::in_letters;
@@ -139,7 +140,7 @@ fn a_continued_run_is_not_credited_with_the_tokens_of_its_parent() {
         format!("{{\"kind\":\"step\",{numbers},\"step_ms\":1000,\"tokens_per_s\":777}}\n")
     };
     fs::write(temp.path().join("metrics.jsonl"), String::from_iter((101..=110).map(step))).unwrap();
-    let page = neuroshard::report::read_page(&[temp.path().to_owned()], "title").unwrap().render();
+    let page = read_page(&[temp.path().to_owned()], "title").unwrap().render();
     assert!(page.contains(">777</td>"), "{page}");
     assert!(page.contains("after the 77.7 k that were inherited"), "{page}");
 }

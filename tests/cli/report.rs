@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use neuroshard::report;
 use neuroshard_page::{PageBlock, escape_html};
+use neuroshard_view::report;
 
 use crate::page_fixtures;
 use crate::transcript::{self, Transcript};

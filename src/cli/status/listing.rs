@@ -6,6 +6,8 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_base::units::format_si;
 use neuroshard_data::Manifest;
 use neuroshard_run::job::list_directory;
+use neuroshard_view::report;
+use neuroshard_view::report::ResultsTable;
 use serde_json::{Value, json};
 
 use super::StatusView;
@@ -14,7 +16,6 @@ use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{Failure, volunteer_dir};
 use crate::job::PathKind;
-use crate::report::{self, ResultsTable};
 
 /// What is in the current directory, and the directory of a `volunteer` if that exists. Unlike a
 /// directory that the user names, it is not searched in depth: it may be a whole home.

@@ -12,6 +12,7 @@ pub(super) use model::describe_dims;
 use neuroshard_audit::read_inclusion_proof;
 use neuroshard_data::{DOCUMENT_START, MASKED, Manifest, check_proof, token_id};
 use neuroshard_run::job::pool_directory;
+use neuroshard_view::report::{ResultsTable, run_names};
 use serde_json::{Value, json};
 
 use self::run::ReadRun;
@@ -20,7 +21,6 @@ use super::output::Stdout;
 use super::volunteer_dir::{self, path_or_volunteer};
 use super::{CommandStatus, Failure, federation, keep_verdict};
 use crate::job::PathKind;
-use crate::report::{ResultsTable, run_names};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files::StagedFile;
 use neuroshard_base::shell::quote;
 use neuroshard_page::Page;
+use neuroshard_view::report;
+use neuroshard_view::report::ResultsTable;
 use serde_json::json;
 
 use crate::cli::next::next_commands;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, federation};
 use crate::job::PathKind;
-use crate::report::{self, ResultsTable};
 
 pub fn write(
     dirs: &[PathBuf],

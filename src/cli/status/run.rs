@@ -6,6 +6,7 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_data::{Manifest, Report};
 use neuroshard_train::train::Disclosure;
+use neuroshard_view::report::{Judgment, ResultsTable, TrainingRun};
 use serde_json::{Value, json};
 
 use super::StatusView;
@@ -14,7 +15,6 @@ use crate::cli::Failure;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::job::{RunState, RunStatus};
-use crate::report::{Judgment, ResultsTable, TrainingRun};
 
 /// All that `status` reads about a run.
 pub struct ReadRun {

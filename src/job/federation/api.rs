@@ -7,9 +7,9 @@ use neuroshard_federation::{MemberEvent, NodeDir, TrainerConfig, node};
 #[cfg(doc)]
 use neuroshard_run::job::FederationError;
 use neuroshard_train::train::StopSignal;
+use neuroshard_view::site::NODE_VIEWS;
 
 use crate::job::Error;
-use crate::job::federation::site::NODE_VIEWS;
 
 /// A member's running node, which signs, takes part in consensus and exchanges updates. It does not
 /// train: a [`FederatedTrainer`](crate::job::federation::FederatedTrainer) does, in another process

@@ -18,7 +18,6 @@
 //! ```
 
 mod api;
-mod site;
 mod volunteer;
 
 pub use api::Node;

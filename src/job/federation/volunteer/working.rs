@@ -20,13 +20,13 @@ use neuroshard_node::node::{self, NodePhase, NodeStatus, Severity};
 use neuroshard_run::job::{FederationError, node_history};
 use neuroshard_train::parallel::available_bytes;
 use neuroshard_train::train::StopSignal;
+use neuroshard_view::site::NODE_VIEWS;
 use tracing::subscriber::{NoSubscriber, with_default};
 
 use super::applying::Run;
 use super::costs::usable_disk_bytes;
 use super::presence::POLL_PERIOD;
 use super::{Activity, Backoff, Volunteer, VolunteerConfig};
-use crate::job::federation::site::NODE_VIEWS;
 use crate::job::{Error, JobOptions};
 
 /// What a volunteer remembers while it watches its node.

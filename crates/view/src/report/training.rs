@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::bounded_toml;
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::files::{self, check_link};
+use neuroshard_base::files::check_link;
 use neuroshard_base::metrics::{Difference, RunDir, TextScore, read_scores};
+use neuroshard_base::{bounded_toml, files};
+use neuroshard_run::config::RunConfig;
+use neuroshard_run::job::{RunState, RunStatus};
 use neuroshard_train::train::{Disclosure, PrivacyConfig, is_retired};
 use toml::Table;
 
 use super::advice::Advice;
 use super::condition::RunCondition;
-use super::diagnosis;
 use super::judgment::Judgment;
-use super::settings::{self, FlatSettings};
+use super::settings::FlatSettings;
 use super::steps::Steps;
 use super::texts::RunTexts;
-use crate::config::RunConfig;
-use crate::job::{RunState, RunStatus};
+use super::{diagnosis, settings};
 
 /// What a run has logged, with its settings and its state.
 #[derive(Debug, Default)]

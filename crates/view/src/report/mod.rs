@@ -30,11 +30,10 @@ pub use live::{LivePage, live_page_path};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_page::Page;
+use neuroshard_run::job::RunStatus;
 pub use results::{ResultRow, ResultsTable};
 pub use settings::FlatSettings;
 pub use training::TrainingRun;
-
-use crate::job::RunStatus;
 
 /// Reads all runs in `paths`, for a page or a file.
 pub fn read_runs(paths: &[PathBuf]) -> Result<Vec<TrainingRun>, Diagnostic> {

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::Section;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
@@ -12,7 +13,6 @@ use neuroshard_run::job::{command_line, free_name, pool_directory, resume_comman
 use super::find::relative_to_here;
 use super::judgment::{Losses, Verdict, format_nats};
 use super::training::TrainingRun;
-use crate::job::Section;
 
 /// A command, after a few words on its purpose.
 pub type Suggestion = (&'static str, String);

@@ -1,9 +1,9 @@
 //! Attaches the dashboard and the public site to a node.
 
 use neuroshard_federation::node::NodeViews;
-use neuroshard_view::dashboard::PageServer;
 
-use crate::job::federation::site::Publisher;
+use crate::dashboard::PageServer;
+use crate::site::Publisher;
 
 /// The dashboard and the public site, as far as the node's settings ask for them.
 pub const NODE_VIEWS: NodeViews = NodeViews {

@@ -7,7 +7,8 @@ use neuroshard_page::{Axis, Chart, Scale, Series};
 
 use super::text::metric_name;
 use super::{ResultRow, ResultsTable, common_metric};
-use crate::report::settings::{self, Variation};
+use crate::report::settings;
+use crate::report::settings::Variation;
 
 impl ResultsTable {
     /// A chart for each text on which finished runs differ in a number.

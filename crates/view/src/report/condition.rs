@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_model::Dims;
+use neuroshard_run::config::RunConfig;
+use neuroshard_run::job::{RunState, RunStatus};
 use neuroshard_train::defaults::{Choices, OptimizerRules, Weights};
-
-use crate::config::RunConfig;
-use crate::job::{RunState, RunStatus};
 
 /// It is empty if the run's directory is too incomplete to tell.
 #[derive(Debug, Default)]

@@ -9,9 +9,9 @@ use std::fmt::{self, Display};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::metrics::EvalRecord;
 use neuroshard_base::units::format_number;
+use neuroshard_run::job::RunState;
 
 use super::training::TrainingRun;
-use crate::job::RunState;
 
 /// How a run is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

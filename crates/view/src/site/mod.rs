@@ -6,7 +6,7 @@
 //! weights/round-N-ID/     the newest weights and the previous ones (`weights`)
 //! ```
 //!
-//! The [`Publisher`] runs on threads of its own and only reads the member's directory, so it can
+//! The `Publisher` runs on threads of its own and only reads the member's directory, so it can
 //! neither delay the node nor stop it.
 
 mod attach;
@@ -28,14 +28,13 @@ use neuroshard_federation::{NodeDir, SiteDir, SiteSettings, replace_public};
 use neuroshard_node::node::{NodeStatus, PROOFS};
 use neuroshard_page::Table;
 use neuroshard_protocol::DataSource;
-use neuroshard_run::job::{newest_sources, node_history};
+use neuroshard_run::job::{Error, newest_sources, node_history};
 use neuroshard_train::train::StopSignal;
-use neuroshard_view::dashboard::FederationRecord;
 use weights::{
     PublishedWeights, WEIGHTS_DIR, WeightsExport, clean_rounds, due_rounds, withdraw_false_work,
 };
 
-use crate::job::Error;
+use crate::dashboard::FederationRecord;
 
 /// Keeps a member's site up to date. When it is dropped, it writes the page a last time.
 #[derive(Debug)]

@@ -6,6 +6,7 @@ use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_page::{
     Chart, Fact, Page, PageBlock, PageProgress, PageSection, SampleLog, Severity, format_count,
 };
+use neuroshard_run::job::RunState;
 
 use super::advice::Advice;
 use super::charts::RunCharts;
@@ -13,7 +14,6 @@ use super::diagnosis::{Finding, diagnose};
 use super::results::ResultsTable;
 use super::training::TrainingRun;
 use super::{answers, cost_table, settings};
-use crate::job::RunState;
 
 /// The page of a single run.
 pub(super) fn of_run(run: &TrainingRun, title: &str) -> Page {

@@ -8,7 +8,8 @@ use unicode_width::UnicodeWidthStr;
 use super::records::METRICS;
 use super::{ResultRow, ResultsTable};
 use crate::report::judgment::format_nats;
-use crate::report::settings::{self, NONE};
+use crate::report::settings;
+use crate::report::settings::NONE;
 
 impl ResultsTable {
     /// The table with aligned columns, and below it what follows from it.

@@ -15,9 +15,9 @@ use neuroshard_page::{
     Answer, Fact, Page, PageBlock, PageLink, PageProgress, PageSection, Refresh, Severity, Table,
     count,
 };
-use neuroshard_view::dashboard::FederationRecord;
 
 use super::weights::{PublishedWeights, WEIGHTS_DIR};
+use crate::dashboard::FederationRecord;
 
 /// Everything that the public page is made of.
 pub(super) struct PublicPage<'a> {

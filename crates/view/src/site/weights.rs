@@ -18,12 +18,11 @@ use neuroshard_diloco::history::History;
 use neuroshard_federation::{make_public, retain};
 use neuroshard_node::node::{NodeStatus, RoundWait};
 use neuroshard_protocol::ModelHistory;
-use neuroshard_run::job::{AgreedModel, ModelWork, last_clean_snapshot, newest_mixture};
+use neuroshard_run::job::{AgreedModel, Error, ModelWork, last_clean_snapshot, newest_mixture};
 use neuroshard_train::train::StopSignal;
 use neuroshard_train::train::provenance::ChainSummary;
 
 use super::content::{PAGE_FILE, weights_page};
-use crate::job::Error;
 
 /// A version of the weights that is on the site.
 #[derive(Clone, Debug, PartialEq, Eq)]

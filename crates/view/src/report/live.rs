@@ -15,15 +15,14 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_base::{error_chain, files};
 use neuroshard_formats::checkpoint::list_steps;
 use neuroshard_page::{Fact, Page, Refresh};
-use neuroshard_run::job::{JobEvent, command_line};
+use neuroshard_run::job;
+use neuroshard_run::job::{JobEvent, JobOutcome, RunState, command_line};
 use neuroshard_train::train::TrainEvent;
 
 use super::condition::RunCondition;
 use super::steps::Steps;
 use super::training::TrainingRun;
 use super::{find, page};
-use crate::job;
-use crate::job::{JobOutcome, RunState};
 
 /// The path of the page that `neuroshard train` keeps in the run directory `dir`.
 pub fn live_page_path(dir: &Path) -> PathBuf {
@@ -168,7 +167,10 @@ impl PageWriter {
         }
         self.read_new_scores();
         let begun = Instant::now();
-        let page = Page { refresh: refresh(&self.run), ..page::of_run(&self.run, &self.run.name) };
+        let page = Page {
+            refresh: refresh(&self.run),
+            ..page::of_run(&self.run, &self.run.name)
+        };
         let html = page.render();
         let pause = (PAUSE_FACTOR * begun.elapsed()).clamp(MIN_PAUSE, MAX_PAUSE);
         let path = live_page_path(&self.run.dir);
