@@ -122,7 +122,25 @@ pub const CRATES: &[(&str, &[&str])] = &[
             "train",
         ],
     ),
+    (
+        "volunteer",
+        &[
+            "base",
+            "diloco",
+            "federation",
+            "kernels",
+            "node",
+            "page",
+            "protocol",
+            "run",
+            "train",
+            "view",
+        ],
+    ),
 ];
+
+/// The crates of single features. Each may import those before it, and no other crate imports one.
+const LEAVES: [&str; 5] = ["audit", "serve", "pool", "view", "volunteer"];
 
 /// Imports that cargo would allow: (where, what it may not name, why).
 const FORBIDDEN: &[(&str, &[&str], &str)] = &[
@@ -140,6 +158,7 @@ const BACKEND_USERS: &[&str] = &[
     "crates/pool/",
     "crates/run/",
     "crates/serve/",
+    "crates/volunteer/",
     "src/",
 ];
 
@@ -199,6 +218,16 @@ fn crates_depend_only_on_those_below() {
 }
 
 #[test]
+fn the_core_imports_no_leaf() {
+    let row = |name: &str| LEAVES.iter().position(|leaf| *leaf == name);
+    for (name, below) in CRATES {
+        for used in below.iter().filter(|used| row(used).is_some()) {
+            assert!(row(used) < row(name), "crates/{name} may not import the leaf {used}");
+        }
+    }
+}
+
+#[test]
 fn only_the_servers_have_an_async_runtime() {
     for (name, _) in CRATES {
         let has_tokio = dependencies(name).iter().any(|it| it == "tokio");
@@ -213,7 +242,7 @@ fn only_the_servers_have_an_async_runtime() {
     }
 }
 
-/// `data`, `protocol` and `serve` are each one system. The others have several top-level modules.
+/// The crates that are not named here are each one system.
 #[test]
 fn modules_have_no_import_cycles() {
     let crates = ["base", "kernels", "formats", "train", "diloco", "node", "run", "view"];

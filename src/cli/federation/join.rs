@@ -11,6 +11,7 @@ use neuroshard_federation::AnyInvitation;
 use neuroshard_node::invitation::{InvitationError, InvitationKind, PoolInvitation};
 use neuroshard_pool::network::{MIN_MACHINE_BYTES, MachineEnding};
 use neuroshard_pool::{LocalMachine, MachineOptions};
+use neuroshard_volunteer::Condition;
 
 use super::narrator::Listener;
 use super::start::{is_local_dataset, local_dataset, refuse_launcher};
@@ -24,8 +25,7 @@ use crate::cli::{CommandStatus, Failure};
 use crate::config::RunConfig;
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Condition, EpsilonLimit, NodeAddress, NodeConfig, NodeDir, NodeEntry, NodeNetwork,
-    TrainerConfig,
+    EpsilonLimit, NodeAddress, NodeConfig, NodeDir, NodeEntry, NodeNetwork, TrainerConfig,
 };
 
 /// Arguments of `join`.

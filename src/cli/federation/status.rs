@@ -10,6 +10,7 @@ use neuroshard_page::{Page, RoundCell, Severity};
 use neuroshard_pool::network::{LeaderStatus, Removal};
 use neuroshard_run::job::{list_directory, read_genesis};
 use neuroshard_view::dashboard::FederationRecord;
+use neuroshard_volunteer::VolunteerDir;
 use serde_json::json;
 
 use super::{genesis, node_status, volunteer_report};
@@ -18,8 +19,8 @@ use crate::cli::output::Stdout;
 use crate::cli::status::{StatusView, pool_view};
 use crate::cli::{CommandStatus, Failure};
 use crate::job::PathKind;
+use crate::job::federation::NodeDir;
 use crate::job::federation::status::{NodeHealth, unix_time};
-use crate::job::federation::{NodeDir, VolunteerDir};
 
 pub fn view(path: &Path, kind: PathKind) -> Result<StatusView, Failure> {
     match kind {

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_volunteer::VolunteerDir;
 use serde_json::json;
 
 use super::datasets::DatasetPrinter;
@@ -14,8 +15,8 @@ use crate::cli::volunteer_dir::path_or_volunteer;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Agenda, Ballot, Changes, MemberChange, NodeDir, OpenProposal, ToleranceChange, VolunteerDir,
-    VoteOutcome, Withdrawal,
+    Agenda, Ballot, Changes, MemberChange, NodeDir, OpenProposal, ToleranceChange, VoteOutcome,
+    Withdrawal,
 };
 
 /// Arguments of `federation propose`.

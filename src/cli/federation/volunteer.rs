@@ -9,6 +9,9 @@ use std::sync::{Mutex, PoisonError};
 use neuroshard_base::shell::quote;
 use neuroshard_kernels::backend::malloc;
 use neuroshard_node::node::{JoinAddress, KEY_FILE};
+use neuroshard_volunteer::{
+    HostedAccount, Service, ServiceStart, VolunteerConfig, VolunteerDir, VolunteerLimits, volunteer,
+};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::join::Args;
@@ -18,9 +21,6 @@ use crate::cli::output::Stdout;
 use crate::cli::volunteer_dir::{self, path_or_volunteer};
 use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
-use crate::job::federation::{
-    HostedAccount, Service, ServiceStart, VolunteerConfig, VolunteerDir, VolunteerLimits, volunteer,
-};
 
 pub const PAUSE_HELP: &str = "\
 Examples:

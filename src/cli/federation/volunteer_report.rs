@@ -8,6 +8,7 @@ use neuroshard_base::event::Notice;
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_node::node::{NodeStatus, round_amount};
 use neuroshard_protocol::CodeKind;
+use neuroshard_volunteer::{Activity, Costs, Service, VolunteerDir, VolunteerEvent};
 use serde_json::json;
 
 use super::narrator::{Listener, Narrator, ShownSamples};
@@ -21,7 +22,6 @@ use crate::cli::terminal::{self, ScreenLine, StatusLine, StatusPart, count};
 use crate::cli::{CommandStatus, Failure, events, volunteer_dir};
 use crate::job::StopSignal;
 use crate::job::federation::status::unix_time;
-use crate::job::federation::{Activity, Costs, Service, VolunteerDir, VolunteerEvent};
 
 /// The view of a volunteer's events: it folds what the volunteer is doing, and passes the rest on.
 pub struct Printer {

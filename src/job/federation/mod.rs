@@ -18,7 +18,6 @@
 //! ```
 
 mod api;
-mod volunteer;
 
 pub use api::Node;
 pub use neuroshard_base::address::NodeAddress;
@@ -44,10 +43,6 @@ pub use neuroshard_protocol::{
 pub use neuroshard_run::job::FederationError;
 #[doc(hidden)]
 pub use neuroshard_run::job::verify_chain;
-pub(crate) use volunteer::{
-    Activity, Condition, Costs, HostedAccount, Service, ServiceStart, VolunteerConfig,
-    VolunteerDir, VolunteerEvent, VolunteerLimits, volunteer,
-};
 
 /// The errors within a [`FederationError`], and those of parsing an argument.
 pub mod errors {

@@ -10,13 +10,13 @@ use neuroshard_diloco::history::check_tag;
 use neuroshard_node::node;
 use neuroshard_protocol::{Amount, Ledger, Payload, Recipient, Seat, Transaction};
 use neuroshard_serve::billing::CustomerKey;
+use neuroshard_volunteer::VolunteerDir;
 
 use super::{Names, NodeDir, member_dir, print_committed, signing_key, volunteer};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::volunteer_dir::path_or_volunteer;
 use crate::cli::{CommandStatus, Failure};
-use crate::job::federation::VolunteerDir;
 
 /// The signing key and the node to submit to.
 #[derive(Debug, clap::Args)]

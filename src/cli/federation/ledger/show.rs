@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_node::node;
 use neuroshard_protocol::{Amount, Conviction, Grant, Ledger, Member};
+use neuroshard_volunteer::VolunteerDir;
 use serde_json::json;
 
 use super::{Names, member_dir, spans, volunteer};
 use crate::cli::output::Stdout;
 use crate::cli::volunteer_dir::path_or_volunteer;
 use crate::cli::{CommandStatus, Failure};
-use crate::job::federation::VolunteerDir;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

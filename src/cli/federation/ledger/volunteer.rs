@@ -3,13 +3,14 @@
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::units::format_duration;
+use neuroshard_volunteer::{HostedAccount, VolunteerDir};
 use serde_json::json;
 
 use super::payment::{OWN_ACCOUNT, new_key};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
+use crate::job::federation::Amount;
 use crate::job::federation::status::unix_time;
-use crate::job::federation::{Amount, HostedAccount, VolunteerDir};
 
 /// Prints the balance that the host reports, or else the last known one with its age.
 pub fn show_balance(

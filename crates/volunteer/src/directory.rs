@@ -14,19 +14,21 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::{KeyError, SigningKey};
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::files::{self, DirLock};
+use neuroshard_base::files;
+use neuroshard_base::files::DirLock;
 use neuroshard_base::naming::named;
 use neuroshard_diloco::history::OuterSource;
 use neuroshard_federation::NodeDir;
-use neuroshard_node::node::{self, JoinAddress, KEY_FILE, SPOOL, WORK_FILE};
+use neuroshard_node::node;
+use neuroshard_node::node::{JoinAddress, KEY_FILE, SPOOL, WORK_FILE};
 use neuroshard_protocol::Amount;
-use neuroshard_run::job::{GENESIS_FILE, node_history};
+use neuroshard_run::job::{DirectoryKind, Error, GENESIS_FILE, node_history};
 use serde::{Deserialize, Serialize};
 use walkdir::WalkDir;
 
 use super::limits::{Traffic, VolunteerLimits};
-use super::own_files::{self, REPORT_FORMAT, SETTINGS_FORMAT, TRAFFIC_FORMAT};
-use crate::job::{DirectoryKind, Error};
+use super::own_files;
+use super::own_files::{REPORT_FORMAT, SETTINGS_FORMAT, TRAFFIC_FORMAT};
 
 /// The owner's handle on a volunteer, which may be running in another process.
 #[derive(Clone, Debug)]

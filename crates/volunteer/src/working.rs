@@ -16,8 +16,9 @@ use neuroshard_federation::{
     Ballot, FederatedTrainer, IdleLimit, TrainerConfig, needs_trainer, open_spool, sleep,
 };
 use neuroshard_kernels::backend::malloc;
-use neuroshard_node::node::{self, NodePhase, NodeStatus, Severity};
-use neuroshard_run::job::{FederationError, node_history};
+use neuroshard_node::node;
+use neuroshard_node::node::{NodePhase, NodeStatus, Severity};
+use neuroshard_run::job::{Error, FederationError, JobOptions, node_history};
 use neuroshard_train::parallel::available_bytes;
 use neuroshard_train::train::StopSignal;
 use neuroshard_view::site::NODE_VIEWS;
@@ -27,7 +28,6 @@ use super::applying::Run;
 use super::costs::usable_disk_bytes;
 use super::presence::POLL_PERIOD;
 use super::{Activity, Backoff, Volunteer, VolunteerConfig};
-use crate::job::{Error, JobOptions};
 
 /// What a volunteer remembers while it watches its node.
 struct SeatWatch {

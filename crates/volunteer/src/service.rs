@@ -8,8 +8,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_page::escape_html;
-
-use crate::job::Error;
+use neuroshard_run::job::Error;
 
 /// The service of the volunteer in one directory. It need not be installed.
 pub struct Service {

@@ -7,10 +7,10 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::ScratchDir;
 use neuroshard_node::node::{BindAddress, HostLink, HostReply, JoinAddress, NetworkOptions, Payee};
 use neuroshard_protocol::Amount;
+use neuroshard_run::job::Error;
 use neuroshard_train::train::StopSignal;
 
 use super::VolunteerDir;
-use crate::job::Error;
 
 /// A key's account, as a volunteer's host reports it. It takes no position in the host's line, and
 /// changes nothing in the volunteer's directory.

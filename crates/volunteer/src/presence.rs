@@ -13,13 +13,13 @@ use neuroshard_federation::node::DASHBOARD_ADDRESS;
 use neuroshard_federation::sleep;
 use neuroshard_node::node::{Readiness, round_amount, unix_time};
 use neuroshard_protocol::Amount;
+use neuroshard_run::job::Error;
 use neuroshard_train::train::StopSignal;
 use neuroshard_view::dashboard::{VolunteerPageServer, VolunteerView};
 
 use super::directory::{LastReport, VolunteerDir};
 use super::limits::{Limiter, about};
 use super::{Costs, VolunteerConfig};
-use crate::job::Error;
 
 /// What a volunteer reports to its observer.
 pub enum VolunteerEvent<'a> {

@@ -3,8 +3,6 @@
 mod data_volume;
 mod sensors;
 
-pub(super) use data_volume::Traffic;
-
 use std::fmt;
 use std::num::NonZeroU64;
 use std::path::Path;
@@ -13,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use chrono::{Local, NaiveDateTime, NaiveTime, Timelike};
 use data_volume::DataVolume;
+pub(super) use data_volume::Traffic;
 use neuroshard_base::naming::named;
 use neuroshard_base::units::format_si;
 use neuroshard_node::p2p::TrafficMeter;

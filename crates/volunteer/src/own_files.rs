@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::files;
-use neuroshard_base::format::{self, Fields, Format};
+use neuroshard_base::format::{Fields, Format};
+use neuroshard_base::{files, format};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use chrono::{Datelike, Months, NaiveDate};
 use serde::{Deserialize, Serialize};
 
-use crate::job::federation::volunteer::own_files;
-use crate::job::federation::volunteer::own_files::TRAFFIC_FORMAT;
+use crate::own_files;
+use crate::own_files::TRAFFIC_FORMAT;
 
 pub(super) struct DataVolume {
     file: PathBuf,

@@ -6,6 +6,8 @@
 //! * `applying`: its time without a place. `working`: the node and the trainer, in this process.
 //! * `recovery`: what it does after an error. `presence`: how it reports, and when it must stop.
 //! * `account`: its pay, while it has no place.
+//!
+//! This crate is a leaf: only the command line imports it.
 
 mod account;
 mod applying;
@@ -26,18 +28,18 @@ pub use costs::Costs;
 pub use directory::VolunteerDir;
 pub use limits::{Condition, VolunteerLimits};
 use neuroshard_base::error_chain::one_line;
-use neuroshard_base::files::{self, DirLock};
+use neuroshard_base::files;
+use neuroshard_base::files::DirLock;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_federation::node::NodeNetwork;
 use neuroshard_federation::sleep;
 use neuroshard_node::node::{BindAddress, JoinAddress};
+use neuroshard_run::job::Error;
 use neuroshard_train::train::StopSignal;
 pub use presence::{Activity, VolunteerEvent};
 use presence::{Observer, Presence};
 use recovery::Backoff;
 pub use service::{Service, ServiceStart};
-
-use crate::job::Error;
 
 /// The arguments of `neuroshard join` for a volunteer.
 pub struct VolunteerConfig {

@@ -7,12 +7,12 @@ use std::time::Duration;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
-use neuroshard_node::node::{self, JoinError};
-use neuroshard_run::job::FederationError;
+use neuroshard_node::node;
+use neuroshard_node::node::JoinError;
+use neuroshard_run::job::{Error, FederationError};
 
 use super::Volunteer;
 use super::limits::about;
-use crate::job::Error;
 
 /// A pause that doubles with every attempt.
 #[derive(Default)]

@@ -11,18 +11,16 @@ use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_diloco::history::{Locator, OuterSetup, ReplayInputs};
 use neuroshard_federation::node::received_genesis;
 use neuroshard_kernels::backend;
-use neuroshard_node::node::{
-    self, HostLink, HostReply, JoinError, LineProgress, Readiness, Welcome,
-};
+use neuroshard_node::node;
+use neuroshard_node::node::{HostLink, HostReply, JoinError, LineProgress, Readiness, Welcome};
 use neuroshard_protocol::{Ledger, Rules};
-use neuroshard_run::job::{FederationError, node_history, open_device};
+use neuroshard_run::job::{Error, FederationError, node_history, open_device};
 use neuroshard_train::train::StopSignal;
 
 use super::costs::Checks;
 use super::limits::about;
 use super::presence::POLL_PERIOD;
 use super::{Backoff, Costs, Volunteer, VolunteerEvent};
-use crate::job::Error;
 
 /// A host's run at one size of its model.
 pub(super) struct Run {
