@@ -6,7 +6,6 @@ use neuroshard_formats::checkpoint::{Attachment, SavedCheckpoint};
 use neuroshard_formats::export::{
     BaseModelName, CONFIG_FILE, KeptFile, TOKENIZER_FILE, side_files, trained_context,
 };
-use serde::de::DeserializeOwned;
 
 use crate::train::Error;
 use crate::train::provenance::{StageRecord, TrainingTexts};
