@@ -29,7 +29,8 @@ POLL_S = 10
 
 def status(paths: list[Path]) -> tuple[list[Json], list[Json]]:
     """The runs in `paths`, and the rows of their table of results."""
-    done = subprocess.run([PROGRAM, "status", "--json", "--", *map(str, paths)], stdout=subprocess.PIPE, text=True)
+    command = [PROGRAM, "status", "--json", "--", *map(str, paths)]
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode != 0:
         sys.exit(done.returncode)
     found = json.loads(done.stdout)
