@@ -11,7 +11,11 @@ use crate::job::{DatasetReport, NamedReport};
 /// Prints the reports of a run's datasets. Those of a mixture have a heading each.
 pub fn print_all(reports: &[NamedReport], out: &mut Stdout) -> Result<(), Failure> {
     for NamedReport { name, report } in reports {
-        if reports.len() > 1 && *report != DatasetReport::default() {
+        let is_empty = report.first_chat.is_empty()
+            && report.remarks.is_empty()
+            && report.unused_fields.is_empty()
+            && report.warnings.is_empty();
+        if reports.len() > 1 && !is_empty {
             out.line(format_args!("{:LABEL_COLUMNS$}{}", "dataset", indented(name)))?;
         }
         print(report, out)?;

@@ -97,6 +97,7 @@ fn check_no_setting_is_a_path(
         if let Some((key, _)) = path.split_once('=')
             && key.contains('.')
             && !key.contains('/')
+            && !std::path::Path::new(key).exists()
         {
             let path = quote(&path);
             let message = format!("{path} looks like a setting: write --set {path}, or ./{path}\n");

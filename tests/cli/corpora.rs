@@ -162,6 +162,8 @@ fn corpora_that_do_not_fit_together_are_refused() {
         run(dir, &format!("train {arguments} --out r")).refused(1);
     }
     run(dir, "train corp/novels=0.7 wikki.txt=0.3 --out r").refused(2);
+    fs::remove_file(dir.join("wiki/manifest.json")).unwrap();
+    run(dir, "train --set data.dir=wiki --out r").refused(1);
     assert!(!dir.join("r").exists());
 }
 

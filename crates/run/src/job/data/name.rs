@@ -80,7 +80,9 @@ pub(super) fn prepared_dir(names: &[PathBuf]) -> Option<&Path> {
 /// needs a revision or a subset, since a config file may name a dataset of another machine.
 pub(super) fn is_raw_setting(path: &Path) -> bool {
     let is_on_hub = hub_dataset(path).is_some() && path.to_string_lossy().contains(['@', ':']);
-    is_on_hub || files::exists(path) && !data::is_prepared(path) && !cache::contains(path)
+    // One that has lost its manifest is reported when it is opened.
+    let is_dataset = data::is_prepared(path) || path.join("shard-000000.tokens").is_file();
+    is_on_hub || files::exists(path) && !is_dataset && !cache::contains(path)
 }
 
 /// The text that `argument` names, and its weight if it has one.
