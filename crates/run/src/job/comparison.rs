@@ -91,7 +91,12 @@ impl Comparison {
         match LocatedText::find_for_evaluation(name, split.as_deref()) {
             Ok(located) => {
                 let description = located.describe_sample();
-                let text = EvalText::from_split(located.paths, description, &self.options)?;
+                let mut text = EvalText::from_split(located.paths, description, &self.options)?;
+                if let EvalText::Files { is_estimate, .. } | EvalText::Task { is_estimate, .. } =
+                    &mut text
+                {
+                    *is_estimate |= located.sample.is_some_and(|sample| sample.has_more_files);
+                }
                 self.texts.push((Some(name.to_owned()), text));
                 Ok(())
             }

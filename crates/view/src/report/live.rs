@@ -167,10 +167,7 @@ impl PageWriter {
         }
         self.read_new_scores();
         let begun = Instant::now();
-        let page = Page {
-            refresh: refresh(&self.run),
-            ..page::of_run(&self.run, &self.run.name)
-        };
+        let page = Page { refresh: refresh(&self.run), ..page::of_run(&self.run, &self.run.name) };
         let html = page.render();
         let pause = (PAUSE_FACTOR * begun.elapsed()).clamp(MIN_PAUSE, MAX_PAUSE);
         let path = live_page_path(&self.run.dir);

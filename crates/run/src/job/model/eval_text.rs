@@ -21,6 +21,8 @@ pub(crate) enum EvalText {
         split: Option<NamedSplit>,
         /// What to call them, if their paths say nothing.
         name: Option<String>,
+        /// Whether later files were left out.
+        is_estimate: bool,
     },
     Task {
         task: ChoiceTask,
@@ -47,7 +49,7 @@ impl EvalText {
         }
         let paths = vec![path.to_owned()];
         let Some(mut files) = find_task(&paths, options) else {
-            return Ok(Self::Files { paths, split: options.split, name: None });
+            return Ok(Self::Files { paths, split: options.split, name: None, is_estimate: false });
         };
         files.choose_split(options.split);
         Self::from_task(files, &path.to_string_lossy(), options)
@@ -61,7 +63,7 @@ impl EvalText {
     ) -> Result<Self, ModelError> {
         match find_task(&paths, options) {
             Some(files) => Self::from_task(files, &name, options),
-            None => Ok(Self::Files { paths, split: None, name: Some(name) }),
+            None => Ok(Self::Files { paths, split: None, name: Some(name), is_estimate: false }),
         }
     }
 

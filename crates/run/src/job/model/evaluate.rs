@@ -134,7 +134,7 @@ impl Model {
                 let config = data::Config { dir: Some(dir.clone()), ..data::Config::default() };
                 scorer.score_dataset(&Dataset::open(&config)?, dir, options.split, false)
             }
-            EvalText::Files { paths, split, name } => {
+            EvalText::Files { paths, split, name, is_estimate } => {
                 let columns = options.field.as_deref().map(data::Columns::from_field);
                 let mut data = EvalData::from_files(
                     paths,
@@ -145,7 +145,8 @@ impl Model {
                     options.max_bad_records,
                 )?;
                 data.description = name.clone().unwrap_or(data.description);
-                Ok(scorer.score(&data)?.1)
+                let report = scorer.score(&data)?.1;
+                Ok(EvalReport { is_estimate: *is_estimate || report.is_estimate, ..report })
             }
             EvalText::Task { task, left_out, is_estimate } => {
                 let seq_len = options.seq_len.unwrap_or(context);
