@@ -17,10 +17,15 @@ fn main() -> Result<(), Error> {
         .set("train.checkpoint_every", 20);
     let job = Job::open(&config, JobOptions::default())?;
     println!("{} parameters", job.plan().dims.parameters());
-    let outcome = job.train(|event| {
-        if let JobEvent::Train(TrainEvent::Step(record)) = event {
+    let outcome = job.train(|event| match event {
+        JobEvent::Train(TrainEvent::Step(record)) => {
             println!("step {:>2}  loss {:.4}", record.step, record.loss);
         }
+        JobEvent::Weights(weights) if weights.step() == 40 => match weights.read("final_norm") {
+            Ok(scales) => println!("the final norm begins with {:?}", &scales[..4]),
+            Err(error) => eprintln!("{error}"),
+        },
+        _ => {}
     })?;
     println!("state hash after step {}: {}", outcome.step, outcome.state_hash);
     Ok(())

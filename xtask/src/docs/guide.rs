@@ -6,7 +6,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use super::{Block, Sandbox, code_blocks, first_command, words};
-use crate::process::{Run, read_file};
+use crate::process::{Run, cmd, read_file};
 use crate::{Result, tools, workspace};
 
 struct Tutorial {
@@ -21,7 +21,7 @@ struct Tutorial {
 }
 
 /// In this order, because the first one trains the model that the second one fine-tunes.
-const TUTORIALS: [Tutorial; 4] = [TRAIN, FINE_TUNE, CATCH_A_CHEATER, JOIN_TWO_LABS];
+const TUTORIALS: [Tutorial; 5] = [TRAIN, FINE_TUNE, EXPERIMENT, CATCH_A_CHEATER, JOIN_TWO_LABS];
 
 const TRAIN: Tutorial = Tutorial {
     page: "docs/train/train-on-your-text.md",
@@ -50,6 +50,20 @@ const FINE_TUNE: Tutorial = Tutorial {
     quotes: &["90 chats"],
     check: check_chat_model,
 };
+
+const EXPERIMENT: Tutorial = Tutorial {
+    page: "docs/train/run-an-experiment.md",
+    shortcuts: &[
+        ("--steps 200", SHORT_EXPERIMENT),
+        ("stop_after=160", "stop_after=32"),
+        ("--steps 40 --out", "--steps 8 --out"),
+        // scripts/lab/slurm.sh submits it.
+        ("launch --array", "launch --dry-run --array"),
+    ],
+    quotes: &[],
+    check: check_experiment,
+};
+const SHORT_EXPERIMENT: &str = "--steps=40 --seq-len 32 --batch 4 --set model.layers=1";
 
 const CATCH_A_CHEATER: Tutorial = Tutorial {
     page: "docs/start/catch-a-cheater.md",
@@ -113,6 +127,8 @@ pub fn run(_: &[String]) -> Result {
     let mut sandbox = Sandbox::new()?;
     symlink(workspace::program()?, sandbox.path("bin/neuroshard"))?;
     fs::copy("docs/internals/ledger.md", sandbox.path("book.txt"))?;
+    fs::copy("docs/internals/consensus.md", sandbox.path("wiki.txt"))?;
+    cmd!("cp", "-r", "crates/kernels/src/ops", sandbox.path("code")).run()?;
     sandbox.set_variable("HF_HOME", sandbox.path("cache"));
     sandbox.set_variable("HF_HUB_OFFLINE", "1");
     sandbox.set_variable("no_proxy", "127.0.0.1");
@@ -244,6 +260,20 @@ fn check_chat_model(sandbox: &Sandbox, output: &str) -> Result {
         ensure(agrees, &format!("llama.cpp does not say {answer}:\n{output}"))?;
     }
     Ok(())
+}
+
+/// The table has every run on every text, and the cooldown ends like the unbroken run.
+fn check_experiment(sandbox: &Sandbox, output: &str) -> Result {
+    let table = read_file(sandbox.path("table.csv"))?;
+    for text in [",books,", ",code,", ",wiki,"] {
+        ensure(table.matches(text).count() == 3, &format!("{text} lacks a run:\n{table}"))?;
+    }
+    ensure(output.contains("#SBATCH --array=1-3"), "the job is no array of three runs")?;
+    neuroshard(sandbox, "train --resume study/trunk --set train.stop_after=0")?;
+    let weights = |run: &str| {
+        fs::read(sandbox.path("study").join(run).join("checkpoints/00000040/weights.safetensors"))
+    };
+    ensure(weights("trunk")? == weights("cooled")?, "the cooldown has other weights")
 }
 
 /// Both labs end with the same weights.
