@@ -9,7 +9,7 @@ use super::{
     Verification,
 };
 
-pub(crate) fn audit_archive(
+pub fn audit_archive(
     options: ArchiveAuditOptions<'_>,
     _export: Option<(&ExportAudit, &NamedInputs)>,
     _observer: &mut dyn FnMut(AuditEvent<'_>),

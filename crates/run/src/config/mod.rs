@@ -42,9 +42,7 @@ use neuroshard_model as model;
 use neuroshard_model::optim;
 use neuroshard_train::{parallel, train};
 #[cfg(feature = "federation")]
-pub use new_genesis::load_new_genesis;
-#[cfg(feature = "federation")]
-pub use new_genesis::{Founding, GenesisText, NewGenesis, TrainedModel};
+pub use new_genesis::{Founding, GenesisText, NewGenesis, TrainedModel, load_new_genesis};
 pub use reference::reference;
 pub use sections::settings_named;
 use serde::{Deserialize, Serialize};

@@ -71,58 +71,16 @@ pub use inspect::{
 pub use lasting::{DirectoryKind, Inheritance, LastingEntry};
 pub use lora_tokens::{TokenSearch, announce};
 #[cfg(feature = "federation")]
-pub use model::member::AgreedModel;
-#[cfg(feature = "federation")]
-pub use model::member::CHAIN_FILE;
-#[cfg(feature = "federation")]
-pub use model::member::GENESIS_FILE;
-#[cfg(feature = "federation")]
-pub use model::member::ModelWork;
-#[cfg(feature = "federation")]
-pub use model::member::RoundMixture;
-#[cfg(feature = "federation")]
-pub use model::member::SignedHistory;
-#[cfg(feature = "federation")]
-pub use model::member::check_bundle;
-#[cfg(feature = "federation")]
-pub use model::member::check_file;
-#[cfg(feature = "federation")]
-pub use model::member::federation_settings;
-#[cfg(feature = "federation")]
-pub use model::member::genesis_in;
-#[cfg(feature = "federation")]
-pub use model::member::inherited_convictions;
-#[cfg(feature = "federation")]
-pub use model::member::last_clean_rounds;
-#[cfg(feature = "federation")]
-pub use model::member::last_clean_snapshot;
-#[cfg(feature = "federation")]
-pub use model::member::lineage_of;
-#[cfg(feature = "federation")]
-pub use model::member::missing_dataset;
-#[cfg(feature = "federation")]
-pub use model::member::model_files;
-#[cfg(feature = "federation")]
-pub use model::member::newest_mixture;
-#[cfg(feature = "federation")]
-pub use model::member::newest_sources;
-#[cfg(feature = "federation")]
-pub use model::member::node_history;
-#[cfg(feature = "federation")]
-pub use model::member::origin_of;
-#[cfg(feature = "federation")]
-pub use model::member::read_genesis;
-#[cfg(feature = "federation")]
-pub use model::member::read_model_history;
-#[cfg(feature = "federation")]
-pub use model::member::seat_name;
-#[cfg(feature = "federation")]
-pub use model::member::training_texts;
-#[cfg(feature = "federation")]
 #[doc(hidden)]
 pub use model::member::verify_chain;
 #[cfg(feature = "federation")]
-pub use model::member::with_local_data;
+pub use model::member::{
+    AgreedModel, CHAIN_FILE, GENESIS_FILE, ModelWork, RoundMixture, SignedHistory, check_bundle,
+    check_file, federation_settings, genesis_in, inherited_convictions, last_clean_rounds,
+    last_clean_snapshot, lineage_of, missing_dataset, model_files, newest_mixture, newest_sources,
+    node_history, origin_of, read_genesis, read_model_history, seat_name, training_texts,
+    with_local_data,
+};
 pub use model::{
     AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,
     ConvertedRun, DEFAULT_CONTEXT, EvalObserver, EvalOptions, EvalReport, GenerateOptions,

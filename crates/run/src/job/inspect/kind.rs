@@ -74,8 +74,7 @@ pub enum PathKind {
 }
 
 impl PathKind {
-    /// The error for `path`, which holds this part of a federation.
-    #[cfg(not(feature = "federation"))]
+    /// The error for `path`, which holds this part of a federation, in a build without them.
     #[doc(hidden)]
     pub fn needs_federation(self, path: &Path) -> Diagnostic {
         Diagnostic::new(format!(
