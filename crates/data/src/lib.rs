@@ -2,7 +2,7 @@
 //!
 //! [`prepare()`] turns text into a directory of token shards, which keeps its [`Recipe`] and its
 //! [`Report`]. [`Dataset`] opens one or a mixture of several. [`Loader`] selects the sequences of
-//! each step.
+//! each step. The crate also has chat templates, and the parser of reasoning and tool calls.
 //!
 //! It knows nothing about models, tensors or ranks. The loader keeps no state, so that any step can
 //! be loaded again, and an input file is never trusted: sizes are checked before allocating.
