@@ -14,8 +14,7 @@ const EXEMPT: &[(&str, &str, &str)] = &[
     ("/collective/", "--mpi=", "a flag of srun"),
     ("/device_links.rs", "--gpus-per-node", "a flag of sbatch"),
     ("/service.rs", "", "the flags of systemctl, and a unit that runs this program"),
-    ("/no_federation.rs", "--no-default-features", "a flag of cargo"),
-    ("/figure/", "var(--", "CSS"),
+    ("crates/page/", "", "the variables of CSS"),
     ("/request_record.rs", "", "stored words, which are translated for messages"),
     ("/reference/", "", "the text of a page of the manual"),
     ("/card.rs", "", "a model card offers a whole command, and its bytes are compared"),
@@ -64,9 +63,10 @@ fn names_flag(literal: &str) -> bool {
     let is_command =
         |index: usize, part: &str| index % 2 == 1 && PROGRAMS.iter().any(|it| part.starts_with(it));
     let prose = literal.split('`').enumerate().filter(|(index, part)| !is_command(*index, part));
-    prose.flat_map(|(_, part)| part.split([' ', '('])).any(|word| {
-        word.strip_prefix("--").is_some_and(|it| it.starts_with(|c: char| c.is_ascii_lowercase()))
-    })
+    let begins_name = |c: char| c.is_ascii_lowercase() || c == '{';
+    prose
+        .flat_map(|(_, part)| part.split([' ', '(']))
+        .any(|word| word.strip_prefix("--").is_some_and(|it| it.starts_with(begins_name)))
 }
 
 #[test]

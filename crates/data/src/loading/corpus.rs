@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use neuroshard_base::files;
 use neuroshard_base::files::{RemoteFiles, ScratchDir, Storage};
+use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use rayon::prelude::*;
 
@@ -196,8 +197,9 @@ impl Corpus {
             return Ok(());
         }
         let reason = format!(
-            "prepared with another tokenizer; prepare it again with --tokenizer {}",
-            quote(other.dir.join(Manifest::TOKENIZER_FILE))
+            "prepared with another tokenizer; prepare it again with {tokenizer} {}",
+            quote(other.dir.join(Manifest::TOKENIZER_FILE)),
+            tokenizer = named("tokenizer")
         );
         Err(DataError::Input { path: self.dir.clone(), reason })
     }
@@ -221,8 +223,9 @@ impl Corpus {
         let Some((first, wanted)) = templates.next() else { return Ok(()) };
         let Some((dir, _)) = templates.find(|&(_, other)| other != wanted) else { return Ok(()) };
         let reason = format!(
-            "prepared with another chat template; prepare it again with --tokenizer {}",
-            quote(first.join(Manifest::TOKENIZER_FILE))
+            "prepared with another chat template; prepare it again with {tokenizer} {}",
+            quote(first.join(Manifest::TOKENIZER_FILE)),
+            tokenizer = named("tokenizer")
         );
         Err(DataError::Input { path: dir.clone(), reason })
     }

@@ -13,6 +13,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::naming::named;
 use neuroshard_data::NamedSplit;
 use serde_json::Value;
 
@@ -79,7 +80,10 @@ pub(super) fn find_split(
         choose(repository, "split", splits, split, "train")?;
     if split.is_none() && NamedSplit::from_name(&name).is_some_and(|it| !it.is_train()) {
         return Err(Diagnostic::new(format!("{repository} has only the split {name}"))
-            .with_remedy(format!("to train on it all the same, add --split {name}")));
+            .with_remedy(format!(
+                "to train on it all the same, add {}",
+                named("split").with(name)
+            )));
     }
 
     if let Some(file) = missing {
@@ -123,20 +127,20 @@ fn declared_patterns(data_files: &Value) -> BTreeMap<String, Vec<String>> {
     declared
 }
 
-/// The subset or split that the user has `named`, or else the `default` or the only one.
+/// The subset or split that the user has `given`, or else the `default` or the only one.
 fn choose<T>(
     repository: &str,
     what: &str,
     mut choices: BTreeMap<String, T>,
-    named: Option<&str>,
+    given: Option<&str>,
     default: &str,
 ) -> Result<(String, T), Diagnostic> {
     let only = choices.keys().next().filter(|_| choices.len() == 1).cloned();
-    let name = named.or(only.as_deref()).unwrap_or(default);
+    let name = given.or(only.as_deref()).unwrap_or(default);
     if let Some(chosen) = choices.remove_entry(name) {
         return Ok(chosen);
     }
-    let problem = match named {
+    let problem = match given {
         Some(name) => format!("{repository} has no {what} {name}"),
         None => format!("{repository} has several {what}s"),
     };
@@ -146,7 +150,9 @@ fn choose<T>(
         let hidden = LISTED_AT_EACH_END..names.len() - LISTED_AT_EACH_END;
         names.splice(hidden.clone(), [format!("({} more)", hidden.len())]);
     }
-    Err(Diagnostic::new(problem).with_remedy(format!("choose with --{what}: {}", names.join(", "))))
+    let option = if what == "subset" { named("subset") } else { named("split") };
+    let remedy = format!("choose with {option}: {}", names.join(", "));
+    Err(Diagnostic::new(problem).with_remedy(remedy))
 }
 
 /// The items of a list. Cards may write a list of one as that item.

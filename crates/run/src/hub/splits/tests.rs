@@ -46,8 +46,8 @@ fn without_a_card_the_names_of_files_tell_their_splits() {
         ("a.json LICENSE.txt requirements.txt eval.py", "default train: a.json"),
         ("a.json b.json c.json.xz", CONVERT),
         ("all.csv all.parquet", "default train: all.parquet"),
-        (shards, "choose with --split: test_sft, train_sft"),
-        ("test.json", "to train on it all the same, add --split test"),
+        (shards, "choose with `split`: test_sft, train_sft"),
+        ("test.json", "to train on it all the same, add `split=test`"),
         ("b.py train.json", CONVERT),
         ("0.arrow 1.arrow state.json", CONVERT),
         ("cat.png", CONVERT),
@@ -65,11 +65,11 @@ fn a_card_declares_subsets_and_their_splits() {
     let gsm8k = json!([config("main"), config("socratic")]);
     let paths = "main/train-0.parquet main/test-0.parquet socratic/train-0.parquet";
     for (subset, split, expected) in [
-        (None, None, "choose with --subset: main, socratic"),
-        (Some("mian"), None, "choose with --subset: main, socratic"),
+        (None, None, "choose with `subset`: main, socratic"),
+        (Some("mian"), None, "choose with `subset`: main, socratic"),
         (Some("main"), None, "main train: main/train-0.parquet"),
         (Some("main"), Some("test"), "main test: main/test-0.parquet"),
-        (Some("main"), Some("dev"), "choose with --split: test, train"),
+        (Some("main"), Some("dev"), "choose with `split`: test, train"),
     ] {
         assert_eq!(found(paths, &gsm8k, subset, split), expected);
     }
