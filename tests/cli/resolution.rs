@@ -131,7 +131,7 @@ fn plan_and_the_real_command_resolve_every_request_alike() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     make_inputs(dir);
-    let chats = pretrained(&[]);
+    let chats = pretrained(&["train.seq_len=64", "train.batch_sequences=1"]);
     std::os::unix::fs::symlink(chats.path(), dir.join("chats")).unwrap();
     fs::write(dir.join("small.toml"), "[model]\nsize = '1m'\nlayers = 1\n").unwrap();
     let read = |path: String| settings_in(&fs::read_to_string(dir.join(path)).unwrap());
