@@ -1,5 +1,5 @@
 //! The direction of imports. Cargo enforces it between crates, given their manifests. These tests
-//! compare the manifests with the picture in ARCHITECTURE.md, and check the modules of each crate.
+//! compare the manifests with the table in ARCHITECTURE.md, and check the modules of each crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,9 @@
 //! Trains a run, trains for a member of a federation, or serves a model on the machines of a pool.
 //!
+//! The machines that hold the layers are a *formation*: an ordinary group of ranks whose link is
+//! QUIC, and which reach the leader's files through `files::Storage`. When a machine comes or goes,
+//! the formation ends and another resumes, so no crate below handles a change of ranks.
+//!
 //! `leader` decides when to form a pipeline and of which machines, `workloads` starts the leader's
 //! own rank of a run or a member's trainer, and `machine` the ranks of the others. `serving`
 //! splits a model for inference instead. `recovery` decides what follows a failure, and `probe` is
