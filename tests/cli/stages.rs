@@ -77,7 +77,8 @@ fn a_stage_begins_its_schedule_and_prints_the_rates_that_it_takes() {
         let real = [used[0], used.iter().copied().fold(0.0, f64::max), used[used.len() - 1]];
         let is_close = Vec::from_iter(printed.zip(real).map(|(a, b)| (a / b - 1.0).abs() < 0.01));
         assert_eq!(is_close, [true; 3], "{line}: {used:?}");
-        used
+        // Without the rounding errors of f64.
+        Vec::from_iter(used.iter().map(|rate| (rate * 1e12).round() / 1e12))
     };
     assert_eq!(stage("cooled", "--from trunk --steps 2"), [0.01, 0.005]);
     assert_eq!(stage("tokens", "--from trunk --tokens 128 --batch 4"), [0.01, 0.005]);
