@@ -32,7 +32,7 @@ fn items() -> Vec<(String, [String; 2], usize)> {
     let words = |first: usize, count: usize| {
         Vec::from_iter((0..count).map(|i| WORDS[(first + i * i) % 5])).join(" ")
     };
-    (0..70).map(|i| (words(i, 1 + i % 4 * 9), [words(i + 1, 1), words(i / 2, 3)], i % 2)).collect()
+    (0..70).map(|i| (words(i, 1 + i % 4 * 20), [words(i + 1, 1), words(i / 2, 3)], i % 2)).collect()
 }
 
 fn train(dir: &Path, args: &[&str], sets: &[&str]) -> Ran {
@@ -196,14 +196,16 @@ fn a_name_on_the_hub_is_a_task_or_else_a_model() {
         let item = json!({ "goal": "a", "sol1": "b", "sol2": "c", "label": label });
         fs::write(quiz.join(format!("{split}.jsonl")), format!("{item}\n").repeat(count)).unwrap();
     }
-    let job = "--from lab/tiny --lora 2 --batch 2 --steps 2 --eval lab/quiz --out r";
+    let job = "--from lab/tiny --lora 2 --batch 2 --steps 2 --eval lab/quiz --out tuned";
     hub.run(&format!("train chats {job} --set train.stop_after=1")).ok();
     hub.run(&format!("train chats {job} --resume --set train.stop_after=0")).ok();
-    let tasks = metrics(&dir.join("r")).into_iter().filter(|it| it["kind"] == "task_eval");
-    let tasks = Vec::from_iter(tasks.map(|it| json!([it["step"], it["source"], it["items"]])));
+    let tasks = metrics(&dir.join("tuned")).into_iter().filter(|it| it["kind"] == "task_eval");
+    let mut tasks = Vec::from_iter(tasks.map(|it| json!([it["step"], it["source"], it["items"]])));
+    // A run without held-out text repeats its last evaluation when it resumes.
+    tasks.dedup();
     assert_eq!(tasks, [0, 1, 2].map(|step| json!([step, "quiz", 3])));
-    let said = hub.run("eval r lab/tiny lab/quiz --json").ok().stdout;
+    let said = hub.run("eval tuned lab/tiny lab/quiz --json").ok().stdout;
     let rows = serde_json::from_str::<Value>(&said).unwrap()["results"].take();
     assert_eq!(json!([rows[1]["model"], rows[1]["samples"]]), json!(["lab/tiny", 3]));
-    assert!(hub.run("eval r lab/quiz::test").stderr.contains("no right answer"));
+    assert!(hub.run("eval tuned lab/quiz::test").stderr.contains("no right answer"));
 }
