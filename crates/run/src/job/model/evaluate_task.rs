@@ -46,7 +46,7 @@ impl Model {
             items.map(|(item, own)| ItemScores { log_likelihoods: own.into(), label: item.label });
         let tokens = groups.iter().flat_map(|it| &it.choices).map(|it| it.len() as u64).sum();
         let cut =
-            format!("the start of {} items with more than {seq_len} tokens", encoded.truncated);
+            format!("the start of items with more than {seq_len} tokens: {}", encoded.truncated);
         Ok(EvalReport {
             evaluation: Evaluation { tokens, ..so_far(task.items().len()) },
             scores: vec![TextScore { text: None, samples: Some(samples), ..(&record).into() }],
