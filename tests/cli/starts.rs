@@ -225,13 +225,12 @@ fn shards_and_batch_of_a_new_run_follow_from_its_ranks() {
 fn a_new_run_with_another_optimizer_chooses_its_learning_rate() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    run_in(dir, &train_args(&["first"], &["optim.kind=adamw", "optim.lr=0.123"])).ok();
+    let unfinished = ["optim.kind=adamw", "optim.lr=0.123", "train.stop_after=3"];
+    run_in(dir, &train_args(&["first"], &unfinished)).ok();
     for (kind, keeps) in [("adamw", true), ("muon", false)] {
         let kind = format!("optim.kind={kind}");
         let run = format!("./{kind}");
-        let from =
-            ["train", "--out", &run, "--from", "first", "--set", "train.steps=8", "--set", &kind];
-        run_in(dir, &from).ok();
+        run_in(dir, &["train", "--out", &run, "--from", "first", "--set", &kind]).ok();
         let kept = fs::read_to_string(dir.join(&kind).join("config.toml")).unwrap();
         assert_eq!(kept.contains("lr = 0.123\n"), keeps, "{kept}");
         assert_eq!(kept.contains("0.999"), !keeps, "betas: {kept}");
