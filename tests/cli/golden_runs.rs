@@ -87,9 +87,7 @@ fn the_archive_keeps_its_verdicts() {
     let [chain, genesis] = ["chain", "genesis.toml"].map(|name| format!("{archive}/{name}"));
     neuroshard(&["verify", &chain, "--trust", &genesis]).shown();
 
-    let part = neuroshard(&["audit", archive, "--member=anna", "--sample=1"]).ok().stdout;
-    assert!(part.contains("This is a spot check of 1 of the archive's 48 spans"), "{part}");
-    // Without such a choice, no cheater is left to chance.
+    // Without a sample, no cheater is left to chance.
     let audit = neuroshard(&["audit", archive, "--json"]).exited(1);
     let audit: serde_json::Value = serde_json::from_str(&audit.stdout).unwrap();
     let rounds = fs::read_dir(format!("{archive}/rounds")).unwrap().count();

@@ -109,11 +109,11 @@ fn the_dataset_of_a_federation_is_hashed() {
 
 #[test]
 fn a_sample_of_an_archive_says_how_much_it_leaves_out() {
-    let text = in_golden("audit archive --json --set device.threads=1").stdout;
+    let text = in_golden("audit archive --sample 2 --json --set device.threads=1").stdout;
     let report: serde_json::Value = serde_json::from_str(&text).unwrap();
-    let mut facts = report["facts"].as_array().unwrap().iter();
-    assert!(facts.any(|fact| fact["label"] == "sample"), "{text}");
-    assert!(report["unsampled_spans"].as_u64().unwrap() > 0, "{text}");
+    let limits = report["limits"].to_string();
+    assert!(limits.contains("a spot check of 2 of the archive's 48 spans"), "{text}");
+    assert_eq!(report["unsampled_spans"], 46, "{text}");
 }
 
 #[test]
