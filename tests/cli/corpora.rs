@@ -8,7 +8,7 @@ use neuroshard_data::{DatasetIdentity, Tokenizer};
 use serde_json::json;
 
 use crate::hub::FakeHub;
-use crate::process::{Ran, metrics, state_hash};
+use crate::process::{Ran, latest_checkpoint, metrics, state_hash};
 use crate::starts::run_in;
 use crate::transcript::Transcript;
 
@@ -38,6 +38,10 @@ fn labels(run: &Path) -> Vec<String> {
     labels.sort_unstable();
     labels.dedup();
     labels.into_iter().map(str::to_owned).collect()
+}
+
+fn status(dir: &Path, name: &str) -> serde_json::Value {
+    serde_json::from_str(&run(dir, &format!("status {name} --json")).ok().stdout).unwrap()
 }
 
 fn dataset_hashes(run: &Path) -> Vec<String> {
@@ -156,6 +160,7 @@ fn corpora_that_do_not_fit_together_are_refused() {
         "novels=1 wiki.txt=1 --from parent",
         "rows.jsonl=1 wiki.txt=1 --field txet",
         "corp/novels=1 wiki.txt=1 --set privacy.epsilon=2",
+        "corp/novels=70% wiki.txt=30%",
         "corp/novels=1 wiki.txt=1 --eval corp/novels/a.txt",
         "wiki.txt --eval wikki.txt",
     ] {
@@ -178,4 +183,53 @@ fn an_audit_finds_a_tokenizer_that_was_learned_from_the_joined_texts() {
     run(dir, &format!("train code=3 wiki=1 --out r --steps 1 {TINY}")).ok();
     run(dir, "export r hf").ok();
     run(dir, "audit hf --data wiki.txt lang=rs.txt").ok();
+}
+
+#[test]
+fn a_private_run_publishes_its_budget_and_nothing_about_raw_text() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    write_texts(dir);
+    let records =
+        (0..40).map(|i| format!("{}\n", json!({ "text": format!("patient {i} ").repeat(9) })));
+    fs::write(dir.join("clinic.jsonl"), String::from_iter(records)).unwrap();
+    let train = format!("train clinic.jsonl --out r --steps 1 {TINY} --set privacy.epsilon=8");
+    let refused = run(dir, &format!("{train} --eval wiki.txt"));
+    assert!(refused.stderr.contains("may be private too") && !dir.join("r").exists());
+
+    run(dir, &train).ok();
+    let status = status(dir, "r");
+    let spent = status["results"][0]["epsilon"].as_f64().unwrap();
+    assert!((7.9..=8.0).contains(&spent), "{status}");
+    assert!(!status.to_string().contains(".datasets") && !status.to_string().contains("clinic"));
+}
+
+#[test]
+fn a_branch_finds_the_datasets_that_it_has_prepared_again() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    write_texts(dir);
+    let corpora = "corp/novels=0.7 wiki.txt=0.3";
+    run(dir, &format!("train {corpora} --steps 2 --out one/trunk {TINY}")).ok();
+    run(dir, "train --from one/trunk --steps 2 --out two/branch").ok();
+    fs::remove_dir_all(dir.join("one")).unwrap();
+    run(dir, &format!("train {corpora} --resume two/branch")).ok();
+    run(dir, "train --from two/branch --steps 1 --out two/twig").ok();
+    run(dir, "eval two/branch").ok();
+}
+
+#[test]
+fn the_advice_after_a_divergence_gives_the_run_of_the_advised_rate() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    write_texts(dir);
+    let train = format!("train wiki.txt --steps 24 {TINY}");
+    run(dir, &format!("{train} --out wild --lr 30"));
+    let status = status(dir, "wild");
+    let advised = status["command"].as_str().unwrap().split_once(' ').unwrap().1;
+    let rate = advised.split(' ').skip_while(|word| *word != "--lr").nth(1).unwrap();
+    run(dir, advised).ok();
+    run(dir, &format!("{train} --out fresh --lr {rate}")).ok();
+    let state = |name| state_hash(latest_checkpoint(&dir.join(name)).as_ref());
+    assert_eq!(state("wild-2"), state("fresh"));
 }

@@ -35,6 +35,10 @@ impl ReadRun {
         let Self { dir, run, status } = self;
         let Judgment { verdict, evidence } = run.judgment();
         let advice = run.advice();
+        // The name of a cached dataset is a hash of its text, and an error may name a file.
+        let is_public = status.config.privacy.may_depend_on_text(Disclosure::Provenance);
+        let data = status.config.data.dirs().filter(|_| is_public);
+        let failure = status.failure.as_ref().filter(|_| is_public);
         json!({
             "name": run.name(),
             "state": run.state(),
@@ -42,7 +46,7 @@ impl ReadRun {
             "evidence": evidence,
             "advice": Some(&advice.text).filter(|text| !text.is_empty()),
             "command": advice.command().map(|(_, command)| command),
-            "failure": status.failure.as_ref().map(|failure| failure.report()),
+            "failure": failure.map(|failure| failure.report()),
             "step": status.step,
             "steps": status.config.train.steps,
             "seconds_left": status.seconds_left(),
@@ -53,7 +57,7 @@ impl ReadRun {
             "model": status.dims,
             "parameters": status.dims.parameters(),
             "settings": run.settings(),
-            "data": Vec::from_iter(status.config.data.dirs().map(Path::to_string_lossy)),
+            "data": Vec::from_iter(data.map(Path::to_string_lossy)),
             "parent": status.config.run.parent,
             "checkpoints": status.checkpoints,
             "checkpoint": status.latest_checkpoint().map(|path| path.display().to_string()),

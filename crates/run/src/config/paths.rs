@@ -4,6 +4,7 @@
 use std::path::{Component, Path, PathBuf};
 
 use neuroshard_base::files;
+use neuroshard_data::CACHE_DIR;
 
 use super::RunConfig;
 
@@ -18,14 +19,15 @@ impl RunConfig {
         config
     }
 
-    /// Locates the inputs of a run that is now in `dir`: at their original paths, or moved along
-    /// with the run.
+    /// Locates the inputs of a run that is now in `dir`: at their original paths, moved along with
+    /// the run, or prepared again in the cache beside it.
     pub fn find_inputs(&mut self, dir: &Path) {
         let then = self.run.dir.clone();
         let now = absolute(dir);
         for path in self.input_paths() {
+            let mut places = [moved(path, &then, &now), cached(path, &now)].into_iter().flatten();
             if !files::exists(path)
-                && let Some(found) = moved(path, &then, &now).filter(|it| files::exists(it))
+                && let Some(found) = places.find(|it| files::exists(it))
             {
                 *path = found;
             }
@@ -48,6 +50,12 @@ fn moved(path: &Path, then: &Path, now: &Path) -> Option<PathBuf> {
     let rest: PathBuf = path.components().skip(common).collect();
     // Sharing only the root does not imply that the two are related.
     (common > 1).then(|| now.ancestors().nth(up).map(|base| base.join(rest)))?
+}
+
+/// Where the cache beside `run` has the dataset that another cache had at `path`.
+fn cached(path: &Path, run: &Path) -> Option<PathBuf> {
+    let name = path.file_name().filter(|_| path.parent().is_some_and(|it| it.ends_with(CACHE_DIR)));
+    Some(run.parent()?.join(CACHE_DIR).join(name?))
 }
 
 /// The absolute path, without resolving symlinks where possible.

@@ -190,6 +190,16 @@ fn retrain(run: &TrainingRun, headline: &'static str, relation: &str, rate: Opti
         if min_lr > 0.0 {
             words.extend(["--set", &setting]);
         }
+        // A rate above the default has lowered this factor, and the config file would keep that.
+        let is_lowered = |usual: &f64| {
+            run.real("optim.lr") > run.condition.usual_lr
+                && run.real("optim.embedding_lr_factor").is_some_and(|own| own < *usual)
+        };
+        let factor = run.condition.usual_embedding_factor.filter(is_lowered);
+        let factor = factor.map(|usual| format!("optim.embedding_lr_factor={usual}"));
+        if let Some(setting) = &factor {
+            words.extend(["--set", setting]);
+        }
         ("train again", command_line(words))
     });
     Advice { train, ..Advice::saying(headline, text) }

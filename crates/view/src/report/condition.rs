@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_model::Dims;
+use neuroshard_model::{Dims, optim};
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{RunState, RunStatus};
 use neuroshard_train::defaults::{Choices, OptimizerRules, Weights};
+use neuroshard_train::train::PrivacyStatement;
 
 /// It is empty if the run's directory is too incomplete to tell.
 #[derive(Debug, Default)]
@@ -23,20 +24,28 @@ pub(super) struct RunCondition {
     pub faults: Vec<String>,
     /// The default learning rate for its model, its batch and its optimizer.
     pub usual_lr: Option<f64>,
+    /// The factor of the embedding's rate that goes with it, and with any lower one.
+    pub usual_embedding_factor: Option<f64>,
+    /// The privacy budget that its newest checkpoint has spent.
+    pub epsilon: Option<f64>,
 }
 
 impl RunCondition {
     pub fn new(config: &RunConfig, dims: &Dims, state: RunState) -> Self {
+        let usual = usual_optimizer(config, dims);
         Self {
             state: Some(state),
             parameters: Some(dims.parameters()),
-            usual_lr: Some(usual_lr(config, dims)),
+            usual_lr: Some(usual.lr),
+            usual_embedding_factor: usual.embedding_lr_factor,
             ..Self::default()
         }
     }
 
     pub fn from_status(status: &RunStatus) -> Self {
+        let privacy = status.latest.as_ref().map(PrivacyStatement::from_checkpoint);
         Self {
+            epsilon: privacy.and_then(|statement| statement.ok()??.epsilon),
             lacks_checkpoint: status.checkpoints.is_empty(),
             failure: status.failure.clone(),
             step: status.step,
@@ -49,7 +58,7 @@ impl RunCondition {
     }
 }
 
-fn usual_lr(config: &RunConfig, dims: &Dims) -> f64 {
+fn usual_optimizer(config: &RunConfig, dims: &Dims) -> optim::Config {
     let rules = OptimizerRules {
         dims: *dims,
         grows_to: None,
@@ -63,5 +72,5 @@ fn usual_lr(config: &RunConfig, dims: &Dims) -> f64 {
     let given = BTreeSet::from(["optim.kind", "optim.schedule"].map(str::to_owned));
     let mut optim = config.optim.clone();
     rules.apply(&mut optim, &mut Choices::new(given));
-    optim.lr
+    optim
 }

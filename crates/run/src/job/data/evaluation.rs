@@ -7,6 +7,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_data::{Corpus, Dataset, InputList, Manifest, NamedSplit, Options};
+use neuroshard_train::train::Disclosure;
 
 use super::name::is_raw_setting;
 use super::{LocatedText, cache, task};
@@ -34,6 +35,8 @@ impl JobInputs {
                 let is_kept =
                     dataset.map_or(Ok(true), |it| self.check_is_unseen(name, name, it))?;
                 dirs.extend(is_kept.then(|| name.clone()));
+            } else if !self.config.privacy.may_depend_on_text(Disclosure::Losses) {
+                return Err(may_be_private(name));
             } else if let Some(dataset) = dataset.filter(|_| self.preparation.tokenizes()) {
                 let dir = self.prepare_evaluation_text(name, dataset)?;
                 self.check_is_unseen(name, &dir, dataset)?;
@@ -112,6 +115,17 @@ impl JobInputs {
         }
         Ok(!is_inherited)
     }
+}
+
+/// The raw files of a private run are private, and a loss on them would be recorded without noise.
+fn may_be_private(name: &Path) -> Error {
+    let problem = format!(
+        "a private run would record its exact loss on {}, which may be private too",
+        name.display()
+    );
+    let remedy = "score it afterwards with `neuroshard eval`, which only prints. If it is public, \
+                  prepare it with the run's tokenizer, and name that dataset";
+    Diagnostic::new(problem).with_remedy(remedy).into()
 }
 
 /// The hashes of the files of `split`.

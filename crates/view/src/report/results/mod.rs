@@ -88,7 +88,7 @@ impl ResultRow {
                 is_finished: run.is_finished(),
                 steps: run.number("train.steps"),
                 parameters: run.condition.parameters,
-                epsilon: run.steps.evals.last().and_then(|eval| eval.epsilon),
+                epsilon: run.condition.epsilon.or_else(|| run.steps.evals.last()?.epsilon),
                 to_parent: run.difference_to_parent(score.text.as_deref()),
             }),
             ..Self::new(run.name.clone(), score.clone())
