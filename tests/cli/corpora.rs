@@ -160,13 +160,13 @@ fn corpora_that_do_not_fit_together_are_refused() {
         "novels=1 wiki.txt=1 --from parent",
         "rows.jsonl=1 wiki.txt=1 --field txet",
         "corp/novels=1 wiki.txt=1 --set privacy.epsilon=2",
-        "corp/novels=70% wiki.txt=30%",
         "corp/novels=1 wiki.txt=1 --eval corp/novels/a.txt",
         "wiki.txt --eval wikki.txt",
     ] {
         run(dir, &format!("train {arguments} --out r")).refused(1);
     }
     run(dir, "train corp/novels=0.7 wikki.txt=0.3 --out r").refused(2);
+    run(dir, "train corp/novels=70% wiki.txt=30% --out r").refused(2);
     fs::remove_file(dir.join("wiki/manifest.json")).unwrap();
     run(dir, "train --set data.dir=wiki --out r").refused(1);
     assert!(!dir.join("r").exists());

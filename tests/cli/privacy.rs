@@ -247,8 +247,10 @@ fn a_private_dataset_is_neither_trained_on_without_noise_nor_shared() {
     run(dir, "prepare public.jsonl --out public --vocab-size 257").ok();
     let scored = format!("train public --out r {SMALL} --set data.validation=['secret']");
     assert_refused(run(dir, &scored), "recorded without noise");
-    let raw = private(dir, "letters.jsonl --eval letters.jsonl", "r");
-    assert_refused(raw, "trains on files of the evaluation text");
+    assert_refused(private(dir, "letters.jsonl --eval letters.jsonl", "r"), "may be private too");
+    run(dir, "prepare letters.jsonl --out copy --vocab-size 257").ok();
+    let copy = private(dir, "letters.jsonl --eval copy", "r");
+    assert_refused(copy, "trains on files of the evaluation text");
     let create =
         "federation create secret --out g.toml --dir f --no-archive --set train.seq_len=16";
     assert_refused(run(dir, create), "to every member");
