@@ -39,7 +39,7 @@ install_packages() {
 require_rust() {
   if ! command -v cargo >/dev/null && [ -f "$HOME/.cargo/env" ]; then . "$HOME/.cargo/env"; fi
   if ! command -v cargo >/dev/null; then
-    echo "Rust is missing. Install it from https://rustup.rs (1.91 or newer), then run this again." >&2
+    echo "Rust is missing. Install it from https://rustup.rs (1.100 or newer), then run this again." >&2
     exit 1
   fi
 }

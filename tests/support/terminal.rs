@@ -96,7 +96,8 @@ impl OnTerminal {
     }
 
     fn emulate(&self) -> vt100::Parser {
-        let mut emulator = vt100::Parser::new(200, self.columns, 0);
+        let [rows, columns] = [200, self.columns].map(|size| size.try_into().unwrap());
+        let mut emulator = vt100::Parser::new(rows, columns, 0);
         emulator.process(&self.written.lock().unwrap());
         emulator
     }

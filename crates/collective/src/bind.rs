@@ -53,7 +53,8 @@ pub fn bind(job: &ConnectedRanks, preference: &BindPreference) -> Result<CpuAssi
     let mine = CpuRequest { quota: quota(cpus.len()), cpus, threads: preference.threads };
     let mut records = vec![0; REQUEST_BYTES * job.world.size()];
     job.world.all_gather(&mine.record(), &mut records)?;
-    let requests: Vec<_> = records.chunks_exact(REQUEST_BYTES).map(CpuRequest::parse).collect();
+    let (records, _) = records.as_chunks::<REQUEST_BYTES>();
+    let requests: Vec<_> = records.iter().map(|record| CpuRequest::parse(record)).collect();
     for ranks in job.hosts.by_host() {
         let host: Vec<&CpuRequest> = ranks.iter().map(|rank| &requests[*rank]).collect();
         // A job with one process may have as many threads as its user wants.

@@ -10,8 +10,8 @@
 /// If the lengths differ (a caller bug).
 pub(super) fn add_bytes(into: &mut [f32], bytes: &[u8]) {
     assert_eq!(into.len() * 4, bytes.len(), "a sum of unequal lengths");
-    for (sum, word) in into.iter_mut().zip(bytes.chunks_exact(4)) {
-        *sum += f32::from_ne_bytes([word[0], word[1], word[2], word[3]]);
+    for (sum, word) in into.iter_mut().zip(bytes.as_chunks().0) {
+        *sum += f32::from_ne_bytes(*word);
     }
 }
 

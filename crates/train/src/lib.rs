@@ -6,8 +6,8 @@
 //! * [`defaults`]: the optimizer's defaults, each with its reason.
 //! * [`privacy`]: the accountant of differential privacy.
 //! * [`run_audit`]: the replay of a run's segments.
-//! * [`bench`]: the profiler of a step's operations, the roofline, and the statistics that compare
-//!   two results.
+//! * [`mod@bench`]: the profiler of a step's operations, the roofline, and the statistics that
+//!   compare two results.
 //!
 //! It knows nothing about federations, starts no async runtime, and computes through a `&dyn
 //! Kernels` instead of choosing a device. A result may not depend on the number of ranks.

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::net::SocketAddr;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -25,6 +25,7 @@ use neuroshard_protocol::Amount;
 use neuroshard_run::job::{DirectoryKind, Error, GENESIS_FILE, node_history};
 use serde::{Deserialize, Serialize};
 use walkdir::WalkDir;
+use walkdir::os::unix::MetadataExt;
 
 use super::limits::{Traffic, VolunteerLimits};
 use super::own_files;
@@ -351,8 +352,8 @@ fn remove(path: &Path) -> Result<(), Error> {
 fn make_writable(path: &Path, depth: usize) {
     let Ok(found) = path.symlink_metadata() else { return };
     let needed = if found.is_dir() { 0o700 } else { 0o600 };
-    if !found.is_symlink() && found.mode() & needed != needed {
-        _ = fs::set_permissions(path, Permissions::from_mode(found.mode() | needed));
+    if !found.is_symlink() && found.permissions().mode() & needed != needed {
+        _ = fs::set_permissions(path, Permissions::from_mode(found.permissions().mode() | needed));
     }
     if found.is_dir() && depth > 0 {
         let entries = fs::read_dir(path).into_iter().flatten().flatten();

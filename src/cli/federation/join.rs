@@ -301,7 +301,7 @@ impl Args {
             Ok(InvitationKind::Member | InvitationKind::Pool) => return Err(EXPOSED_SECRET.into()),
             _ => return Ok(AnyInvitation::recognize(&word, None)?),
         }
-        let file = Some(argument).filter(|_| word != "-");
+        let file = (word != "-").then_some(argument);
         let bytes = read_beginning(file).map_err(|error| self.unreadable(argument, &error))?;
         Ok(AnyInvitation::recognize(&String::from_utf8_lossy(&bytes), file)?)
     }

@@ -76,7 +76,7 @@ impl Federation {
         for entry in walkdir::WalkDir::new(self.site()) {
             let entry = entry.unwrap();
             let path = entry.path();
-            let mode = entry.metadata().unwrap().permissions().mode() & 0o777;
+            let mode = entry.path().symlink_metadata().unwrap().permissions().mode() & 0o777;
             // Nothing links to the drafts of a node that was interrupted.
             let is_draft = path.strip_prefix(self.site()).unwrap().to_str().unwrap().contains("/.")
                 || entry.file_name() == ".draft";

@@ -109,7 +109,7 @@ impl Member {
         let data = format!("data.dir={}", stories.display());
         args.extend(["--set", &data]);
         // The emulator's run time is proportional to the number of kernel launches.
-        let few_shards = Some(&"parallel.shards=2").filter(|_| slowdown() > 1);
+        let few_shards = (slowdown() > 1).then_some(&"parallel.shards=2");
         args.extend(SMALL.iter().chain(few_shards).chain(sets).flat_map(|set| ["--set", *set]));
         ok(&args);
         Self::open(temp)

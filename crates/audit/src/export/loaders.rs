@@ -52,7 +52,7 @@ impl ExportAudit {
         let base = parent.and_then(|parent| {
             // Where gradients are cut matters only in training.
             let dims = Dims { cut_every: parent.dims().cut_every, ..trained.without_lora() };
-            Some(&parent.pretrained()?.model.files.base).filter(|_| dims == *parent.dims())
+            (dims == *parent.dims()).then_some(&parent.pretrained()?.model.files.base)
         });
         let Some(base) = base else {
             report.not_checked(LOADED_MODEL, NOT_THE_ONLY_CHANGE, None);

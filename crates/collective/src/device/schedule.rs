@@ -182,7 +182,7 @@ fn tree_sum(mut terms: Vec<Piece>, mut own: usize) -> Vec<TransferStep> {
         // The left term of a pair takes the sum. IEEE addition is commutative, so the swap changes
         // no bit. A last term without a partner moves up unchanged.
         terms.swap(own, own - own % 2);
-        let pairs = terms.chunks_exact(2).flat_map(|pair| pair[0].iter().zip(&pair[1]));
+        let pairs = terms.as_chunks().0.iter().flat_map(|[left, right]| left.iter().zip(right));
         steps.push(TransferStep { exchanges: Vec::new(), sums: pairs.map(add).collect() });
         terms = terms.into_iter().step_by(2).collect();
         own /= 2;

@@ -55,7 +55,7 @@ pub(super) fn gather(
 ) -> Result<Vec<GpuLocation>, Error> {
     let mut all = vec![0; LOCATION_BYTES * comm.size()];
     comm.all_gather(&mine.record(), &mut all).map_err(|error| Error::Ranks(error.to_string()))?;
-    all.chunks_exact(LOCATION_BYTES).map(GpuLocation::parse).collect()
+    all.as_chunks::<LOCATION_BYTES>().0.iter().map(|record| GpuLocation::parse(record)).collect()
 }
 
 /// The limit on NCCL's thread blocks; an error if the layout is unsupported. All ranks with the

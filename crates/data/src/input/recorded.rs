@@ -65,7 +65,7 @@ fn list_files(path: &Path) -> impl Iterator<Item = (PathBuf, u64)> {
         |it: &DirEntry| it.depth() == 0 || !it.file_name().as_encoded_bytes().starts_with(b".");
     let walk = WalkDir::new(path).follow_links(true).sort_by_file_name().into_iter();
     walk.filter_entry(is_visible).flatten().filter_map(|entry| {
-        let bytes = entry.metadata().ok().filter(std::fs::Metadata::is_file)?.len();
+        let bytes = entry.metadata().ok().filter(|it| it.is_file())?.len();
         Some((entry.into_path(), bytes))
     })
 }

@@ -188,7 +188,7 @@ impl Options {
             let bounds = "2 to 1048576, or 0";
             return Err(DataError::OutOfRange { key: "heldout_one_in", value, bounds });
         }
-        let given = Some(("seq_len", self.seq_len)).filter(|_| self.seq_len > 0);
+        let given = (self.seq_len > 0).then_some(("seq_len", self.seq_len));
         for (key, value) in given.into_iter().chain(self.max_seq_len.map(|it| ("max_seq_len", it)))
         {
             if !(1..=MAX_SEQ_LEN).contains(&value) {

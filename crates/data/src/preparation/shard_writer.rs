@@ -59,7 +59,7 @@ impl ShardWriter {
         // The last group must wait: a file with only one group has a different value for it.
         let groups = self.group.len().saturating_sub(1) / GROUP_BYTES as usize;
         let bytes = groups * GROUP_BYTES as usize;
-        for group in self.group[..bytes].chunks_exact(GROUP_BYTES as usize) {
+        for group in self.group[..bytes].as_chunks::<{ GROUP_BYTES as usize }>().0 {
             self.values.push(self.tree.group_value(self.values.len() as u64, group, u64::MAX));
         }
         self.file.write_all(&self.group[..bytes]).map_err(DataError::write(&self.path))?;

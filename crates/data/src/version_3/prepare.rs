@@ -147,7 +147,7 @@ fn default_block_tokens(tokens: u64) -> u64 {
 /// The recipe may be a stranger's.
 fn check_ranges(options: &Options, trains_tokenizer: bool) -> Result<(), DataError> {
     let vocab_size = Some(options.vocab_size as u64).filter(|&size| trains_tokenizer && size > 0);
-    let seq_len = Some(options.seq_len).filter(|_| options.block_tokens.is_none());
+    let seq_len = options.block_tokens.is_none().then_some(options.seq_len);
     let ranges = [
         ("vocab_size", vocab_size, 257..=1 << 24, "257 to 2^24"),
         ("shard_tokens", Some(options.shard_tokens), 1024..=1 << 36, "1024 to 2^36"),

@@ -114,10 +114,9 @@ impl<S: Number> Inputs<bf16, S> {
             let mut sum = 0.0f32;
             for first in (0..rows).step_by(64) {
                 let mut p = [0.0f32; 8];
-                for n in first..rows.min(first + 64) {
-                    let at = n * c + i;
-                    let r = n - first;
-                    p[r % 8] = dout[at].mul_add(x[at] * self.rstd[n], p[r % 8]);
+                for (r, rstd) in self.rstd[first..rows.min(first + 64)].iter().enumerate() {
+                    let at = (first + r) * c + i;
+                    p[r % 8] = dout[at].mul_add(x[at] * rstd, p[r % 8]);
                 }
                 sum += ((p[0] + p[4]) + (p[2] + p[6])) + ((p[1] + p[5]) + (p[3] + p[7]));
             }

@@ -128,8 +128,10 @@ impl JobInputs {
             tokenizer: &parent.join(TOKENIZER_FILE),
             files: &saved.attachments()?,
             dataset,
-            seq_len: Some(config.train.seq_len)
-                .filter(|_| config.privacy.may_depend_on_text(Disclosure::Settings)),
+            seq_len: config
+                .privacy
+                .may_depend_on_text(Disclosure::Settings)
+                .then_some(config.train.seq_len),
         };
         if let Some(base) = BaseModel::open(&Storage::Shared, &BaseModel::path_for(parent), &dims)?
         {

@@ -426,8 +426,9 @@ impl Rank {
         mine.resize(BINDING_BYTES, b' ');
         let mut all = vec![0; BINDING_BYTES * self.world.size()];
         self.world.all_gather(&mine, &mut all)?;
-        let text = |bytes| String::from_utf8_lossy(bytes).trim_end().to_owned();
-        let bindings = all.chunks_exact(BINDING_BYTES).map(text).collect();
+        let text =
+            |bytes: &[u8; BINDING_BYTES]| String::from_utf8_lossy(bytes).trim_end().to_owned();
+        let bindings = all.as_chunks().0.iter().map(text).collect();
         Ok(RankMesh { mesh, link, bindings })
     }
 

@@ -103,8 +103,8 @@ fn floats(file: &SafeTensors<'_>, name: &str) -> Vec<f32> {
     match tensor.dtype() {
         Dtype::F32 => words(tensor.data()).map(f32::from_le_bytes).collect(),
         Dtype::BF16 => {
-            let halves = tensor.data().chunks_exact(2);
-            halves.map(|b| bf16::from_le_bytes([b[0], b[1]]).to_f32()).collect()
+            let (halves, _) = tensor.data().as_chunks();
+            halves.iter().map(|half| bf16::from_le_bytes(*half).to_f32()).collect()
         }
         other => panic!("{name}: {other:?}"),
     }
@@ -117,7 +117,7 @@ fn integers(file: &SafeTensors<'_>, name: &str) -> Vec<u32> {
 }
 
 fn words(data: &[u8]) -> impl Iterator<Item = [u8; 4]> {
-    data.chunks_exact(4).map(|b| [b[0], b[1], b[2], b[3]])
+    data.as_chunks::<4>().0.iter().map(|b| [b[0], b[1], b[2], b[3]])
 }
 
 fn in_f64(values: &[f32]) -> Vec<f64> {

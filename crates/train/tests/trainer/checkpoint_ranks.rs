@@ -524,7 +524,7 @@ fn drop_waits_for_the_background_writer() {
 #[ignore = "child-process: the test below starts it"]
 fn write_until_killed() {
     let Ok(dir) = std::env::var("NEUROSHARD_TEST_DIR") else { return };
-    for step in 1.. {
+    for step in 1..=u64::MAX {
         State::at(step).write(Path::new(&dir), Way { ranks: 2, stages: 1 });
         checkpoint::Retention::newest(2).prune(Path::new(&dir)).unwrap();
     }

@@ -80,7 +80,7 @@ impl FederationRecord {
             title: status.federation_name.clone(),
             time: status.time,
             frauds: self.frauds(),
-            progress: Some(progress(status, now)).filter(|_| !has_demo_ended(status)),
+            progress: (!has_demo_ended(status)).then(|| progress(status, now)),
             loss: self.loss_chart(),
             samples: self.samples(),
             ..Page::default()

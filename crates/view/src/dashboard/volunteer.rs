@@ -82,7 +82,7 @@ impl VolunteerView {
                 " The run is shown as it was {age} ago, when it last had a place."
             ));
         }
-        let duty = self.duty(Some(status).filter(|_| is_seated));
+        let duty = self.duty(is_seated.then_some(status));
         Page {
             summary,
             time: now,

@@ -67,8 +67,9 @@ impl ChecksStatus {
         let entry = |(id, record): &(&PeerId, &VolunteerRecord)| VolunteerEntry {
             id: **id,
             name: record_name(id, names),
-            tokens: Some(record.batches.saturating_mul(ledger.rules().batch_tokens))
-                .filter(|_| record.is_personal()),
+            tokens: record
+                .is_personal()
+                .then(|| record.batches.saturating_mul(ledger.rules().batch_tokens)),
             passed_checks: record.passed_checks,
             failed_checks: record.failed_checks,
             is_barred: record.is_barred,

@@ -227,7 +227,7 @@ impl HandshakeFilter {
         let mut state = lock(&self.state);
         let reserve = state.reserve(caller.member_source());
         let [member, guest] = [BudgetKind::Member, BudgetKind::Guest]
-            .map(|kind| Some(caller.member_source()).filter(|_| reserve == Some(kind)));
+            .map(|kind| (reserve == Some(kind)).then(|| caller.member_source()));
         let anybody = Some(caller.source());
         let mut find = |candidates: &[(BudgetKind, Option<Source>)]| {
             let mut candidates = candidates.iter().filter_map(|&(kind, it)| Some((kind, it?)));

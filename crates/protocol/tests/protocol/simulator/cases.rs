@@ -69,8 +69,8 @@ fn false_findings_do_not_exclude_an_honest_auditor() {
 #[test]
 fn a_quarter_of_the_weight_cannot_move_the_model_while_two_trainers_are_queued() {
     let mut scenario = attack(Strategy { habits: vec![Move::Late], ..always(&[Cheat::Update]) });
-    for node in 1..3 {
-        scenario.members[node].first_wait = Some(DAY);
+    for member in &mut scenario.members[1..3] {
+        member.first_wait = Some(DAY);
     }
     let world = World::run(scenario);
     assert!(world.time_of(LedgerEvent::RoundClosed { round: 0 }) > DAY);

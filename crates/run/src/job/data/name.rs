@@ -32,7 +32,7 @@ impl NamedCorpus {
         let weights = Vec::from_iter(parts.iter().filter_map(|(_, weight)| *weight));
         if weights.is_empty() {
             let all = Self { names: arguments.to_vec(), weight: 1 };
-            return Ok(Vec::from_iter(Some(all).filter(|_| !arguments.is_empty())));
+            return Ok(Vec::from_iter((!arguments.is_empty()).then_some(all)));
         }
         for (name, weight) in &parts {
             let problem = match weight {

@@ -205,7 +205,7 @@ fn gather(
     for message in all.chunks_exact(message.len()) {
         let (head, rest) = message.split_at(8);
         reasons |= bytemuck::pod_read_unaligned::<u64>(head);
-        losses.extend(rest.chunks_exact(4).map(bytemuck::pod_read_unaligned::<f32>));
+        losses.extend(rest.as_chunks().0.iter().copied().map(f32::from_ne_bytes));
     }
     Ok((StopReasons(reasons), losses))
 }

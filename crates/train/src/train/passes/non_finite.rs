@@ -112,12 +112,12 @@ fn first_of_all(world: &dyn Communicator, mine: Option<Found>) -> Result<Option<
     }
     let mut all = vec![0; NOTE_BYTES * world.size()];
     world.all_gather(&note, &mut all)?;
-    let first = all.chunks_exact(NOTE_BYTES).min().filter(|note| note[8] > 0);
+    let first = all.as_chunks::<NOTE_BYTES>().0.iter().min().filter(|note| note[8] > 0);
     let text = |note: &[u8]| {
         let len = usize::from(note[8]).min(NOTE_BYTES - 9);
         String::from_utf8_lossy(&note[9..9 + len]).into_owned()
     };
-    Ok(first.map(text))
+    Ok(first.map(|note| text(note)))
 }
 
 /// Keys of the three searches, in their order; gradients count down.

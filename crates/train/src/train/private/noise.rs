@@ -57,7 +57,7 @@ impl PrivacySecret {
         parts.into_par_iter().for_each(|(chunk, skipped, own)| {
             let mut numbers = self.numbers(step, name, chunk as u64);
             let mut noise = [0.0; CHUNK];
-            for pair in noise[..(skipped + own.len()).next_multiple_of(2)].chunks_exact_mut(2) {
+            for pair in noise[..(skipped + own.len()).next_multiple_of(2)].as_chunks_mut::<2>().0 {
                 pair.copy_from_slice(&numbers.normal_pair());
             }
             for (value, z) in own.iter_mut().zip(&noise[skipped..]) {

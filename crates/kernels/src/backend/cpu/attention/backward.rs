@@ -114,9 +114,10 @@ impl AttentionParams<'_> {
             head.pack_rows(level, to_rows, stride);
             head.transposed().pack_panels(level, to_panel, layout);
         }
-        at_level!(level, deltas_of(
-            delta: &mut [f32], dout: &[f32], out: &[f32], width: usize, d: usize
-        ));
+        at_level!(
+            level,
+            deltas_of(delta: &mut [f32], dout: &[f32], out: &[f32], width: usize, d: usize)
+        );
         let queries = Queries {
             group,
             block,
@@ -159,9 +160,17 @@ impl AttentionParams<'_> {
         let delta = &queries.delta[first..];
         let scale = self.extents.scale();
         let diagonal = tile.positions.start >= positions.start;
-        at_level!(level, softmax_backward(
-            s: &mut [f32], dp: &mut [f32], lse: &[f32], delta: &[f32], scale: f32, diagonal: bool
-        ));
+        at_level!(
+            level,
+            softmax_backward(
+                s: &mut [f32],
+                dp: &mut [f32],
+                lse: &[f32],
+                delta: &[f32],
+                scale: f32,
+                diagonal: bool,
+            )
+        );
         let [p, ds] = [&*s, &*dp];
         self.extend_key_gradients(queries, tile, first, [ds, p]);
         let w = d.next_multiple_of(LANES);

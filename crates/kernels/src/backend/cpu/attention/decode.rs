@@ -68,10 +68,11 @@ impl AttentionParams {
                 scores.run(level, &mut s[first..]);
             }
             let scale = self.extents.scale();
-            for (s, state) in s.chunks_exact_mut(KEY_TILE).zip(&mut states) {
-                at_level!(level, softmax(
-                    s: &mut [f32], state: &mut Softmax, count: usize, scale: f32
-                ));
+            for (s, state) in s.as_chunks_mut::<KEY_TILE>().0.iter_mut().zip(&mut states) {
+                at_level!(
+                    level,
+                    softmax(s: &mut [f32], state: &mut Softmax, count: usize, scale: f32)
+                );
             }
             for (o, state) in o.chunks_exact_mut(padded).zip(&states).filter(|_| tile > 0) {
                 o.iter_mut().for_each(|x| *x *= state.alpha);

@@ -145,9 +145,10 @@ impl AttentionParams {
         let shape = [block.heads * block.queries, d];
         Operand::lines_by_k(rows, shape, w).pack_panels(level, q, q_layout);
         let softmax = &self.block(tiles, q, o, s, block);
-        let lse = at_level!(level, finish(
-            o: &[f32], softmax: &Softmax, rows: &mut [f32]
-        ) -> [f32; LANES]);
+        let lse = at_level!(
+            level,
+            finish(o: &[f32], softmax: &Softmax, rows: &mut [f32]) -> [f32; LANES]
+        );
         for (((head, query), row), lse) in lanes().zip(rows.chunks_exact(w)).zip(lse) {
             let index = group.lse_range(e, head, positions).start + query - queries.start;
             // SAFETY: each query of each head belongs to one task.
@@ -192,9 +193,16 @@ impl AttentionParams {
             let scale = self.extents.scale();
             let diagonal = first as isize - tile as isize;
             let softmax = &mut state;
-            at_level!(level, softmax_tile(
-                s: &mut [f32], softmax: &mut Softmax, offsets: &[f32], scale: f32, diagonal: isize
-            ));
+            at_level!(
+                level,
+                softmax_tile(
+                    s: &mut [f32],
+                    softmax: &mut Softmax,
+                    offsets: &[f32],
+                    scale: f32,
+                    diagonal: isize,
+                )
+            );
             if tile > 0 {
                 let alpha = &state.alpha;
                 at_level!(level, rescale(o: &mut [f32], alpha: &[f32; LANES]));
@@ -285,7 +293,7 @@ unsafe fn finish<V: Lanes>(o: &[f32], softmax: &Softmax, rows: &mut [f32]) -> [f
 /// `V`'s instruction set is available; `o` is whole rows of 32 lanes.
 #[inline(always)]
 unsafe fn rescale<V: Lanes>(o: &mut [f32], alpha: &[f32; LANES]) {
-    for row in o.chunks_exact_mut(LANES) {
+    for row in o.as_chunks_mut::<LANES>().0 {
         for lane in (0..LANES).step_by(V::LEN) {
             // SAFETY: lanes within a row of 32.
             unsafe {

@@ -342,13 +342,16 @@ pub(super) unsafe fn load_rows(
     rows: Range<usize>,
     columns: &Range<usize>,
 ) {
-    at_level!(level, widen_rows(
-        sums: &mut [f32],
-        stride: usize,
-        out: &SharedMatrix<'_, bf16>,
-        rows: Range<usize>,
-        columns: &Range<usize>,
-    ));
+    at_level!(
+        level,
+        widen_rows(
+            sums: &mut [f32],
+            stride: usize,
+            out: &SharedMatrix<'_, bf16>,
+            rows: Range<usize>,
+            columns: &Range<usize>,
+        )
+    );
 }
 
 /// # Safety
@@ -380,13 +383,16 @@ pub(super) unsafe fn store_rows(
     rows: Range<usize>,
     columns: &Range<usize>,
 ) {
-    at_level!(level, narrow_rows(
-        sums: &[f32],
-        stride: usize,
-        out: &SharedMatrix<'_, bf16>,
-        rows: Range<usize>,
-        columns: &Range<usize>,
-    ));
+    at_level!(
+        level,
+        narrow_rows(
+            sums: &[f32],
+            stride: usize,
+            out: &SharedMatrix<'_, bf16>,
+            rows: Range<usize>,
+            columns: &Range<usize>,
+        )
+    );
 }
 
 /// # Safety

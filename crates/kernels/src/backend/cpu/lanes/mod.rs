@@ -234,9 +234,10 @@ mod tests {
         for level in SimdLevel::available() {
             for count in [0, 1, 3, 5] {
                 let x = &x[..];
-                let (rounded, narrow, wide) = at_level!(level, there_and_back(
-                    x: &[f32], count: usize
-                ) -> (Vec<f32>, Vec<bf16>, Vec<f32>));
+                let (rounded, narrow, wide) = at_level!(
+                    level,
+                    there_and_back(x: &[f32], count: usize) -> (Vec<f32>, Vec<bf16>, Vec<f32>)
+                );
                 for (i, &want) in want.iter().enumerate() {
                     let got = [
                         rounded[i].to_bits(),

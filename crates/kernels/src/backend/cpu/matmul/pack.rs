@@ -104,13 +104,9 @@ impl<'a> Operand<'a> {
         assert!(layout.stride >= PanelLayout::new(layout.width, self.k).stride, "a panel");
         assert!(to.len() >= self.lines.div_ceil(layout.width) * layout.stride, "panels");
         if self.k_is_adjacent {
-            at_level!(level, transpose(
-                from: Operand<'_>, to: &mut [f32], layout: PanelLayout
-            ));
+            at_level!(level, transpose(from: Operand<'_>, to: &mut [f32], layout: PanelLayout));
         } else {
-            at_level!(level, interleave(
-                from: Operand<'_>, to: &mut [f32], layout: PanelLayout
-            ));
+            at_level!(level, interleave(from: Operand<'_>, to: &mut [f32], layout: PanelLayout));
         }
     }
 }

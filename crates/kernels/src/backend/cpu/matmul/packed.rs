@@ -55,7 +55,7 @@ impl<'a> Panels<'a> {
     /// Copies a row of the weight to `out`.
     pub fn copy_row(self, row: usize, out: &mut [f32]) {
         let panel = &self.words[row / WIDTH * self.depth * WIDTH..];
-        for (out, line) in out.iter_mut().zip(panel.chunks_exact(WIDTH)) {
+        for (out, line) in out.iter_mut().zip(panel.as_chunks::<WIDTH>().0) {
             *out = line[row % WIDTH];
         }
     }
@@ -88,7 +88,8 @@ impl<'a> Panels<'a> {
         let lines = k.start * WIDTH..k.end * WIDTH;
         for (first, panel) in columns.step_by(layout.width).zip(to.chunks_mut(layout.stride)) {
             let lines = &self.words[first / WIDTH * self.depth * WIDTH..][lines.clone()];
-            for (to, line) in panel.chunks_exact_mut(layout.width).zip(lines.chunks_exact(WIDTH)) {
+            let (lines, _) = lines.as_chunks::<WIDTH>();
+            for (to, line) in panel.chunks_exact_mut(layout.width).zip(lines) {
                 to.copy_from_slice(&line[first % WIDTH..][..layout.width]);
             }
         }

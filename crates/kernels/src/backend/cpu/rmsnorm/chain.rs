@@ -29,9 +29,10 @@ pub(super) fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, f32, f32>)
         for (i, sum) in sums.iter().enumerate() {
             let first = i * COLUMNS;
             sum.extend(cpu, block, &mut |dweight| {
-                at_level!(level, weight_gradients(
-                    dweight: &mut [f32], first: usize, rows: &Rows<'_, f32, f32>
-                ));
+                at_level!(
+                    level,
+                    weight_gradients(dweight: &mut [f32], first: usize, rows: &Rows<'_, f32, f32>)
+                );
             });
         }
     });

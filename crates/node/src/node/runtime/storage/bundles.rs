@@ -246,7 +246,7 @@ impl Transfer {
         let name = self.name();
         let is_new = !history.has_bundle(id);
         let show_progress = async {
-            for seconds in 1_u64.. {
+            for seconds in 1..=u64::MAX {
                 sleep(Duration::from_secs(1)).await;
                 let state = self.state();
                 files::without_retries(|| {

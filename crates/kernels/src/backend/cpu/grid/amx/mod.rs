@@ -53,8 +53,8 @@ unsafe fn run<V: Lanes>(product: &GroupProduct<'_>) {
                     continue;
                 }
                 registers.store(sums.0.as_mut_ptr().cast(), SIDE * size_of::<f32>());
-                for r in 0..rows {
-                    store_row::<V>(&sums.0[r][..columns], out.add(r * stride), product.accumulates);
+                for (r, row) in sums.0[..rows].iter().enumerate() {
+                    store_row::<V>(&row[..columns], out.add(r * stride), product.accumulates);
                 }
             }
         }

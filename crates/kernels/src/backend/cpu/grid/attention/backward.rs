@@ -128,9 +128,15 @@ impl Problem<'_> {
             multiply(level, q.rows, tile.keys.rows, Accumulators::new(p, TILE), Zero);
             multiply(level, dout.rows, tile.values, Accumulators::new(ds, TILE), Zero);
             let diagonal = tokens.start - index * TILE;
-            at_level!(level, softmax_gradient(
-                queries: &Queries<'_>, p: &mut [f32], ds: &mut [f32], diagonal: usize
-            ));
+            at_level!(
+                level,
+                softmax_gradient(
+                    queries: &Queries<'_>,
+                    p: &mut [f32],
+                    ds: &mut [f32],
+                    diagonal: usize,
+                )
+            );
             let shape = [tokens.len(), tile.values.lines];
             let p = GridOperand::rows(p, shape, TILE);
             let ds = GridOperand::rows(ds, shape, TILE);

@@ -85,9 +85,10 @@ impl CacheLayout {
         let (keys, values) = keys_and_values.split_at(keys_and_values.len() / 2);
         let heads = keys.chunks(self.head_dim).zip(values.chunks(self.head_dim));
         for (rows, (key, value)) in block.chunks_mut(self.head_rows()).zip(heads) {
-            at_level!(level, append_head(
-                rows: &mut [PanelRow], slot: usize, key: &[bf16], value: &[bf16]
-            ));
+            at_level!(
+                level,
+                append_head(rows: &mut [PanelRow], slot: usize, key: &[bf16], value: &[bf16])
+            );
         }
     }
 
@@ -125,13 +126,16 @@ impl<'a> CachedHead<'a> {
             [positions.len(), self.layout.head_dim],
             to,
             |words, depth| {
-                at_level!(level, copy_keys(
-                    level: SimdLevel,
-                    head: &CachedHead<'_>,
-                    first_block: usize,
-                    words: &mut [PanelRow],
-                    depth: usize,
-                ));
+                at_level!(
+                    level,
+                    copy_keys(
+                        level: SimdLevel,
+                        head: &CachedHead<'_>,
+                        first_block: usize,
+                        words: &mut [PanelRow],
+                        depth: usize,
+                    )
+                );
             },
         )
     }
@@ -146,13 +150,16 @@ impl<'a> CachedHead<'a> {
         let head = self;
         let shape = [self.layout.head_dim, positions.len()];
         let integers = PackedGroup::new(level, Left, shape, to, |words, depth| {
-            at_level!(level, copy_values(
-                level: SimdLevel,
-                head: &CachedHead<'_>,
-                positions: &Range<usize>,
-                words: &mut [PanelRow],
-                depth: usize,
-            ));
+            at_level!(
+                level,
+                copy_values(
+                    level: SimdLevel,
+                    head: &CachedHead<'_>,
+                    positions: &Range<usize>,
+                    words: &mut [PanelRow],
+                    depth: usize,
+                )
+            );
         });
         PackedValues { integers, steps: self.value_steps(positions) }
     }

@@ -162,9 +162,10 @@ impl Problem<'_> {
             multiply(level, visible, q, Accumulators::new(scores, LANES), Zero);
             let steps = &tile.values.steps[..keys.len()];
             let first_key = keys.start;
-            at_level!(level, update(
-                softmax: &mut Softmax, scores: &mut [f32], steps: &[f32], first_key: usize
-            ));
+            at_level!(
+                level,
+                update(softmax: &mut Softmax, scores: &mut [f32], steps: &[f32], first_key: usize)
+            );
             let p = GridOperand::rows(scores, [keys.len(), count], LANES).transposed();
             let p = p.pack(level, Right, p_words);
             multiply(level, tile.values.integers, p, Accumulators::new(product, LANES), Zero);
@@ -173,9 +174,10 @@ impl Problem<'_> {
         let first = group.lse_range(self.extents, head, positions).start;
         // SAFETY: each query of each head belongs to one task.
         let lse = unsafe { self.lse.row(0, first, count) };
-        at_level!(level, finish(
-            softmax: &Softmax, o: &[f32], product: &mut [f32], lse: &mut [f32]
-        ));
+        at_level!(
+            level,
+            finish(softmax: &Softmax, o: &[f32], product: &mut [f32], lse: &mut [f32])
+        );
         // SAFETY: as above.
         unsafe { store_rows(level, product, padded, &self.out, rows, &nth(head, d)) };
     }

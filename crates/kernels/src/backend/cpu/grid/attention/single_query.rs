@@ -121,13 +121,16 @@ impl SingleQuery<'_> {
         let query = self;
         let mut arrays = ScratchArrays::default();
         let [pairs, steps] = arrays.split([self.queries.len() / 2, self.heads()]);
-        at_level!(level, score(
-            query: &SingleQuery<'_>,
-            first_tile: usize,
-            sums: &mut [TileSums],
-            pairs: &mut [f32],
-            steps: &mut [f32],
-        ));
+        at_level!(
+            level,
+            score(
+                query: &SingleQuery<'_>,
+                first_tile: usize,
+                sums: &mut [TileSums],
+                pairs: &mut [f32],
+                steps: &mut [f32],
+            )
+        );
     }
 
     /// Turns the maximum of each tile into the running maximum of the online softmax.
@@ -147,9 +150,10 @@ impl SingleQuery<'_> {
         let query = self;
         for (i, sums) in sums.chunks_mut(self.heads()).enumerate() {
             let tile = first_tile + i;
-            at_level!(level, weigh_values(
-                query: &SingleQuery<'_>, tile: usize, sums: &mut [TileSums]
-            ));
+            at_level!(
+                level,
+                weigh_values(query: &SingleQuery<'_>, tile: usize, sums: &mut [TileSums])
+            );
         }
     }
 

@@ -29,13 +29,16 @@ impl<'a> PackedValues<'a> {
         }
         let integers =
             PackedGroup::new(level, side, [values.k, values.lines], to, |words, depth| {
-                at_level!(level, pack(
-                    level: SimdLevel,
-                    values: Head<'_>,
-                    inverses: &[f32; KEY_TILE],
-                    words: &mut [PanelRow],
-                    depth: usize,
-                ));
+                at_level!(
+                    level,
+                    pack(
+                        level: SimdLevel,
+                        values: Head<'_>,
+                        inverses: &[f32; KEY_TILE],
+                        words: &mut [PanelRow],
+                        depth: usize,
+                    )
+                );
             });
         Self { integers, steps }
     }
