@@ -314,6 +314,9 @@ fn train_command(args: &Args) -> String {
     if let Some(model) = args.tokenizer.as_deref().filter(is_model) {
         words.extend(["--from".to_owned(), model.display().to_string()]);
     }
+    if args.private {
+        words.extend(["--set".to_owned(), "privacy.epsilon=8".to_owned()]);
+    }
     command_line(words)
 }
 

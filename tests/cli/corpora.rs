@@ -193,12 +193,21 @@ fn a_private_run_publishes_its_budget_and_nothing_about_raw_text() {
     let records =
         (0..40).map(|i| format!("{}\n", json!({ "text": format!("patient {i} ").repeat(9) })));
     fs::write(dir.join("clinic.jsonl"), String::from_iter(records)).unwrap();
-    let train = format!("train clinic.jsonl --out r --steps 1 {TINY} --set privacy.epsilon=8");
+    let train = format!("train clinic.jsonl --steps 1 {TINY} --set privacy.epsilon=8");
     let refused = run(dir, &format!("{train} --eval wiki.txt"));
-    assert!(refused.stderr.contains("may be private too") && !dir.join("r").exists());
+    assert!(refused.stderr.contains("may be private too") && !dir.join("runs/private").exists());
+
+    run(dir, &format!("train corp/novels --eval wiki.txt --steps 1 --out public {TINY}")).ok();
+    run(dir, &format!("{train} --from public --out child")).ok();
+    assert_eq!(labels(&dir.join("child")), [""; 0]);
+    let validation = fs::read_to_string(dir.join("public/config.toml")).unwrap();
+    let validation = validation.lines().find(|line| line.starts_with("validation")).unwrap();
+    fs::write(dir.join("again.toml"), format!("[data]\n{validation}\n")).unwrap();
+    let refused = run(dir, &format!("{train} --from public --config again.toml --out again"));
+    assert!(refused.stderr.contains("may be private too"), "{}", refused.stderr);
 
     run(dir, &train).ok();
-    let status = status(dir, "r");
+    let status = status(dir, "runs/private");
     let spent = status["results"][0]["epsilon"].as_f64().unwrap();
     assert!((7.9..=8.0).contains(&spent), "{status}");
     assert!(!status.to_string().contains(".datasets") && !status.to_string().contains("clinic"));
@@ -232,4 +241,24 @@ fn the_advice_after_a_divergence_gives_the_run_of_the_advised_rate() {
     run(dir, &format!("{train} --out fresh --lr {rate}")).ok();
     let state = |name| state_hash(latest_checkpoint(&dir.join(name)).as_ref());
     assert_eq!(state("wild-2"), state("fresh"));
+}
+
+#[test]
+fn a_fine_tuning_on_chats_starts_after_any_parent_and_never_without_it() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    write_texts(dir);
+    let chats = (0..40).map(|i| json!({ "question": format!("darcy {i}"), "answer": "darcy" }));
+    let chats = String::from_iter(chats.map(|chat| format!("{chat}\n")));
+    fs::write(dir.join("chats.jsonl"), chats).unwrap();
+    run(dir, &format!("train corp/novels --eval wiki.txt --steps 1 --out base {TINY}")).ok();
+    let tuned = run(dir, "train chats.jsonl --from base --steps 1 --seq-len 64 --out tuned").ok();
+    assert!(tuned.stderr.contains("name the text with --eval"), "{}", tuned.stderr);
+
+    let again = "train --config tuned/config.toml --out again";
+    let refused = run(dir, again).exited(1);
+    assert!(refused.stderr.contains("add --from") && !dir.join("again").exists());
+    run(dir, &format!("{again} --from base")).ok();
+    let state = |name| state_hash(latest_checkpoint(&dir.join(name)).as_ref());
+    assert_eq!(state("again"), state("tuned"));
 }

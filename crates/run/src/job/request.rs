@@ -144,7 +144,7 @@ impl Request {
             return Err(Error::invalid("run.dir", reason));
         }
         let given = self.dir.clone().or(set).or_else(|| file.text("run.dir").map(PathBuf::from));
-        match given.or_else(|| self.dir_named_after_data()) {
+        match given.or_else(|| self.default_dir()) {
             Some(dir) => Ok(dir),
             None if self.from.is_some() => {
                 let reason = format!("name the new run too, with {}", named("out").with("RUN"));
@@ -152,6 +152,15 @@ impl Request {
             }
             None => Ok(train::Run::default().dir),
         }
+    }
+
+    /// Pages and tables show the name of a run, so that of a new private one is not its text's.
+    fn default_dir(&self) -> Option<PathBuf> {
+        let named = self.dir_named_after_data()?;
+        let settings = self.settings.merged();
+        let is_private = settings.has("privacy.epsilon") || settings.has("privacy.noise");
+        let hides_name = is_private && !RunDir::new(&named).has_run();
+        Some(if hides_name { "runs/private".into() } else { named })
     }
 
     /// `runs/NAME`, after the first path of `data`, without its extensions.

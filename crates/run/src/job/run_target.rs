@@ -47,7 +47,10 @@ impl Target for RunTarget {
             (ResumeMode::Always, false) => Err(nothing_to_resume(run.path().to_owned())),
             (ResumeMode::Never, _) | (_, false) => {
                 request.check_dir_is_free(run, *preparation)?;
-                GivenSettings::new(&request.settings)?;
+                let parent = GivenSettings::new(&request.settings)?.config.run.parent;
+                if let Some(parent) = parent.filter(|_| request.from.is_none()) {
+                    preparation.refuse_here(lacks_parent(&parent))?;
+                }
                 Ok(None)
             }
             (_, true) => request.resumed_run(run, *preparation).map(Some),
@@ -225,6 +228,16 @@ impl Request {
         }
         Ok(settings)
     }
+}
+
+/// The settings of a fine-tuning or a stage would otherwise train random weights.
+fn lacks_parent(parent: &str) -> Error {
+    let from = named("from").with(neuroshard_base::shell::quote(parent));
+    let reason = format!(
+        "these settings are of a run that began with another model; add {from}, or remove this key \
+         to train random weights"
+    );
+    Error::invalid("run.parent", reason)
 }
 
 fn check_dir_name(dir: &Path) -> Result<(), Error> {

@@ -23,6 +23,7 @@ impl JobInputs {
     ) -> Result<(), Error> {
         // Stored settings have only datasets, and may be a stranger's.
         let is_given = self.config.given.contains("data.validation");
+        let is_private = !self.config.privacy.may_depend_on_text(Disclosure::Losses);
         let mut dirs = Vec::new();
         for name in &self.config.data.validation {
             if cache::is_lost(name) {
@@ -31,11 +32,23 @@ impl JobInputs {
                      name the text with {}",
                     named("eval")
                 );
+            } else if is_private && self.is_new() && cache::contains(name) {
+                // An earlier run has prepared it from raw files.
+                if is_given {
+                    return Err(may_be_private(name));
+                }
+                tracing::warn!("a private run omits the raw evaluation texts of its parent");
+            } else if !is_given && self.is_new() && has_other_tokenizer(name, dataset) {
+                tracing::warn!(
+                    "an evaluation text of the parent has another tokenizer than this run; to go \
+                     on measuring it, name the text with {}",
+                    named("eval")
+                );
             } else if !is_given || !is_raw_setting(name) {
                 let is_kept =
                     dataset.map_or(Ok(true), |it| self.check_is_unseen(name, name, it))?;
                 dirs.extend(is_kept.then(|| name.clone()));
-            } else if !self.config.privacy.may_depend_on_text(Disclosure::Losses) {
+            } else if is_private {
                 return Err(may_be_private(name));
             } else if let Some(dataset) = dataset.filter(|_| self.preparation.tokenizes()) {
                 let dir = self.prepare_evaluation_text(name, dataset)?;
@@ -115,6 +128,13 @@ impl JobInputs {
         }
         Ok(!is_inherited)
     }
+}
+
+/// Whether the tokens in `dir` mean something else than those of `dataset`, as after a chat
+/// template has added some.
+fn has_other_tokenizer(dir: &Path, dataset: Option<&Dataset>) -> bool {
+    let both = dataset.and_then(|own| Some((Corpus::open(dir).ok()?, own.corpus())));
+    both.is_some_and(|(text, own)| text.expect_tokenizer_of(own).is_err())
 }
 
 /// The raw files of a private run are private, and a loss on them would be recorded without noise.

@@ -20,8 +20,8 @@ pub struct Run {
     /// Seed of the initial weights and of the data order; below 2^63.
     pub seed: u64,
     /// Where the first weights came from: a checkpoint, a federation, or a Hugging Face model (from
-    /// the Hub, `OWNER/MODEL@COMMIT`). This is a record, and setting it has no effect. Default:
-    /// none, for random weights; `train --from` writes it.
+    /// the Hub, `OWNER/MODEL@COMMIT`). This is a record: a new run that has it also needs `--from`.
+    /// Default: none, for random weights.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("without_effect" = "a path; the plan has the hash of the parent's state"))]
     #[schemars(extend("scope" = "run"))]
