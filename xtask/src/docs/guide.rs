@@ -54,7 +54,7 @@ const FINE_TUNE: Tutorial = Tutorial {
 const EXPERIMENT: Tutorial = Tutorial {
     page: "docs/train/run-an-experiment.md",
     shortcuts: &[
-        ("--steps 200", SHORT_EXPERIMENT),
+        ("--steps 200", "--steps=40 --seq-len 32 --batch 4"),
         ("stop_after=160", "stop_after=32"),
         ("--steps 40 --out", "--steps 8 --out"),
         // scripts/lab/slurm.sh submits it.
@@ -63,7 +63,6 @@ const EXPERIMENT: Tutorial = Tutorial {
     quotes: &[],
     check: check_experiment,
 };
-const SHORT_EXPERIMENT: &str = "--steps=40 --seq-len 32 --batch 4 --set model.layers=1";
 
 const CATCH_A_CHEATER: Tutorial = Tutorial {
     page: "docs/start/catch-a-cheater.md",
