@@ -50,7 +50,7 @@ fn only_faults_are_unhealthy() {
         (in_phase(NodePhase::CatchingUp), NodeHealth::Healthy, "catching up"),
         (in_phase(NodePhase::Finished), NodeHealth::Healthy, "you may stop"),
         (in_phase(NodePhase::TooFewMembers), NodeHealth::Unhealthy, "not connected: david"),
-        (in_phase(NodePhase::Abstaining), NodeHealth::Unhealthy, "--vote-at-once"),
+        (in_phase(NodePhase::Abstaining), NodeHealth::Unhealthy, "`vote_at_once`"),
         (in_phase(NodePhase::Suspended), NodeHealth::Unhealthy, "suspended"),
         (in_phase(NodePhase::Removed), NodeHealth::Healthy, "keep the node running"),
         (NodeStatus { stalled_seconds: Some(90), ..example() }, NodeHealth::Unhealthy, "1 min 30"),
