@@ -47,8 +47,12 @@ fn a_trainer_that_panics_is_tried_again() {
 #[test]
 fn a_member_trains_although_its_status_cannot_be_written() {
     let founders = Founders::new(1);
-    std::fs::create_dir_all(founders.dirs[0].path().join("status.json")).unwrap();
     let node = founders.start(&[]).remove(0);
+    let status = node.dir().path().join("status.json");
+    // The node may write it again between the two calls.
+    while std::fs::create_dir(&status).is_err() {
+        std::fs::remove_file(&status).unwrap();
+    }
     let config = TrainerConfig::new(node.dir()).set("device.threads", 1);
     let stop = &StopSignal::new();
     let mut has_trained = false;
