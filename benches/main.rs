@@ -6,7 +6,6 @@
 mod aggregate;
 mod checkpoint;
 mod codec;
-mod collective;
 mod data;
 mod gemm;
 mod ledger;
@@ -22,7 +21,6 @@ const BENCHMARKS: &[(&str, fn())] = &[
     ("aggregate", aggregate::main),
     ("checkpoint", checkpoint::main),
     ("codec", codec::main),
-    ("collective", collective::main),
     ("data", data::main),
     ("gemm", gemm::main),
     ("ledger", ledger::main),

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Strong-scaling benchmark: runs the same job on 1, 2, 4 ... ranks, reports tokens/s for each, and
-# checks that the final states are bitwise identical.
+# checks that the final states are bitwise identical. Then it times the collectives of the largest run.
 #
 #     sbatch --nodes=4 slurm/bench.sbatch --set model.preset=tiny
 #
@@ -80,3 +80,11 @@ if [ "$(sort -u "$scratch/states" | wc -l)" != 1 ]; then
   exit 1
 fi
 echo "all runs ended with the same state"
+
+# The loop has left the directory and the hosts of its last run.
+if [ $((ranks / 2)) -gt 1 ]; then
+  only="srun: error: [^:]*:? *($BUSY)" ask "$PATIENTLY" srun --mpi="$plugin" --nodes="$hosts" --ntasks=$((ranks / 2)) \
+    --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" "$NEUROSHARD" bench --config "$dir/config.toml" --seconds 4 \
+    --json "$scratch/collectives.json" || echo "the collectives were not timed:"
+  printf '\n%s\n' "$answer"
+fi

@@ -1,5 +1,7 @@
 //! `neuroshard bench`: times and tunes the kernels, and checks that they are bitwise deterministic.
+//! On several ranks, it times their collectives instead.
 
+mod collectives;
 mod counts;
 mod equal;
 mod subject;
@@ -10,9 +12,11 @@ mod timing;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use neuroshard_base::files::{self, StagedFile};
+use neuroshard_collective::agree;
 use neuroshard_kernels::cases::equal::further_cases;
 use neuroshard_kernels::cases::{Case, Selection};
 use neuroshard_kernels::ops::Precision;
@@ -26,7 +30,8 @@ use subject::Subject;
 use super::job_args::{positive_integer, size};
 use super::output::Stdout;
 use super::terminal::ScreenLine;
-use super::{CommandStatus, Failure};
+use super::{CommandStatus, Failure, ranks};
+use crate::job::Rank;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -51,6 +56,10 @@ pub struct Args {
     /// Generate tokens instead of training.
     #[arg(long, conflicts_with_all = ["op", "shape", "check"])]
     decode: bool,
+    /// Time the collectives of N ranks, as threads. Under mpirun or srun, omit it.
+    #[arg(long, value_name = "N", value_parser = positive_integer())]
+    #[arg(conflicts_with_all = ["decode", "op", "shape", "check", "sweep"])]
+    ranks: Option<usize>,
     /// Print the result as JSON instead of the table, or also write it to FILE.
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = STANDARD_OUTPUT)]
     json: Option<PathBuf>,
@@ -58,6 +67,10 @@ pub struct Args {
     /// is slower, and 2 if the machine was busy or has changed.
     #[arg(long, value_name = "FILE", conflicts_with = "check")]
     against: Option<PathBuf>,
+    /// Likewise for two saved results, without measuring.
+    #[arg(long, num_args = 2, value_names = ["EARLIER", "LATER"], action = clap::ArgAction::Set)]
+    #[arg(conflicts_with_all = MEASURING)]
+    compare: Vec<PathBuf>,
     /// Find the fastest launch parameters, and write them to FILE, for the setting device.tuning.
     /// Default: tuning.toml.
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "tuning.toml")]
@@ -91,26 +104,77 @@ pub struct Args {
     overrides: Vec<String>,
 }
 
+/// The arguments that say what to measure, and how.
+const MEASURING: [&str; 17] = [
+    "size",
+    "from",
+    "lora",
+    "batch",
+    "seq_len",
+    "decode",
+    "ranks",
+    "json",
+    "against",
+    "sweep",
+    "check",
+    "op",
+    "shape",
+    "seconds",
+    "quick",
+    "config",
+    "overrides",
+];
+
 const EXAMPLES: &str = "\
 Examples:
   neuroshard bench --json before.json
   neuroshard bench --against before.json
   neuroshard bench --check 3 --op rope
   neuroshard bench --decode --sweep tuning.toml
-The first shows where the time of a training step goes, and the second what has changed since.
 docs/start/tune-a-kernel.md is a tutorial.";
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    // It may be the file that --json overwrites.
-    let earlier = args.against.as_deref().map(timing::read_report).transpose()?;
-    let mut json = JsonLines::open(args.json.as_deref())?;
+    if let [earlier, later] = &args.compare[..] {
+        return timing::compare(earlier, later, out);
+    }
+    // Only a training step involves other ranks. All else runs on its own, even under a launcher.
+    let is_alone = args.is_single() || args.decode || args.check.is_some() || args.sweep.is_some();
+    let threads = if is_alone { Some(1) } else { args.ranks };
+    let verdict = OnceLock::new();
+    let ended = ranks::run(threads, Path::new("."), out, |rank, out| {
+        let status = run_on(rank, args, out)?;
+        rank.barrier()?;
+        if rank.is_rank_zero() {
+            _ = verdict.set(status);
+        }
+        Ok(CommandStatus::Done)
+    })?;
+    Ok(match ended {
+        CommandStatus::Done => verdict.into_inner().unwrap_or(CommandStatus::Done),
+        // A rank's failure must not look like a slower step.
+        _ => CommandStatus::Unusable,
+    })
+}
+
+/// Only rank 0 reads and writes results. Collective.
+fn run_on(rank: &Rank, args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let world = rank.world.as_ref();
+    let [against, json] =
+        [&args.against, &args.json].map(|path| path.as_deref().filter(|_| rank.is_rank_zero()));
     let mut quiet = Stdout::quiet();
-    let is_printed = args.json.as_ref().is_some_and(|path| path.as_os_str() == STANDARD_OUTPUT);
-    let status =
-        measure(args, earlier.as_ref(), &mut json, if is_printed { &mut quiet } else { out });
+    let is_printed = json.is_some_and(|path| path.as_os_str() == STANDARD_OUTPUT);
+    let out = if is_printed { &mut quiet } else { out };
+    // It may be the file that --json overwrites.
+    let earlier = agree(world, against.map(timing::read_report).transpose())?;
+    let mut json = agree(world, JsonLines::open(json))?;
+    let status = if world.size() == 1 {
+        measure(args, earlier.as_ref(), &mut json, out)
+    } else {
+        let report = collectives::measure(args, rank, out)?;
+        conclude(&report, earlier.as_ref(), &mut json, out)
+    };
     // A reader that closes the pipe must not cost the result.
-    json.finish()?;
-    status
+    agree(world, json.finish().and(status))
 }
 
 fn measure(
@@ -121,7 +185,6 @@ fn measure(
 ) -> Result<CommandStatus, Failure> {
     let tuning = args.sweep.as_deref().map(sweep::TuningFile::stage).transpose()?;
     let subject = Subject::open(args)?;
-    let is_single = !args.op.is_empty() || !args.shape.is_empty();
     let kernels = subject.kernels.as_ref();
     if let Some(runs) = args.check {
         return equal::run(kernels, &cases(args, &subject)?, runs, json, out);
@@ -132,18 +195,37 @@ fn measure(
         }
         return counts::run(kernels, &cases(args, &subject)?, path.as_ref(), json, out);
     }
-    let cases = (is_single && args.sweep.is_none()).then(|| cases(args, &subject)).transpose()?;
+    let has_cases = args.is_single() && args.sweep.is_none();
+    let cases = has_cases.then(|| cases(args, &subject)).transpose()?;
     out.show(&[ScreenLine::field("device", kernels.describe())])?;
     if let Some(file) = tuning {
         sweep::run(&subject, &args.op, args.effort(), file, out)?;
         return Ok(CommandStatus::Done);
     }
-    let report = timing::measure(&subject, cases.as_deref(), earlier, args.effort())?;
-    json.append(&report)?;
-    timing::show(&report, earlier, out)
+    let report = timing::measure(&subject, cases.as_deref(), args.effort())?;
+    conclude(&report, earlier, json, out)
+}
+
+/// Saves and prints a new `report`. If it cannot be compared with the `earlier` one, that is kept.
+fn conclude(
+    report: &Report,
+    earlier: Option<&Report>,
+    json: &mut JsonLines,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
+    if let Some(earlier) = earlier {
+        timing::check_same_work(report, earlier)?;
+    }
+    json.append(report)?;
+    timing::show(report, earlier, out)
 }
 
 impl Args {
+    /// Whether it asks for single calls instead of steps.
+    fn is_single(&self) -> bool {
+        !self.op.is_empty() || !self.shape.is_empty()
+    }
+
     fn effort(&self) -> Effort {
         match self.seconds.or(self.sweep.as_ref().map(|_| SWEEP_SECONDS)) {
             _ if self.quick => Effort::QUICK,
@@ -204,6 +286,11 @@ fn is_result(start: &[u8]) -> bool {
 /// The cases of `--op` and `--shape`. Without shapes, they have those of a micro-batch, or ragged
 /// ones for a check.
 fn cases(args: &Args, subject: &Subject) -> Result<Vec<Case>, Failure> {
+    let is_collective = |op: &&String| op.starts_with("all") || op.starts_with("reduce");
+    if let Some(op) = args.op.iter().find(is_collective) {
+        let problem = Failure::from(format!("--op: `{op}` is not a kernel"));
+        return Err(problem.with_remedy("`neuroshard bench --ranks 2` times all collectives"));
+    }
     let Plan { dims, train, precision, .. } = &subject.plan;
     let own = if subject.kernels.is_gpu() { Precision::Bf16 } else { Precision::F32 };
     let precisions =

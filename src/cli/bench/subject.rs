@@ -6,7 +6,9 @@ use neuroshard_kernels::backend::tuning::Launches;
 use neuroshard_kernels::backend::{self, KernelFactory};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_run::config::{Devices, Hardware};
-use neuroshard_run::job::{PreparationLevel, Request, RunPreview, place_layers, plan_without_data};
+use neuroshard_run::job::{
+    Error, PreparationLevel, Request, ResolvedJob, RunPreview, place_layers, plan_without_data,
+};
 use neuroshard_train::bench::{Decoding, Training, Workload};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Plan, PrivacyConfig};
@@ -33,17 +35,7 @@ pub struct Subject {
 
 impl Subject {
     pub fn open(args: &Args) -> Result<Self, Failure> {
-        let job = JobArgs {
-            size: args.size.clone(),
-            batch: args.batch.filter(|_| !args.decode),
-            seq_len: args.seq_len,
-            from: args.from.clone(),
-            lora: args.lora,
-            config: args.config.clone(),
-            overrides: args.overrides.clone(),
-            ..JobArgs::default()
-        };
-        let job = Request::new(&job.job_config()?)?;
+        let job = Request::new(&job_args(args).job_config()?)?;
         let inputs = job.find_inputs(PreparationLevel::Forecast { sequences: None })?;
         let has_profile = inputs.config.given.contains("numerics.profile");
         let (kernels_with, launches) = backend::open_tunable(&inputs.config.device)?;
@@ -51,9 +43,7 @@ impl Subject {
         let devices = if kernels.is_gpu() { Devices::GpusOfOneKind } else { Devices::Cpus };
         let gpu_free_bytes = kernels.memory().map(|memory| memory.free_bytes);
         let resolved = inputs.resolve(Hardware { devices, gpu_free_bytes, ..Hardware::default() });
-        let RunPreview { mut config, plan, .. } = RunPreview::new(resolved?, None)?;
-        config.train.micro_batch_sequences = plan.train.micro_batch_sequences;
-        config.privacy = PrivacyConfig::OFF;
+        let config = step_config(resolved?)?;
         let plan = plan_without_data(&config)?;
         let decoded_sequences = args.decode.then(|| args.batch.unwrap_or(1));
         if decoded_sequences > Some(MAX_DECODED_SEQUENCES) {
@@ -85,14 +75,37 @@ impl Subject {
     fn training(&self, plan: &Plan) -> Result<Box<dyn Workload>, Failure> {
         let mesh = Mesh::single(plan.parallel.shards);
         let placement = place_layers(plan, &mesh, self.kernels.as_ref()).map_err(|error| {
-            Failure::from(error).with_remedy(
-                "`bench` uses one device. Fewer layers have the same shapes: --set model.layers=4",
-            )
+            Failure::from(error)
+                .with_remedy(format!("kernels are timed on one device; {FEWER_LAYERS}"))
         })?;
         Ok(Box::new(Training::new(&self.kernels, plan, placement.weight_cache[0])?))
     }
 }
 
+/// The arguments with which `train` would take the same step.
+pub fn job_args(args: &Args) -> JobArgs {
+    JobArgs {
+        size: args.size.clone(),
+        batch: args.batch.filter(|_| !args.decode),
+        seq_len: args.seq_len,
+        from: args.from.clone(),
+        lora: args.lora,
+        config: args.config.clone(),
+        overrides: args.overrides.clone(),
+        ..JobArgs::default()
+    }
+}
+
+/// The settings of a step of `job`, which needs neither its data nor its hardware any more.
+pub fn step_config(job: ResolvedJob) -> Result<RunConfig, Error> {
+    let RunPreview { mut config, plan, .. } = RunPreview::new(job, None)?;
+    config.train.micro_batch_sequences = plan.train.micro_batch_sequences;
+    config.privacy = PrivacyConfig::OFF;
+    Ok(config)
+}
+
+/// The remedy if the model does not fit.
+pub const FEWER_LAYERS: &str = "fewer layers have the same shapes: --set model.layers=4";
 const SHORT_LAYERS: usize = 4;
 /// Each has a KV cache of its own.
 const MAX_DECODED_SEQUENCES: usize = 1024;

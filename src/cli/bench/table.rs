@@ -1,13 +1,15 @@
 //! The table of where the time goes, with its comparison to an earlier result.
 
-use neuroshard_base::units::format_number;
-use neuroshard_train::bench::{Change, Comparison, Estimate, Report, Row};
+use neuroshard_base::units::{format_number, format_si};
+use neuroshard_train::bench::{Caller, Change, Comparison, Estimate, Report, Row};
 
 /// The lines of the table of `report`, for a terminal with this many `columns`.
 pub fn lines(report: &Report, earlier: Option<&Report>, columns: usize) -> Vec<String> {
     let calls_s: f64 = report.rows.iter().map(|row| row.seconds.value).sum();
+    let has_collectives = report.rows.iter().any(|row| row.bytes_per_s.is_some());
     // A GPU's calls take longer one by one than in a whole step.
-    let total_s = report.step.map_or(calls_s, |step| step.seconds.value.max(calls_s));
+    let least_s = if has_collectives { 0.0 } else { calls_s };
+    let total_s = report.step.map_or(calls_s, |step| step.seconds.value.max(least_s));
     let time = |name: String, seconds: f64| {
         let mut cells = Cells::default();
         cells[NAME] = name;
@@ -20,21 +22,21 @@ pub fn lines(report: &Report, earlier: Option<&Report>, columns: usize) -> Vec<S
     for row in &report.rows {
         let comparison = earlier.and_then(|earlier| earlier.compare(row));
         let has_changed = comparison.is_some_and(|it| it.change != Change::Unproven);
-        if report.step.is_some() && row.seconds.value < MIN_SHARE * total_s && !has_changed {
+        let is_minor = !has_collectives && row.seconds.value < MIN_SHARE * total_s;
+        if report.step.is_some() && is_minor && !has_changed {
             others.push(row.seconds.value);
             continue;
         }
-        let mut cells = time(format!("{} {}", row.kind.op, row.kind.pass), row.seconds.value);
+        let caller = if row.kind.caller == Caller::Muon { "muon " } else { "" };
+        let name = format!("{caller}{} {}", row.kind.op, row.kind.pass);
+        let mut cells = time(name, row.seconds.value);
         if report.step.is_some() {
             cells[CALLS] = row.work.calls.to_string();
         } else {
             cells[PROFILE].clone_from(&row.dtype);
             cells[SHARE].clear();
         }
-        cells[SHAPE].clone_from(&row.kind.shape);
-        if !report.is_busy {
-            cells[ROOFLINE] = roofline(row);
-        }
+        fill_speed(&mut cells, row, report.is_busy);
         cells[RATIO] = comparison.map(describe).unwrap_or_default();
         table.push(cells);
     }
@@ -42,7 +44,10 @@ pub fn lines(report: &Report, earlier: Option<&Report>, columns: usize) -> Vec<S
         table.push(time(format!("{} more, below 1%", others.len()), others.iter().sum()));
     }
     if let Some(step) = report.step {
-        table.push(time("between the calls".into(), total_s - calls_s));
+        table.push(match has_collectives {
+            true => time("all collectives".into(), calls_s),
+            false => time("between the calls".into(), total_s - calls_s),
+        });
         let mut cells = time("whole step".into(), step.seconds.value);
         cells[SHARE] = "100.0%".into();
         let comparison = earlier.and_then(|earlier| earlier.compare_steps(report));
@@ -50,6 +55,22 @@ pub fn lines(report: &Report, earlier: Option<&Report>, columns: usize) -> Vec<S
         table.push(cells);
     }
     lay_out(&table, columns)
+}
+
+/// The size and the bandwidths of a collective, or the shape and the roofline of a kernel.
+fn fill_speed(cells: &mut Cells, row: &Row, is_busy: bool) {
+    if let Some(bytes_per_s) = row.bytes_per_s {
+        cells[SIZE] = format_si(row.work.bytes as f64 / row.work.calls as f64, "B");
+        cells[ALGBW] = format_si(bytes_per_s.algorithm, "B/s");
+        cells[BUSBW] = format_si(bytes_per_s.bus, "B/s");
+        return;
+    }
+    cells[SHAPE].clone_from(&row.kind.shape);
+    // Earlier releases counted Muon's symmetric products in full.
+    let is_miscounted = row.kind.caller == Caller::Unknown && row.kind.op == "matmul";
+    if !is_busy && !is_miscounted {
+        cells[ROOFLINE] = roofline(row);
+    }
 }
 
 /// How much of the device's limit the calls reach, and which limit that is.
@@ -81,17 +102,21 @@ fn describe(Comparison { ratio, change }: Comparison) -> String {
 /// Aligns the columns. It leaves out the empty ones, and the least important until the rest fit.
 fn lay_out(table: &[Cells], columns: usize) -> Vec<String> {
     let width = |column: usize| table.iter().map(|cells| cells[column].len()).max().unwrap_or(0);
+    // A saved result can have any text, and `format!` panics at a very large width.
+    let widths = Vec::from_iter((0..HEAD.len()).map(|column| width(column).min(MAX_WIDTH)));
     let is_used = |&column: &usize| table[1..].iter().any(|cells| !cells[column].is_empty());
     let mut shown = Vec::from_iter((0..HEAD.len()).filter(is_used));
-    for optional in [CALLS, MILLISECONDS, ROOFLINE, SHAPE] {
-        if shown.iter().map(|&column| width(column) + GAP.len()).sum::<usize>() > columns {
+    for optional in [CALLS, MILLISECONDS, ROOFLINE, ALGBW, SHAPE, BUSBW] {
+        if shown.iter().map(|&column| widths[column] + GAP.len()).sum::<usize>() > columns {
             shown.retain(|&column| column != optional);
         }
     }
     let line = |cells: &Cells| {
         let aligned = shown.iter().map(|&column| match column {
-            CALLS | MILLISECONDS | SHARE => format!("{:>1$}", cells[column], width(column)),
-            _ => format!("{:1$}", cells[column], width(column)),
+            SIZE | CALLS | MILLISECONDS | SHARE | ALGBW | BUSBW => {
+                format!("{:>1$}", cells[column], widths[column])
+            }
+            _ => format!("{:1$}", cells[column], widths[column]),
         });
         Vec::from_iter(aligned).join(GAP).trim_end().to_owned()
     };
@@ -100,16 +125,31 @@ fn lay_out(table: &[Cells], columns: usize) -> Vec<String> {
 
 type Cells = [String; HEAD.len()];
 
-const HEAD: [&str; 8] =
-    ["operation", "profile", "shape", "calls", "ms", "share", "of roofline", "time / earlier"];
+const HEAD: [&str; 11] = [
+    "operation",
+    "profile",
+    "shape",
+    "size",
+    "calls",
+    "ms",
+    "share",
+    "of roofline",
+    "algbw",
+    "busbw",
+    "time / earlier",
+];
 const NAME: usize = 0;
 const PROFILE: usize = 1;
 const SHAPE: usize = 2;
-const CALLS: usize = 3;
-const MILLISECONDS: usize = 4;
-const SHARE: usize = 5;
-const ROOFLINE: usize = 6;
-const RATIO: usize = 7;
+const SIZE: usize = 3;
+const CALLS: usize = 4;
+const MILLISECONDS: usize = 5;
+const SHARE: usize = 6;
+const ROOFLINE: usize = 7;
+const ALGBW: usize = 8;
+const BUSBW: usize = 9;
+const RATIO: usize = 10;
+const MAX_WIDTH: usize = 200;
 const GAP: &str = "  ";
 /// Rows with a smaller share of a step are listed together.
 const MIN_SHARE: f64 = 0.01;

@@ -14,31 +14,51 @@ use crate::cli::output::Stdout;
 use crate::cli::terminal::{Appearance, ScreenLine};
 use crate::cli::{CommandStatus, Failure};
 
-/// Times `cases`, or else the steps of `subject`. An `earlier` result must be of the same work.
+/// Times `cases`, or else the steps of `subject`.
 pub fn measure(
     subject: &Subject,
     cases: Option<&[Case]>,
-    earlier: Option<&Report>,
     effort: Effort,
 ) -> Result<Report, Failure> {
     let kernels = &subject.kernels;
     let ceilings = &mut Ceilings::new(kernels.as_ref(), &effort)?;
-    let report = match cases {
+    Ok(match cases {
         Some(cases) => Report::from_cases(kernels.as_ref(), cases, ceilings, effort)?,
         None => Report::from_steps(kernels, subject.workload()?.as_mut(), ceilings, effort)?,
+    })
+}
+
+/// Compares two files that `--json` has written.
+pub fn compare(earlier: &Path, later: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let earlier = read_report(earlier)?;
+    let later = read_report(later)?;
+    check_same_work(&later, &earlier)?;
+    out.show(&[ScreenLine::field("device", &later.origin.device)])?;
+    show(&later, Some(&earlier), out)
+}
+
+/// Fails unless the times of `report` can be divided by those of `earlier`.
+pub fn check_same_work(report: &Report, earlier: &Report) -> Result<(), Failure> {
+    let has_common_row = || report.rows.iter().any(|row| earlier.compare(row).is_some());
+    let problem = if earlier.workload != report.workload || profile(earlier) != profile(report) {
+        let [earlier, later] = [earlier, report].map(describe_work);
+        format!("the earlier result is of other work ({earlier}) than the later one ({later})")
+    } else if !has_common_row() {
+        "the earlier result is of other work: it has none of these operations and shapes".into()
+    } else {
+        return Ok(());
     };
-    if let Some(earlier) = earlier
-        && (earlier.workload != report.workload
-            || report.rows.iter().all(|row| earlier.compare(row).is_none()))
-    {
-        let profile = earlier.rows.first().map_or("", |row| &row.dtype);
-        let work = format!("{}, profile {profile}", earlier.workload);
-        let message = format!("--against: that result is of other work ({work})");
-        return Err(
-            Failure::from(message).with_remedy("repeat the arguments that it was made with")
-        );
-    }
-    Ok(report)
+    Err(Failure::from(problem).with_remedy("measure both with the same arguments"))
+}
+
+/// That of its step. Single calls have several.
+fn profile(report: &Report) -> Option<&str> {
+    report.step.and(report.rows.first()).map(|row| row.dtype.as_str())
+}
+
+fn describe_work(report: &Report) -> String {
+    let profile = profile(report).map_or(String::new(), |it| format!(", profile {it}"));
+    format!("{}{profile}", report.workload)
 }
 
 /// Prints `report`. The command fails if anything is slower than in an `earlier` one.
@@ -50,7 +70,7 @@ pub fn show(
     let mut lines = vec![ScreenLine::field("work", &report.workload)];
     if let Some(step) = report.step {
         let speed = format_si(step.tokens as f64 / step.seconds.value, "tokens/s");
-        let profile = report.rows.first().map_or("", |row| &row.dtype);
+        let profile = profile(report).unwrap_or_default();
         let error = 100.0 * step.seconds.error;
         lines.push(ScreenLine::field("speed", format!("{speed} +-{error:.1}%, profile {profile}")));
     }
@@ -77,6 +97,14 @@ pub fn warn_of_busy_machine() {
 }
 
 fn verdict(report: &Report, earlier: &Report) -> CommandStatus {
+    if !earlier.origin.is_same_machine(&report.origin) {
+        tracing::warn!(
+            "no verdict, because the results are of different machines: {} earlier, and {} later",
+            earlier.origin.describe_machine(),
+            report.origin.describe_machine()
+        );
+        return CommandStatus::Unusable;
+    }
     if report.is_busy || earlier.is_busy {
         tracing::warn!("no verdict, because the machine was busy during a measurement; repeat it");
         return CommandStatus::Unusable;
@@ -114,6 +142,7 @@ const MAX_REPORT_BYTES: u64 = 1 << 24;
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_train::bench::{Bandwidth, Caller};
     use serde_json::json;
 
     use super::*;
@@ -155,6 +184,51 @@ mod tests {
         let mut busy = report(0.0005);
         busy.is_busy = true;
         assert!(!table::lines(&busy, None, 80).concat().contains("roofline"));
+    }
+
+    #[test]
+    fn muons_rows_are_named_and_compared_only_with_the_same_calls() {
+        let before = report(0.008);
+        let mut after = report(0.008);
+        after.rows[0].kind.caller = Caller::Muon;
+        assert!(table::lines(&after, None, 80)[1].starts_with("muon matmul forward "));
+        assert!(before.compare(&after.rows[0]).is_none());
+        assert!(after.compare(&after.rows[0]).is_some());
+
+        // An earlier release did not tell them apart, and may have added them up.
+        let mut old = serde_json::to_value(&before).unwrap();
+        old["format_version"] = 1.into();
+        old["workload"] = "muon on 4 x 256 tokens".into();
+        let old: Report = Report::FORMAT.parse(old.to_string().as_bytes()).unwrap();
+        assert!(old.compare(&after.rows[0]).is_some() && after.compare(&old.rows[0]).is_some());
+        after.rows[0].work.calls = 5;
+        assert!(old.compare(&after.rows[0]).is_none());
+        assert!(!table::lines(&old, None, 80).concat().contains("compute"));
+    }
+
+    #[test]
+    fn collectives_have_bandwidths_and_get_a_verdict() {
+        let report = |all_gather_s| {
+            let mut report = report(all_gather_s);
+            report.rows.drain(..2);
+            let row = &mut report.rows[0];
+            row.kind.op = "all_gather".into();
+            row.kind.pass = "host".into();
+            row.kind.shape = "4000000".into();
+            row.work.bytes = 24_000_000;
+            row.memory_s = 0.0;
+            row.bytes_per_s = Some(Bandwidth { algorithm: 3e9, bus: 1.5e9 });
+            report
+        };
+        let lines = [
+            "operation        size  calls   ms   share   algbw     busbw",
+            "all_gather host  4 MB      6    8    8.0%  3 GB/s  1.5 GB/s",
+            "all collectives                 8    8.0%",
+            "whole step                    100  100.0%",
+        ];
+        assert_eq!(table::lines(&report(0.008), None, 80), lines);
+        assert_eq!(verdict(&report(0.008), &report(0.008)), CommandStatus::Done);
+        assert_eq!(verdict(&report(0.01), &report(0.008)), CommandStatus::Failed);
     }
 
     #[test]

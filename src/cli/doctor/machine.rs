@@ -8,7 +8,7 @@ use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cpu::SimdLevel;
 use neuroshard_kernels::cases::Bound;
 use neuroshard_kernels::ops::Precision;
-use neuroshard_train::bench::{Ceilings, Effort};
+use neuroshard_train::bench::{Ceilings, Effort, processor_name};
 use neuroshard_train::parallel;
 
 /// The lines about the machine, each with a heading and a text.
@@ -30,13 +30,7 @@ fn processor() -> String {
     } else {
         format!("{all} hardware thread{}", if all == 1 { "" } else { "s" })
     };
-    format!("{}, {cores}", name_in(&text).unwrap_or(std::env::consts::ARCH))
-}
-
-/// The processor's name in `/proc/cpuinfo`. Some architectures have none.
-fn name_in(cpuinfo: &str) -> Option<&str> {
-    let line = cpuinfo.lines().find(|line| line.starts_with("model name"))?;
-    Some(line.split_once(':')?.1.trim()).filter(|name| !name.is_empty())
+    format!("{}, {cores}", processor_name().as_deref().unwrap_or(std::env::consts::ARCH))
 }
 
 /// The instruction set that `auto` chooses, and the others.
@@ -86,17 +80,4 @@ fn speed() -> Option<String> {
         format_si(copy, "B/s"),
         format_si(peak, "FLOP/s")
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cpu_name_is_read_from_cpuinfo() {
-        let text = "processor\t: 0\nmodel name\t: AMD EPYC 9654 96-Core Processor\n";
-        assert_eq!(name_in(text), Some("AMD EPYC 9654 96-Core Processor"));
-        assert_eq!(name_in("processor : 0\nBogoMIPS : 50\n"), None);
-        assert_eq!(name_in("model name :\n"), None);
-    }
 }

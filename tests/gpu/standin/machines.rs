@@ -79,6 +79,18 @@ fn pipeline_stages_and_muon_over_nccl_match_one_gpu() {
     assert_eq!(hash, host.single_gpu_hash(&format!("{sets} {USUAL_SHARDS}")));
 }
 
+#[test]
+fn bench_times_the_collectives_between_gpus_and_those_of_their_hosts() {
+    let Some(host) = Host::new("a100", 2) else { return };
+    let bench = "STANDIN_DRY=1 neuroshard bench --config run.toml --quick --ranks 2 \
+                 --set optim.kind=muon";
+    let rows =
+        ["reduce_scatter device", "all_gather device", "all_to_all device", "all_gather host"];
+    host.run(bench).expect(0, &rows);
+    let staged = host.run(&format!("{bench} --set parallel.device_link=host"));
+    staged.expect(0, &["reduce_scatter host"]).without("reduce_scatter device");
+}
+
 /// The ranks are threads, so one process counts all downloads. Those of the checkpoint are the same
 /// for any number of ranks.
 #[test]

@@ -2,11 +2,15 @@
 //!
 //! A [`Report`] says where the time of a [`Workload`]'s step goes, and how far each operation is
 //! from the device's roofline. [`time_variants`] compares launch parameters. Both take their
-//! samples with [`alternate`], and summarize them as an [`Estimate`].
+//! samples with [`alternate`], and summarize them as an [`Estimate`]. On several ranks,
+//! [`Report::from_collectives`] times the communication of a step.
 
 mod ceilings;
+mod collectives;
 mod exact_sums;
+mod machine;
 mod profiler;
+mod recorder;
 mod report;
 mod statistics;
 mod sweep;
@@ -14,10 +18,13 @@ mod workload;
 
 pub use ceilings::Ceilings;
 pub use exact_sums::ExactSums;
+pub use machine::{MeasuredOn, processor_name};
 use neuroshard_kernels::cases::ModelShapes;
 use neuroshard_model::{Dims, Params};
 pub use profiler::{StepTimes, Timing};
-pub use report::{CallKind, Change, Comparison, MeasuredOn, Report, Row, SchedulerTimes, Work};
+pub use report::{
+    Bandwidth, CallKind, Caller, Change, Comparison, Report, Row, SchedulerTimes, Work,
+};
 pub use statistics::{Effort, Estimate, alternate};
 pub use sweep::{Variant, check_variants, fastest_variant, time_variants};
 pub use workload::{Decoding, Training, Workload};

@@ -17,14 +17,23 @@ use neuroshard_kernels::ops::{
 };
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
-use super::report::{CallKind, Work};
+use super::report::{CallKind, Caller, Work};
 
 /// Kernels that a model can keep, while their launch parameters change from step to step.
 #[derive(Debug)]
 pub(super) struct Profiler {
     device: Arc<dyn Kernels>,
     /// The kernels of the current step, on `device`, and its calls so far if they are timed.
-    step: Mutex<(Arc<dyn Kernels>, Option<Calls>)>,
+    step: Mutex<(Arc<dyn Kernels>, Option<TimedCalls>)>,
+}
+
+/// The calls of a step so far.
+#[derive(Debug, Default)]
+struct TimedCalls {
+    calls: Calls,
+    /// That of the last update of an optimizer. Muon begins and ends its work with one, after the
+    /// model's passes, so the calls in between are Muon's too.
+    caller: Caller,
 }
 
 /// For each kind of call, the work of all such calls and their time in seconds.
@@ -59,16 +68,16 @@ impl Profiler {
         timing: Timing,
         step: impl FnOnce() -> Result<(), E>,
     ) -> Result<StepTimes, E> {
-        *self.lock() = (kernels.clone(), (timing == Timing::Calls).then(Calls::new));
+        *self.lock() = (kernels.clone(), (timing == Timing::Calls).then(TimedCalls::default));
         self.synchronize()?;
         let start = Instant::now();
         step()?;
         self.synchronize()?;
         let seconds = start.elapsed().as_secs_f64();
-        Ok(StepTimes { seconds, calls: self.lock().1.take().unwrap_or_default() })
+        Ok(StepTimes { seconds, calls: self.lock().1.take().unwrap_or_default().calls })
     }
 
-    fn lock(&self) -> MutexGuard<'_, (Arc<dyn Kernels>, Option<Calls>)> {
+    fn lock(&self) -> MutexGuard<'_, (Arc<dyn Kernels>, Option<TimedCalls>)> {
         self.step.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -79,14 +88,18 @@ impl Profiler {
         run: impl FnOnce(&dyn Kernels) -> Result<R, OpError>,
     ) -> Result<R, OpError> {
         let kernels = self.lock().0.clone();
-        let Some(Call(kind, work)) = call else { return run(kernels.as_ref()) };
+        let Some(Call(mut kind, work)) = call else { return run(kernels.as_ref()) };
         let mut run = Some(run);
         let mut result = None;
         let took = kernels.time(&mut || {
             result = run.take().map(|run| run(kernels.as_ref())).transpose()?;
             Ok(())
         })?;
-        if let Some(calls) = &mut self.lock().1 {
+        if let Some(TimedCalls { calls, caller }) = &mut self.lock().1 {
+            if kind.op == "adamw" {
+                *caller = kind.caller;
+            }
+            kind.caller = *caller;
             let (total, seconds) = calls.entry(kind).or_default();
             total.calls += work.calls;
             total.flops += work.flops;
@@ -103,7 +116,7 @@ struct Call(CallKind, Work);
 impl Call {
     /// A call that reads or writes each of `tensors`. One that it changes is listed twice.
     fn new(op: &str, pass: &str, tensors: &[View<'_>]) -> Self {
-        let kind = CallKind { op: op.into(), pass: pass.into(), shape: String::new() };
+        let kind = CallKind::new(op, pass, String::new());
         let bytes = tensors.iter().map(View::size_bytes).sum();
         Self(kind, Work { calls: 1, ..Work::default() }).plus_bytes(bytes)
     }
@@ -133,6 +146,17 @@ impl Call {
         call
     }
 
+    /// If a matmul overwrites its output with `a` times its own transpose, a CPU computes only one
+    /// triangle of it, whose side is `n`. A GPU computes the square.
+    fn or_triangle(mut self, [a, b]: [View<'_>; 2], n: usize, start: AccumulatorInit) -> Self {
+        let is_same = a.host_bytes().zip(b.host_bytes()).is_some_and(|(a, b)| std::ptr::eq(a, b));
+        if is_same && a.shape() == b.shape() && start == AccumulatorInit::Zero {
+            self.1.flops = ((n + 1) * a.shape().len()) as u64;
+            self.1.bytes -= b.size_bytes() as u64;
+        }
+        self
+    }
+
     /// `factor` is the FLOPs for each element of a head, each query, and each key of its sequence.
     fn attention(pass: &str, factor: usize, e: attention::Extents, tensors: &[View<'_>]) -> Self {
         let shape = [e.sequences, e.seq_len, e.heads, e.kv_heads, e.head_dim];
@@ -157,7 +181,8 @@ macro_rules! profile {
 impl matmul::Kernel for Profiler {
     profile! {
         matmul_forward(a: matmul::Forward<'_>, start: AccumulatorInit) -> () =
-            Call::matmul("forward", &[a.inp, a.out.as_view(), a.weight]);
+            Call::matmul("forward", &[a.inp, a.out.as_view(), a.weight])
+                .or_triangle([a.inp, a.weight], a.inp.shape()[0], start);
         matmul_linear_forward(a: matmul::LinearForward<'_>) -> () =
             Call::matmul("forward", &[a.inp.as_view(), a.out.as_view(), a.weight.values]);
         matmul_forward_packed(a: matmul::ForwardPacked<'_>, start: AccumulatorInit) -> () =
@@ -166,7 +191,8 @@ impl matmul::Kernel for Profiler {
         matmul_backward_input(a: matmul::BackwardInput<'_>) -> () =
             Call::matmul("backward_input", &[a.dinp.as_view(), a.dout, a.weight]);
         matmul_backward_weight(a: matmul::BackwardWeight<'_>) -> () =
-            Call::matmul("backward_weight", &[a.inp, a.dout, a.dweight.as_view()]);
+            Call::matmul("backward_weight", &[a.inp, a.dout, a.dweight.as_view()])
+                .or_triangle([a.inp, a.dout], a.inp.shape()[1], a.start);
         matmul_linear_backward(a: matmul::LinearBackward<'_>) -> () = match &a.gradient {
             Some(it) => {
                 Call::matmul("backward", &[it.inp, a.dout, a.weight.values, it.dweight.as_view()])
@@ -268,7 +294,12 @@ impl adamw::Kernel for Profiler {
             let bytes = |it: &adamw::Tensors<'_>| {
                 7 * it.grad.size_bytes() + it.copy.as_ref().map_or(0, copy_bytes)
             };
-            Call::new("adamw", "update", &[]).plus_bytes(tensors.iter().map(bytes).sum())
+            let mut call = Call::new("adamw", "update", &[]);
+            // Muon uses this kernel for its sums, by turning off the denominator.
+            if scalars.inv_sqrt_bias2 == 0.0 {
+                call.0.caller = Caller::Muon;
+            }
+            call.plus_bytes(tensors.iter().map(bytes).sum())
         };
     }
 }

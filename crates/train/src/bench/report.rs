@@ -3,12 +3,14 @@
 use std::fs;
 use std::sync::Arc;
 
-use neuroshard_base::format::Format;
+use neuroshard_base::diagnostic::Diagnostic;
+use neuroshard_base::format::{Fields, Format};
 use neuroshard_kernels::cases::{Bound, Case};
 use neuroshard_kernels::ops::{Kernels, OpError, Precision};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use super::{Ceilings, Effort, Estimate, StepTimes, Timing, Workload, alternate};
+use super::{Ceilings, Effort, Estimate, MeasuredOn, StepTimes, Timing, Workload, alternate};
 use crate::train::Error;
 
 /// The result of a measurement, as `--json` writes it and `--against` reads it.
@@ -28,16 +30,6 @@ pub struct Report {
     pub step: Option<WholeStep>,
     /// The longest first.
     pub rows: Vec<Row>,
-}
-
-/// The device and the program of a measurement.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct MeasuredOn {
-    /// The device's own description.
-    pub device: String,
-    /// The commit of the program, if it is known.
-    pub commit: Option<String>,
-    pub version: String,
 }
 
 /// A step whose calls were not timed.
@@ -61,16 +53,43 @@ pub struct Row {
     pub memory_s: f64,
     /// The time of its FLOPs at the device's peak.
     pub compute_s: f64,
+    /// Only a collective has it, and it has no roofline.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes_per_s: Option<Bandwidth>,
+}
+
+/// The speed of a collective, as nccl-tests define it.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Bandwidth {
+    /// Its size divided by its time.
+    pub algorithm: f64,
+    /// What the link of each rank has to carry for that, whatever the number of ranks.
+    pub bus: f64,
 }
 
 /// Calls that do the same.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CallKind {
     pub op: String,
-    /// The function of the operation.
+    /// The function of the operation, or the link of a collective: `host` or `device`.
     pub pass: String,
-    /// In the format of `--shape`. Empty where the calls of all shapes count together.
+    /// In the format of `--shape`. Empty where the calls of all shapes count together. Of a
+    /// collective, its size in bytes.
     pub shape: String,
+    #[serde(default)]
+    pub caller: Caller,
+}
+
+/// The part of a step that makes a call.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Caller {
+    /// The passes, and all else that is not Muon.
+    #[default]
+    Model,
+    Muon,
+    /// Either or both, in a result of an earlier release.
+    Unknown,
 }
 
 /// What some calls need together.
@@ -102,19 +121,42 @@ fn newest_version() -> u64 {
     Report::FORMAT.version()
 }
 
-impl MeasuredOn {
-    /// Describes this program and `device`. The commit is the value of NEUROSHARD_COMMIT when the
-    /// program was built, else its current value.
-    pub fn new(device: String) -> Self {
-        let commit = option_env!("NEUROSHARD_COMMIT").map(str::to_owned);
-        let commit = commit.or_else(|| std::env::var("NEUROSHARD_COMMIT").ok());
-        Self { device, commit, version: env!("CARGO_PKG_VERSION").to_owned() }
+/// Version 1 counted Muon's calls together with the model's.
+fn mark_unknown_callers(mut fields: Fields) -> Result<Fields, Diagnostic> {
+    let workload = fields.get("workload").and_then(Value::as_str);
+    if workload.is_some_and(|it| it.starts_with("muon"))
+        && let Some(Value::Array(rows)) = fields.get_mut("rows")
+    {
+        for row in rows.iter_mut().filter_map(Value::as_object_mut) {
+            row.insert("caller".into(), "unknown".into());
+        }
+    }
+    Ok(fields)
+}
+
+impl CallKind {
+    pub(super) fn new(op: &str, pass: &str, shape: String) -> Self {
+        Self { op: op.into(), pass: pass.into(), shape, caller: Caller::Model }
+    }
+}
+
+impl Row {
+    /// Whether both have timed the same calls. Without a caller, only their number can tell.
+    fn has_same_calls(&self, other: &Self) -> bool {
+        let [own, its] = [&self.kind, &other.kind];
+        let is_same_caller = match [own.caller, its.caller].contains(&Caller::Unknown) {
+            true => self.work.calls == other.work.calls,
+            false => own.caller == its.caller,
+        };
+        is_same_caller
+            && (&own.op, &own.pass, &own.shape) == (&its.op, &its.pass, &its.shape)
+            && self.dtype == other.dtype
     }
 }
 
 impl Report {
     /// The format of its file.
-    pub const FORMAT: Format = Format::json(1, &[]).beside_program_version();
+    pub const FORMAT: Format = Format::json(1, &[mark_unknown_callers]).beside_program_version();
 
     /// Times the steps of `workload`: in turn as a whole, and call by call.
     pub fn from_steps(
@@ -128,7 +170,8 @@ impl Report {
         let before = SchedulerTimes::now();
         let timings = [Timing::Step, Timing::Calls];
         let steps = alternate(2, effort, |i| workload.step(kernels, timings[i]))?;
-        let mut report = Self::new(kernels.as_ref(), workload.describe(), before, effort);
+        let mut report = Self::new(kernels.describe(), workload.describe(), effort);
+        report.is_busy = before.has_been_busy(effort);
         let seconds = Estimate::from_samples(steps[0].iter().map(|step| step.seconds));
         report.step = Some(WholeStep { tokens: workload.tokens(), seconds });
 
@@ -161,7 +204,7 @@ impl Report {
                 kernels.time(&mut || prepared.run(kernels)).map(|took| took.as_secs_f64())
             })?;
             let Case { op, pass, shape, flops, .. } = case;
-            let kind = CallKind { op: (*op).into(), pass: (*pass).into(), shape: shape.clone() };
+            let kind = CallKind::new(op, pass, shape.clone());
             let flops = if case.bound == Bound::Copy { 0 } else { *flops };
             let work = Work { calls: 1, flops, bytes: case.bytes() };
             let roofline = Roofline::measure(kernels, ceilings, case.precision)?;
@@ -169,26 +212,26 @@ impl Report {
         }
         rows.sort_by(|a, b| b.seconds.value.total_cmp(&a.seconds.value));
         let workload = "single calls with cold caches".into();
-        Ok(Self { rows, ..Self::new(kernels, workload, before, effort) })
+        let is_busy = before.has_been_busy(effort);
+        Ok(Self { rows, is_busy, ..Self::new(kernels.describe(), workload, effort) })
     }
 
-    /// A report without rows, of a measurement that began at `before`.
-    fn new(
-        kernels: &dyn Kernels,
-        workload: String,
-        before: SchedulerTimes,
-        effort: Effort,
-    ) -> Self {
-        let is_quick = effort.min_rounds == 1;
-        let is_busy = before.has_been_busy(effort);
-        let origin = MeasuredOn::new(kernels.describe());
-        let format_version = newest_version();
-        Self { format_version, origin, workload, is_quick, is_busy, step: None, rows: Vec::new() }
+    /// A report without rows.
+    pub(super) fn new(device: String, workload: String, effort: Effort) -> Self {
+        Self {
+            format_version: newest_version(),
+            origin: MeasuredOn::new(device),
+            workload,
+            is_quick: effort.min_rounds == 1,
+            is_busy: false,
+            step: None,
+            rows: Vec::new(),
+        }
     }
 
     /// Compares `row` of a later report with the same calls in this one, if it has them.
     pub fn compare(&self, row: &Row) -> Option<Comparison> {
-        let own = self.rows.iter().find(|own| own.kind == row.kind && own.dtype == row.dtype)?;
+        let own = self.rows.iter().find(|own| own.has_same_calls(row))?;
         let mut comparison = Comparison::new(row.seconds, own.seconds);
         let least_s = self.step.map_or(0.0, |step| MIN_STEP_SHARE * step.seconds.value);
         if (row.seconds.value - own.seconds.value).abs() < least_s {
@@ -203,13 +246,14 @@ impl Report {
     }
 
     /// Whether both met about the same memory bandwidth. If a host moves the cores of a virtual
-    /// machine, that changes, and so does the time of every operation.
+    /// machine, that changes, and so does the time of every operation. Collectives do not tell.
     pub fn has_same_bandwidth(&self, other: &Self) -> bool {
         let bandwidth = |report: &Self| {
-            report.rows.iter().map(|row| row.work.bytes as f64 / row.memory_s).fold(0.0, f64::max)
+            let rows = report.rows.iter().filter(|row| row.memory_s > 0.0);
+            rows.map(|row| row.work.bytes as f64 / row.memory_s).fold(0.0, f64::max)
         };
-        let ratio = bandwidth(self) / bandwidth(other);
-        ratio.max(1.0 / ratio) < MAX_BANDWIDTH_RATIO
+        let [own, its] = [self, other].map(bandwidth);
+        own.max(its) <= MAX_BANDWIDTH_RATIO * own.min(its)
     }
 }
 
@@ -249,7 +293,8 @@ impl Roofline {
     fn row(&self, kind: CallKind, work: Work, seconds: Estimate) -> Row {
         let memory_s = work.bytes as f64 / self.bytes_per_s;
         let compute_s = work.flops as f64 / self.flops_per_s;
-        Row { kind, dtype: self.precision.name().into(), work, seconds, memory_s, compute_s }
+        let dtype = self.precision.name().into();
+        Row { kind, dtype, work, seconds, memory_s, compute_s, bytes_per_s: None }
     }
 }
 

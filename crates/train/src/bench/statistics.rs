@@ -27,6 +27,11 @@ impl Effort {
     pub fn divided(self, parts: usize) -> Self {
         Self { time: self.time.div_f64(parts.max(1) as f64), ..self }
     }
+
+    /// Whether another round follows these `rounds`, which have taken `elapsed`.
+    pub(super) fn allows_round(self, rounds: usize, elapsed: Duration) -> bool {
+        rounds < self.min_rounds || (rounds < MAX_ROUNDS && elapsed < self.time)
+    }
 }
 
 /// Calls `run` for each of `count` candidates in turn, round after round, so that a change in the
@@ -43,7 +48,7 @@ pub fn alternate<T, E>(
         run(candidate)?;
     }
     let mut rounds = 0;
-    while rounds < effort.min_rounds || (rounds < MAX_ROUNDS && start.elapsed() < effort.time) {
+    while effort.allows_round(rounds, start.elapsed()) {
         for (candidate, results) in results.iter_mut().enumerate() {
             results.push(run(candidate)?);
         }

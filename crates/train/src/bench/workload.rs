@@ -33,7 +33,7 @@ pub trait Workload {
     }
 }
 
-/// Optimizer steps on one rank.
+/// Optimizer steps of the whole model.
 #[derive(Debug)]
 pub struct Training {
     profiler: Arc<Profiler>,
@@ -47,6 +47,16 @@ impl Training {
         plan: &Plan,
         weight_cache_bytes: u64,
     ) -> Result<Self, Error> {
+        Self::on_mesh(device, plan, &Mesh::single(plan.parallel.shards), weight_cache_bytes)
+    }
+
+    /// This rank's trainer in a `mesh` of one stage. Collective, like its steps.
+    pub(super) fn on_mesh(
+        device: &Arc<dyn Kernels>,
+        plan: &Plan,
+        mesh: &Mesh,
+        weight_cache_bytes: u64,
+    ) -> Result<Self, Error> {
         let mut plan = plan.clone();
         // The schedule must outlast any measurement.
         plan.train.steps = u32::MAX.into();
@@ -54,8 +64,7 @@ impl Training {
             lora.base = None;
         }
         let profiler = Arc::new(Profiler::new(device));
-        let mesh = Mesh::single(plan.parallel.shards);
-        let mut trainer = Trainer::new(profiler.clone(), &plan, &mesh, 0..plan.dims.layers)?;
+        let mut trainer = Trainer::new(profiler.clone(), &plan, mesh, 0..plan.dims.layers)?;
         trainer.cache_weights(weight_cache_bytes)?;
         Ok(Self { profiler, trainer })
     }
@@ -87,9 +96,11 @@ impl Workload for Training {
         let Plan { dims, train, .. } = self.trainer.plan();
         let tokens = random_tokens(dims, self.trainer.steps_done(), self.tokens() + 1);
         let sub_batches = train.accumulation_steps as u64;
-        let len = train.sub_batch_sequences() * train.seq_len;
+        let sub_batch_len = train.sub_batch_sequences() * train.seq_len;
+        let first = self.trainer.sequences().start * train.seq_len;
+        let len = self.trainer.sequences().len() * train.seq_len;
         let read = |nth: u64| {
-            let tokens = &tokens[nth as usize * len..][..=len];
+            let tokens = &tokens[nth as usize * sub_batch_len + first..][..=len];
             Ok(Batch { inputs: tokens[..len].into(), targets: tokens[1..].into() })
         };
         let step =

@@ -3,19 +3,23 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
+use std::thread;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::rng::{Address, Purpose};
+use neuroshard_collective::thread_ranks;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::cases::equal::{BitComparison, check};
 use neuroshard_kernels::cases::{Case, CaseTensor, Fill, OPERATIONS, Selection, Traffic};
 use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::DType;
-use neuroshard_model::{Config, optim};
+use neuroshard_model::optim::{InnerOptimizer, NewtonSchulzOp};
+use neuroshard_model::{BlockMatrix, Config, optim};
 use neuroshard_train::bench::{
-    Ceilings, Change, Comparison, Decoding, Effort, Estimate, Report, StepTimes, Timing, Training,
-    Variant, Workload, check_variants, fastest_variant, model_shapes, time_variants,
+    Caller, Ceilings, Change, Comparison, Decoding, Effort, Estimate, Report, StepTimes, Timing,
+    Training, Variant, Workload, check_variants, fastest_variant, model_shapes, time_variants,
 };
+use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{Error, Numerics, Plan, PlanSections, PrivacyConfig, Profile};
 use neuroshard_train::{parallel, train};
 
@@ -67,26 +71,32 @@ fn report(kernels: &Arc<dyn Kernels>, workload: &mut dyn Workload) -> Report {
     Report::from_steps(kernels, workload, ceilings, Effort::QUICK).unwrap()
 }
 
-#[test]
-fn the_calls_of_a_training_step_have_the_models_flops_and_the_bytes_of_their_cases() {
+/// Two layers, and 64 tokens in two micro-batches.
+fn small_plan(kind: InnerOptimizer, profile: Profile, shards: usize) -> Plan {
     let sections = PlanSections {
         run: &train::Run::default(),
         model: &Config { layers: Some(2), vocab: Some(300), ..Config::default() },
         data: &neuroshard_data::Config::default(),
-        numerics: &Numerics { profile: Profile::F32 },
-        parallel: &parallel::Config { shards: 1, ..Default::default() },
+        numerics: &Numerics { profile },
+        parallel: &parallel::Config { shards, ..Default::default() },
         train: &train::Config {
             seq_len: 16,
             batch_sequences: 4,
             micro_batch_sequences: 2,
             ..Default::default()
         },
-        optim: &optim::Config { kind: optim::InnerOptimizer::AdamW, ..Default::default() },
+        optim: &optim::Config { kind, ..Default::default() },
         privacy: &PrivacyConfig::OFF,
     };
-    let plan = Plan::new(&sections, Hash([0; 32])).unwrap();
+    Plan::new(&sections, Hash([0; 32])).unwrap()
+}
+
+#[test]
+fn the_calls_of_a_training_step_have_the_models_flops_and_the_bytes_of_their_cases() {
+    let plan = small_plan(InnerOptimizer::AdamW, Profile::F32, 1);
     let kernels: Arc<dyn Kernels> = Arc::new(cpu(SimdLevel::best()));
     let rows = report(&kernels, &mut Training::new(&kernels, &plan, 0).unwrap()).rows;
+    assert!(rows.iter().all(|row| row.kind.caller == Caller::Model));
     let matmuls = rows.iter().filter(|row| row.kind.op == "matmul");
     let flops: u64 = matmuls.map(|row| row.work.flops).sum();
     assert_eq!(flops, plan.dims.flops_per_token_strict(0) * plan.tokens_per_step);
@@ -100,6 +110,64 @@ fn the_calls_of_a_training_step_have_the_models_flops_and_the_bytes_of_their_cas
             assert_eq!(row.work.flops, if op == "attention" { 4 * case.flops } else { 0 });
         }
     }
+}
+
+#[test]
+fn muons_calls_are_its_own_and_a_symmetric_product_counts_as_a_triangle() {
+    for profile in [Profile::F32, Profile::Grid] {
+        let plan = small_plan(InnerOptimizer::Muon, profile, 1);
+        let kernels: Arc<dyn Kernels> = Arc::new(cpu(SimdLevel::best()));
+        let mut training = Training::new(&kernels, &plan, 0).unwrap();
+        let calls = training.step(&kernels, Timing::Calls).unwrap().calls;
+        let flops = |caller| -> u64 {
+            let own = calls.iter().filter(|(kind, _)| kind.op == "matmul" && kind.caller == caller);
+            own.map(|(_, (work, _))| work.flops).sum()
+        };
+        assert_eq!(flops(Caller::Model), plan.dims.flops_per_token_strict(0) * 64);
+        let mut layer_flops = 0;
+        for [rows, columns] in BlockMatrix::all(&plan.dims).iter().map(BlockMatrix::shape) {
+            let [n, k] = [rows.min(columns), rows.max(columns)].map(|it| it as u64);
+            for op in plan.optim.newton_schulz().ops([rows, columns], 1.0) {
+                layer_flops += match op {
+                    NewtonSchulzOp::GramOfRows | NewtonSchulzOp::GramOfColumns => n * (n + 1) * k,
+                    NewtonSchulzOp::Square => n * (n + 1) * n,
+                    NewtonSchulzOp::MultiplyLeft | NewtonSchulzOp::MultiplyRight => 2 * n * n * k,
+                    NewtonSchulzOp::ScaleAndShift(_) => 0,
+                };
+            }
+        }
+        assert_eq!(flops(Caller::Muon), 2 * layer_flops);
+        let updates = calls.keys().filter(|kind| kind.op == "adamw").map(|kind| kind.caller);
+        assert_eq!(Vec::from_iter(updates), [Caller::Model, Caller::Muon]);
+    }
+}
+
+#[test]
+fn the_collectives_of_a_step_carry_every_gradient_and_direction() {
+    let plan = &small_plan(InnerOptimizer::Muon, Profile::F32, 2);
+    let measure = |world| {
+        let kernels: Arc<dyn Kernels> = Arc::new(Cpu::serial(SimdLevel::best(), 1));
+        let mesh = Mesh::new(world, 1, 2).unwrap();
+        Report::from_collectives(&kernels, plan, &mesh, 0, Effort::QUICK).unwrap()
+    };
+    let reports = thread::scope(|scope| {
+        let spawn = |world| scope.spawn(move || measure(world));
+        let ranks = Vec::from_iter(thread_ranks(2).into_iter().map(spawn));
+        Vec::from_iter(ranks.into_iter().map(|rank| rank.join().unwrap()))
+    });
+    assert_eq!(format!("{:?}", reports[0]), format!("{:?}", reports[1]));
+    let bytes = |op: &str| -> usize {
+        let rows = reports[0].rows.iter().filter(|row| row.kind.op == op);
+        rows.map(|row| row.work.bytes as usize).sum()
+    };
+    let weights: usize = model_shapes("", &plan.dims).tensor_lens.iter().sum();
+    assert_eq!(bytes("reduce_scatter"), 4 * weights);
+    // One more has the losses and the norms.
+    assert!((4 * weights + 1..4 * weights + 8192).contains(&bytes("all_gather")));
+    // Each of the two ranks sends half of both layers' directions, there and back.
+    let matrices = BlockMatrix::all(&plan.dims);
+    let elements = matrices.iter().map(|matrix| matrix.shape().iter().product::<usize>());
+    assert_eq!(bytes("all_to_all"), 2 * 4 * elements.sum::<usize>());
 }
 
 #[test]

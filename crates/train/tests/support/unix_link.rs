@@ -1,5 +1,5 @@
-//! A simple link between processes of one machine over Unix sockets, for tests and benchmarks. It
-//! does the minimum, and was written independently of the library's links.
+//! A simple link between processes of one machine over Unix sockets, for tests. It does the
+//! minimum, and was written independently of the library's links.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{Read, Write};
