@@ -2,17 +2,20 @@
 //!
 //! The number, size and duration of requests are bounded, and a failure ends only its request. Each
 //! connection carries one request. `origin` rejects cross-site requests. [`slots`] shares a port's
-//! connections fairly among clients, here and in the ports of a node or a pool.
+//! connections fairly among clients, here and in the ports of a node or a pool. `refusal` answers
+//! those that find no room.
 //!
 //! It imports no other crate of NeuroShard.
 
 mod origin;
+mod refusal;
 pub mod slots;
 
 use std::convert::Infallible;
 use std::error::Error;
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Limited};
@@ -23,9 +26,11 @@ use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 pub use origin::{is_address, is_same_origin};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::slots::{SlotQueue, address_prefix};
+use crate::refusal::{MAX_REFUSALS, refuse};
+use crate::slots::{SlotQueue, Slots, address_prefix};
 
 /// Reads a body of at most `max_bytes`. Unlike `collect`, this copies each frame, since a frame of
 /// one byte can keep a whole read buffer alive.
@@ -44,9 +49,11 @@ pub async fn collect_body(
 /// Bounds for the requests of a server.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The maximum number of concurrent requests. As many more may wait. The address that has the
-    /// most of either makes room for other addresses.
+    /// The maximum number of concurrent requests. The address that has the most makes room for
+    /// other addresses.
     pub connections: usize,
+    /// How many more may wait. Further ones get status 429.
+    pub waiting: usize,
     /// Deadline for a request and its response.
     pub duration: Duration,
 }
@@ -71,22 +78,11 @@ where
     B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
 {
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let slots = SlotQueue::new(limits.connections);
+    let port = Port::new(limits);
     loop {
         match listener.accept().await {
             Ok((stream, client)) => {
-                let handler = handler.clone();
-                let slots = slots.clone();
-                tokio::spawn(async move {
-                    let slot = slots.acquire(address_prefix(client.ip())).await?;
-                    // Streamed responses must not be delayed.
-                    _ = stream.set_nodelay(true);
-                    let handler = |mut request: Request<Incoming>| {
-                        request.extensions_mut().insert(ClientAddress(client));
-                        handler(request)
-                    };
-                    slot.run(serve_stream(stream, limits.duration, handler)).await
-                });
+                tokio::spawn(port.clone().serve(stream, client, handler.clone()));
             }
             // For example, too many open files.
             Err(error) => {
@@ -94,6 +90,50 @@ where
                 sleep(ACCEPT_PAUSE).await;
             }
         }
+    }
+}
+
+/// What the connections of one port share.
+#[derive(Clone)]
+struct Port {
+    slots: SlotQueue<IpAddr>,
+    refusals: Slots<IpAddr>,
+    duration: Duration,
+}
+
+impl Port {
+    fn new(Limits { connections, waiting, duration }: Limits) -> Self {
+        let slots = SlotQueue::with_waiting(connections, waiting);
+        Self { slots, refusals: Slots::new(MAX_REFUSALS), duration }
+    }
+
+    /// Serves a connection, or refuses it if it gets no slot, or loses it before its response.
+    async fn serve<A, F, B>(self, mut stream: TcpStream, client: SocketAddr, handler: A)
+    where
+        A: Fn(Request<Incoming>) -> F,
+        F: Future<Output = Response<B>>,
+        B: Body<Data = Bytes, Error: Into<BoxError>> + 'static,
+    {
+        let source = address_prefix(client.ip());
+        // Streamed responses must not be delayed.
+        _ = stream.set_nodelay(true);
+        let has_responded = &AtomicBool::new(false);
+        let handler = |mut request: Request<Incoming>| {
+            request.extensions_mut().insert(ClientAddress(client));
+            let response = handler(request);
+            async move {
+                let response = response.await;
+                has_responded.store(true, Ordering::Relaxed);
+                response
+            }
+        };
+        if let Some(slot) = self.slots.acquire(source).await {
+            let served = slot.run(serve_stream(&mut stream, self.duration, handler)).await;
+            if served.is_some() || has_responded.load(Ordering::Relaxed) {
+                return;
+            }
+        }
+        refuse(stream, self.refusals.take(source)).await;
     }
 }
 
@@ -137,12 +177,59 @@ const STOP_PERIOD: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 mod tests {
+    use http_body_util::Full;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::sync::mpsc::unbounded_channel;
+
     use super::*;
+
+    const REQUEST: &[u8] = b"POST / HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 2\r\n\r\n{}";
+
+    /// A client that has sent a request, and the server's end of its connection.
+    async fn connect() -> (TcpStream, TcpStream) {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        client.write_all(REQUEST).await.unwrap();
+        (client, listener.accept().await.unwrap().0)
+    }
+
+    async fn expect_refusal(mut client: TcpStream) {
+        let mut reply = String::new();
+        client.read_to_string(&mut reply).await.unwrap();
+        let (head, body) = reply.split_once("\r\n\r\n").unwrap();
+        assert!(head.starts_with("HTTP/1.1 429 ") && head.contains("retry-after: 1"), "{head}");
+        assert!(head.ends_with(&format!("content-length: {}", body.len())), "{head}");
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_gets_no_slot_or_loses_it_is_answered() {
+        let port = Port::new(Limits { connections: 2, waiting: 0, duration: Duration::MAX });
+        let (begun, mut requests) = unbounded_channel();
+        let handler = move |_: Request<Incoming>| {
+            begun.send(()).unwrap();
+            std::future::pending::<Response<Full<Bytes>>>()
+        };
+        // The address is only a label. All connections are on loopback.
+        let ask = async |source: u8| {
+            let (client, stream) = connect().await;
+            let address = SocketAddr::from(([127, 0, 0, source], 1));
+            tokio::spawn(port.clone().serve(stream, address, handler.clone()));
+            client
+        };
+        let _oldest = ask(1).await;
+        requests.recv().await.unwrap();
+        let newest = ask(1).await;
+        requests.recv().await.unwrap();
+        expect_refusal(ask(1).await).await;
+        let _other = ask(2).await;
+        requests.recv().await.unwrap();
+        expect_refusal(newest).await;
+    }
 
     #[tokio::test]
     async fn collected_body_does_not_pin_the_read_buffer() {
         let buffer = Bytes::from(vec![7; 1 << 16]);
-        let frame = || http_body_util::Full::new(buffer.slice(..2));
+        let frame = || Full::new(buffer.slice(..2));
         let body = collect_body(frame(), 2).await.unwrap();
         assert!(buffer.is_unique());
         assert_eq!(body[..], [7, 7]);

@@ -97,7 +97,7 @@ impl Drop for ConnectionSlot {
 }
 
 /// [`Slots`] for long requests, which wait for their turn instead of evicting one of their own
-/// source. As many may wait as may run. Clones share the queue.
+/// source. Clones share the queue.
 #[derive(Clone, Debug)]
 pub struct SlotQueue<S> {
     running: Slots<S>,
@@ -105,9 +105,14 @@ pub struct SlotQueue<S> {
 }
 
 impl<S: Copy + Ord> SlotQueue<S> {
-    /// A queue that runs `capacity` requests at a time.
+    /// A queue that runs `capacity` requests at a time, while as many may wait.
     pub fn new(capacity: usize) -> Self {
-        Self { running: Slots::new(capacity), waiting: Slots::new(capacity) }
+        Self::with_waiting(capacity, capacity)
+    }
+
+    /// The same, with another number that may wait.
+    pub(crate) fn with_waiting(capacity: usize, waiting: usize) -> Self {
+        Self { running: Slots::new(capacity), waiting: Slots::new(waiting) }
     }
 
     /// Waits for a slot. `None` if the queue is full, and this request has to make room.

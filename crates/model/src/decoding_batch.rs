@@ -4,7 +4,7 @@
 //! Every sequence is decoded one token per step, so each weight is read once for the whole batch.
 //! Long prompts are prefilled in chunks, interleaved with the decoding of the others.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use neuroshard_base::rng::{Address, Purpose};
@@ -12,6 +12,7 @@ use neuroshard_kernels::ops::{Kernels, run_in_pool};
 use rayon::prelude::*;
 
 use super::prefix_cache::{CacheScope, CachedPrefix, PrefixCache};
+use super::turn_queue::TurnQueue;
 use super::{
     KvCache, LogitBias, ModelError, NewTokens, PackedModel, Sampling, TokenLogprobs, TokenRules,
     sample_token,
@@ -36,7 +37,8 @@ pub struct DecodingRequest {
     pub logprobs: Option<usize>,
     /// The same for every token of the prompt but the first.
     pub prompt_logprobs: Option<usize>,
-    /// Whose prefills it may reuse. It does not affect the completion.
+    /// Its client: whose turn it waits for, and whose prefills it may reuse. It
+    /// does not affect the completion.
     pub scope: CacheScope,
 }
 
@@ -94,7 +96,7 @@ pub struct DecodingBatch<'a> {
     /// The memory budget for all KV caches. `prefixes` gets what the active requests leave.
     cache_bytes: u64,
     prefixes: PrefixCache<'a>,
-    waiting: VecDeque<(usize, DecodingRequest)>,
+    waiting: TurnQueue<(usize, DecodingRequest)>,
     active: Vec<ActiveSequence>,
     /// The scores of the last step.
     logprobs: Vec<(usize, TokenLogprobs)>,
@@ -144,7 +146,7 @@ impl<'a> DecodingBatch<'a> {
             stop_tokens,
             cache_bytes,
             prefixes: PrefixCache::new(model, 0),
-            waiting: VecDeque::new(),
+            waiting: TurnQueue::new(),
             active: Vec::new(),
             logprobs: Vec::new(),
             cache_hits: Vec::new(),
@@ -157,7 +159,7 @@ impl<'a> DecodingBatch<'a> {
         Self { prefixes: PrefixCache::new(self.model, max_bytes), ..self }
     }
 
-    /// Queues a request. Requests are admitted in order, as memory allows.
+    /// Queues a request. As room allows, each [`CacheScope`] in turn has its oldest admitted.
     pub fn add(&mut self, text: usize, request: DecodingRequest) -> Result<(), ModelError> {
         let room = self.model.context.positions();
         if request.positions() > room {
@@ -169,7 +171,7 @@ impl<'a> DecodingBatch<'a> {
             let free_bytes = self.cache_bytes;
             return Err(ModelError::TooLittleMemory { tokens, needed_bytes, free_bytes });
         }
-        self.waiting.push_back((text, request));
+        self.waiting.push(request.scope, (text, request));
         Ok(())
     }
 
@@ -305,12 +307,12 @@ impl<'a> DecodingBatch<'a> {
             count += 1;
             used_bytes += self.size_bytes(request);
         }
-        while let Some((text, request)) = self.waiting.pop_front() {
+        while count < MAX_BATCH_SIZE {
+            let free_bytes = self.cache_bytes - used_bytes;
+            let size_bytes = |it: &DecodingRequest| KvCache::size_bytes(self.model, it.positions());
+            let next = self.waiting.pop_if(|(_, request)| size_bytes(request) <= free_bytes);
+            let Some((text, request)) = next else { break };
             used_bytes += self.size_bytes(&request);
-            if count == MAX_BATCH_SIZE || used_bytes > self.cache_bytes {
-                self.waiting.push_front((text, request));
-                break;
-            }
             count += 1;
             let spare_bytes = self.cache_bytes - used_bytes;
             let is_twin = |last: &&mut ActiveSequence| {

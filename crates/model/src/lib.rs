@@ -37,6 +37,7 @@ mod sampling;
 mod size_line;
 mod token_rules;
 mod token_sums;
+mod turn_queue;
 mod weight_cache;
 mod workspace;
 

@@ -38,6 +38,7 @@ pub struct ServerOptions {
 pub struct Server {
     runtime: Runtime,
     api: Arc<Api>,
+    limits: Limits,
 }
 
 impl Server {
@@ -46,7 +47,9 @@ impl Server {
         let runtime = new_runtime()?;
         let model = Arc::new(model);
         let engine = Engine::start(model.clone(), &options)?;
-        Ok(Self { runtime, api: Arc::new(Api::new(model, engine, options)) })
+        let connections = options.max_completions.saturating_add(SPARE_CONNECTIONS);
+        let limits = Limits { connections: connections.max(LIMITS.connections), ..LIMITS };
+        Ok(Self { runtime, api: Arc::new(Api::new(model, engine, options)), limits })
     }
 
     /// Serves requests until `stop` returns true.
@@ -67,7 +70,7 @@ impl Server {
         let outcome = self.runtime.block_on(async {
             let outcome = tokio::select! {
                 outcome = self.serve(listener, stop) => outcome,
-                error = transport.serve(LIMITS.connections, handler) => Err(error),
+                error = transport.serve(self.limits.connections, handler) => Err(error),
             };
             transport.close().await;
             outcome
@@ -90,7 +93,7 @@ impl Server {
         let api = self.api.clone();
         let handle = move |request| api.clone().handle(request);
         tokio::select! {
-            outcome = http::serve(listener, LIMITS, handle) => outcome,
+            outcome = http::serve(listener, self.limits, handle) => outcome,
             () = wait_until(stop) => Ok(()),
         }
     }
@@ -102,10 +105,11 @@ pub fn new_runtime() -> io::Result<Runtime> {
     runtime.worker_threads(1).max_blocking_threads(BLOCKING_THREADS).enable_all().build()
 }
 
-/// Bounds for the requests of a server or a proxy.
-pub const LIMITS: Limits = Limits { connections: MAX_CONNECTIONS, duration: MAX_DURATION };
-/// Many connections are only waiting.
-const MAX_CONNECTIONS: usize = 256;
+/// Bounds for the requests of a proxy, and of a server unless its queue needs more connections.
+/// Requests wait only in that queue, where clients take turns.
+pub const LIMITS: Limits = Limits { connections: 256, waiting: 0, duration: MAX_DURATION };
+/// For the requests that are being read or answered while the queue is full.
+const SPARE_CONNECTIONS: usize = 128;
 /// OpenAI's clients do not wait longer.
 const MAX_DURATION: Duration = Duration::from_secs(600);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);

@@ -100,7 +100,8 @@ async fn serve(listener: TcpListener, site: Site) {
         let site = site.clone();
         async move { site.respond(request).await }
     };
-    let limits = Limits { connections: MAX_CONNECTIONS, duration: MAX_DURATION };
+    let limits =
+        Limits { connections: MAX_CONNECTIONS, waiting: MAX_CONNECTIONS, duration: MAX_DURATION };
     if let Err(error) = http::serve(listener, limits, respond).await {
         tracing::warn!("the dashboard is unavailable: {error}");
     }

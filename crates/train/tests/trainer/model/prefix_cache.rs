@@ -97,6 +97,23 @@ fn the_least_recently_used_entry_yields_to_either_limit() {
 }
 
 #[test]
+fn clients_take_turns() {
+    let (cpu, model) = load(Precision::F32);
+    // There is room for one request at a time.
+    let mut batch = DecodingBatch::new(&cpu, &model, &[], KvCache::size_bytes(&model, 8));
+    for (number, client) in [0, 0, 0, 0, 1, 1, 2, 3].into_iter().enumerate() {
+        batch.add(number, request(&[1; 5], client)).unwrap();
+    }
+    batch.retain(|number| number != 6);
+    let mut finished = Vec::new();
+    while !batch.is_empty() {
+        let ends = batch.step().unwrap().into_iter().filter(|(_, token)| token.is_none());
+        finished.extend(ends.map(|(number, _)| number));
+    }
+    assert_eq!(finished, [0, 4, 7, 1, 5, 2, 3]);
+}
+
+#[test]
 fn simultaneous_clients_do_not_share_a_prefill() {
     let (cpu, model) = load(Precision::F32);
     for (scope, finished) in [(0, 2), (1, 1)] {
