@@ -46,6 +46,8 @@ fn hits_are_private_and_leave_tokens_and_receipts_unchanged() {
         assert_eq!(cached, 0);
         assert_eq!(ask(&server, "", body), (hits, expected));
     }
+    let scored = json!({"echo": true});
+    assert_eq!(ask(&server, "", scored.clone()), (4, ask(&uncached, "", scored).1));
     // A completion that ends at a stop string is kept too.
     let stopped = json!({"cache_salt": "new", "stop": Vec::from_iter(' '..='~')});
     assert_eq!(ask(&server, "", stopped.clone()).1[0][0]["finish_reason"], "stop");

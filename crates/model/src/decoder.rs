@@ -118,6 +118,9 @@ impl<'a, 'p> Decoder<'a, 'p> {
         // Adjacent rows share a copy, so a batch of single tokens needs only one.
         for adjacent in self.pieces.chunk_by(|a, b| a.wanted.end == b.wanted.start) {
             let rows = adjacent[0].wanted.start..adjacent[adjacent.len() - 1].wanted.end;
+            if rows.is_empty() {
+                continue;
+            }
             let to = tensors.stream.view_mut().rows(end..end + rows.len());
             end += rows.len();
             elementwise::copy(self.kernels, to, stream.view().rows(rows))?;

@@ -5,17 +5,19 @@
 //! Long prompts are prefilled in chunks, interleaved with the decoding of the others.
 
 use std::collections::BTreeMap;
+use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 
 use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_kernels::ops::{Kernels, run_in_pool};
 use rayon::prelude::*;
 
-use super::prefix_cache::{CacheScope, CachedPrefix, PrefixCache};
+use super::decoder::{Piece, decode};
+use super::prefix_cache::{CacheScope, CachedSequence, PrefixCache, PrefixQuery};
 use super::turn_queue::TurnQueue;
 use super::{
-    KvCache, LogitBias, ModelError, NewTokens, PackedModel, Sampling, TokenLogprobs, TokenRules,
-    sample_token,
+    KvCache, LogitBias, ModelError, PackedModel, Sampling, TokenLogprobs, TokenRules, sample_token,
 };
 
 /// A prompt to complete.
@@ -78,13 +80,19 @@ impl DecodingRequest {
         (tokens + 1).next_multiple_of(GROWTH_TOKENS).min(self.positions())
     }
 
-    /// The tokens that may come from the prefix cache: those whose logits are not needed.
-    fn reusable_prefix(&self) -> &[u32] {
-        match self.prompt.split_last() {
-            Some((_, before)) if self.prompt_logprobs.is_none() => before,
-            _ => &[],
-        }
+    fn prefix_query(&self) -> PrefixQuery<'_> {
+        let capacity = self.capacity(self.prompt.len());
+        PrefixQuery { scope: self.scope, prompt: &self.prompt, top: self.prompt_logprobs, capacity }
     }
+}
+
+/// What a [`DecodingBatch`] has computed so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DecodingWork {
+    /// The forward passes, each of which reads all weights.
+    pub passes: usize,
+    /// The tokens in them.
+    pub tokens: usize,
 }
 
 /// The active and the waiting requests, each identified by a number that the caller chooses.
@@ -97,38 +105,42 @@ pub struct DecodingBatch<'a> {
     cache_bytes: u64,
     prefixes: PrefixCache<'a>,
     waiting: TurnQueue<(usize, DecodingRequest)>,
+    /// The requests that have a place and memory, but wait for a prefix that is being computed.
+    admitted: Vec<(usize, DecodingRequest)>,
     active: Vec<ActiveSequence>,
     /// The scores of the last step.
     logprobs: Vec<(usize, TokenLogprobs)>,
     /// See [`Self::cache_hits`].
     cache_hits: Vec<(usize, usize)>,
+    work: DecodingWork,
 }
 
 /// A sequence that is being prefilled or decoded.
 struct ActiveSequence {
-    /// One request, or several that share a prompt until its prefill is done.
-    requests: Vec<(usize, DecodingRequest)>,
-    sequence: KvCache,
-    /// The tokens that came from the prefix cache.
-    cached_tokens: usize,
-    /// Tokens that the model has not seen yet.
-    new: Vec<u32>,
-    /// The tokens after the prompt.
-    output: Vec<u32>,
+    number: usize,
+    request: DecodingRequest,
+    sequence: CachedSequence,
+    /// Its rows of the last pass's logits that have not been used.
+    rows: Range<usize>,
 }
 
 impl ActiveSequence {
-    /// The number of alternatives per token, if there are prompt tokens left to score.
-    fn prompt_logprobs(&self) -> Option<usize> {
-        self.requests[0].1.prompt_logprobs.filter(|_| self.new.len() > 1)
+    /// The tokens after the prompt.
+    fn output(&self) -> &[u32] {
+        &self.sequence.tokens[self.request.prompt.len()..]
     }
 
-    /// What it has computed, for the prefix cache.
-    fn into_prefix(mut self) -> CachedPrefix {
-        let (_, DecodingRequest { prompt: mut tokens, scope, .. }) = self.requests.swap_remove(0);
-        tokens.extend(self.output);
-        tokens.truncate(self.sequence.position());
-        CachedPrefix { scope, tokens, sequence: self.sequence }
+    /// The tokens that the model has not seen yet.
+    fn unseen(&self) -> &[u32] {
+        &self.sequence.tokens[self.sequence.cache.position()..]
+    }
+
+    /// The tokens of the prompt that still need a score.
+    fn unscored(&self) -> &[u32] {
+        match self.request.prompt_logprobs {
+            Some(_) => &self.request.prompt[1 + self.sequence.scores.len()..],
+            None => &[],
+        }
     }
 }
 
@@ -147,20 +159,26 @@ impl<'a> DecodingBatch<'a> {
             cache_bytes,
             prefixes: PrefixCache::new(model, 0),
             waiting: TurnQueue::new(),
+            admitted: Vec::new(),
             active: Vec::new(),
             logprobs: Vec::new(),
             cache_hits: Vec::new(),
+            work: DecodingWork::default(),
         }
     }
 
     /// Keeps up to `max_bytes` of finished sequences for later prompts of the same [`CacheScope`].
-    /// They count against the batch's budget, and are evicted when requests need it.
+    /// They count against the batch's budget, and are evicted when requests need it. Active
+    /// sequences share their prefixes in any case.
     pub fn with_prefix_cache(self, max_bytes: u64) -> Self {
         Self { prefixes: PrefixCache::new(self.model, max_bytes), ..self }
     }
 
     /// Queues a request. As room allows, each [`CacheScope`] in turn has its oldest admitted.
     pub fn add(&mut self, text: usize, request: DecodingRequest) -> Result<(), ModelError> {
+        if request.prompt.is_empty() {
+            return Err(ModelError::NoTokens);
+        }
         let room = self.model.context.positions();
         if request.positions() > room {
             return Err(ModelError::TooLong { tokens: request.positions(), room });
@@ -178,19 +196,15 @@ impl<'a> DecodingBatch<'a> {
     /// Cancels the requests for which `keep` is false.
     pub fn retain(&mut self, keep: impl Fn(usize) -> bool) {
         self.waiting.retain(|(text, _)| keep(*text));
-        let is_cancelled =
-            |active: &mut ActiveSequence| !active.requests.iter().any(|(text, _)| keep(*text));
-        for cancelled in self.active.extract_if(.., is_cancelled) {
-            self.prefixes.insert(cancelled.into_prefix());
-        }
-        for active in &mut self.active {
-            active.requests.retain(|(text, _)| keep(*text));
+        self.admitted.retain(|(text, _)| keep(*text));
+        for cancelled in self.active.extract_if(.., |active| !keep(active.number)) {
+            self.prefixes.insert(cancelled.sequence);
         }
     }
 
     /// Whether there are no requests.
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.active.is_empty()
+        self.waiting.is_empty() && self.admitted.is_empty() && self.active.is_empty()
     }
 
     /// Runs one decoding step. Returns the new token of each request that has one, and `None` for
@@ -204,167 +218,162 @@ impl<'a> DecodingBatch<'a> {
         &mut self,
         masks: &BTreeMap<usize, &[u32]>,
     ) -> Result<Vec<(usize, Option<u32>)>, ModelError> {
-        self.admit_requests()?;
-        let mut room = MAX_NEW_TOKENS - self.score_prompts()?;
-        let is_scored = |text: &mut ActiveSequence| text.prompt_logprobs().is_none();
-        let mut active = self.active.extract_if(.., is_scored).collect::<Vec<_>>();
-        let mut new = Vec::with_capacity(active.len());
-        for ActiveSequence { sequence, new: tokens, requests, .. } in &mut active {
-            if sequence.position() == sequence.room {
-                sequence.set_capacity(self.kernels, requests[0].1.capacity(sequence.room))?;
-            }
-            let count = tokens.len().min(room.max(1));
-            room = room.saturating_sub(count);
-            new.push(NewTokens { sequence, tokens: &tokens[..count] });
-        }
-        let seen = new.iter().map(|new| new.tokens.len()).collect::<Vec<_>>();
-        let logits = self.model.append(self.kernels, &mut new)?;
-        let mut texts = Vec::with_capacity(active.len());
-        let logits = logits.chunks_exact(self.model.vocab());
-        for ((mut text, seen), logits) in active.into_iter().zip(seen).zip(logits) {
-            text.new.drain(..seen);
-            if !text.new.is_empty() {
-                self.active.push(text);
-                continue;
-            }
-            // Requests with a shared prompt diverge here.
-            while text.requests.len() > 1 {
-                let requests = text.requests.pop().into_iter().collect();
-                let new = Vec::new();
-                let sequence = text.sequence.duplicate(self.kernels)?;
-                let twin = ActiveSequence { requests, sequence, new, output: Vec::new(), ..text };
-                texts.push((twin, logits));
-            }
-            texts.push((text, logits));
-        }
-        let stop_tokens = self.stop_tokens;
-        let choose = |(text, logits): &(ActiveSequence, &[f32])| {
-            let (number, request) = &text.requests[0];
-            let mask = masks.get(number).copied();
-            (request.max_tokens > 0)
-                .then(|| request.choose(logits, &text.output, stop_tokens, mask))
-        };
-        let tokens = run_in_pool(self.kernels, || {
-            texts.par_iter().with_max_len(1).map(choose).collect::<Vec<_>>()
-        });
-        let mut chosen = Vec::with_capacity(texts.len());
-        for ((text, _), token) in texts.into_iter().zip(tokens) {
-            let (number, _) = text.requests[0];
-            if let Some((token, logprobs)) = token {
-                self.logprobs.extend(logprobs.map(|logprobs| (number, logprobs)));
-                self.grow(text, token, &mut chosen);
-            } else {
-                chosen.push((number, None));
-                self.prefixes.insert(text.into_prefix());
-            }
-        }
-        Ok(chosen)
+        self.logprobs.clear();
+        self.cache_hits.clear();
+        self.admit_requests();
+        self.start_requests()?;
+        let logits = self.run_pass()?;
+        self.score_prompts(&logits);
+        // The sequences that others have waited for may finish now, and may not be kept.
+        self.start_requests()?;
+        Ok(self.choose_tokens(&logits, masks))
     }
 
     /// Removes the scores that the last step computed, in each request's order. A stop token has
     /// one too.
     pub fn take_logprobs(&mut self) -> Vec<(usize, TokenLogprobs)> {
-        std::mem::take(&mut self.logprobs)
+        mem::take(&mut self.logprobs)
     }
 
-    /// The requests that the last step admitted, each with the number of its prompt's tokens that
-    /// came from the prefix cache.
+    /// The requests that the last step started, each with the number of its prompt's tokens that
+    /// came from other sequences.
     pub fn cache_hits(&self) -> &[(usize, usize)] {
         &self.cache_hits
     }
 
-    /// Prefills and scores the next tokens of the prompts that ask for it, and returns their
-    /// number. The last token of a prompt is left to the batch.
-    fn score_prompts(&mut self) -> Result<usize, ModelError> {
-        self.logprobs.clear();
-        let mut rows = 0;
-        for text in &mut self.active {
-            let Some(top) = text.prompt_logprobs().filter(|_| rows < MAX_SCORED_ROWS) else {
-                continue;
-            };
-            let count = (text.new.len() - 1).min(MAX_SCORED_ROWS);
-            let new = NewTokens { sequence: &mut text.sequence, tokens: &text.new[..count] };
-            let logits = self.model.append_with_all_logits(self.kernels, new)?;
-            let targets = logits.par_chunks(self.model.vocab()).zip(&text.new[1..]);
-            let score = |(logits, &token)| TokenLogprobs::from_logits(logits, token, top);
-            let scores = run_in_pool(self.kernels, || targets.map(score).collect::<Vec<_>>());
-            for (number, _) in &text.requests {
-                self.logprobs.extend(scores.iter().map(|score| (*number, score.clone())));
-            }
-            text.new.drain(..count);
-            rows += count;
-        }
-        Ok(rows)
+    /// What it has computed since it was created.
+    pub fn work(&self) -> DecodingWork {
+        self.work
     }
 
     /// Admits waiting requests while there is room.
-    fn admit_requests(&mut self) -> Result<(), ModelError> {
-        self.cache_hits.clear();
-        let begun = self.active.iter().flat_map(|text| &text.requests);
-        let mut count = 0;
-        let mut used_bytes = 0;
-        for (_, request) in begun {
-            count += 1;
-            used_bytes += self.size_bytes(request);
-        }
-        while count < MAX_BATCH_SIZE {
-            let free_bytes = self.cache_bytes - used_bytes;
+    fn admit_requests(&mut self) {
+        while self.admitted.len() + self.active.len() < MAX_BATCH_SIZE && !self.waiting.is_empty() {
+            let spare_bytes = self.spare_bytes();
             let size_bytes = |it: &DecodingRequest| KvCache::size_bytes(self.model, it.positions());
-            let next = self.waiting.pop_if(|(_, request)| size_bytes(request) <= free_bytes);
-            let Some((text, request)) = next else { break };
-            used_bytes += self.size_bytes(&request);
-            count += 1;
-            let spare_bytes = self.cache_bytes - used_bytes;
-            let is_twin = |last: &&mut ActiveSequence| {
-                let (_, twin) = &last.requests[0];
-                last.sequence.position() == last.cached_tokens
-                    && twin.scope == request.scope
-                    && (&twin.prompt, twin.max_tokens) == (&request.prompt, request.max_tokens)
-                    && twin.prompt_logprobs == request.prompt_logprobs
-            };
-            if let Some(last) = self.active.last_mut().filter(is_twin) {
-                self.prefixes.evict_to(spare_bytes);
-                self.cache_hits.push((text, last.cached_tokens));
-                last.requests.push((text, request));
+            let next = self.waiting.pop_if(|(_, request)| size_bytes(request) <= spare_bytes);
+            let Some(next) = next else { break };
+            self.admitted.push(next);
+        }
+    }
+
+    /// Starts the admitted requests that have no prefix to wait for.
+    fn start_requests(&mut self) -> Result<(), ModelError> {
+        let spare_bytes = self.spare_bytes();
+        for (number, request) in mem::take(&mut self.admitted) {
+            let active = self.active.iter().map(|active| &active.sequence);
+            let query = request.prefix_query();
+            let started = self.prefixes.start_sequence(self.kernels, query, active, spare_bytes)?;
+            let Some(sequence) = started else {
+                self.admitted.push((number, request));
                 continue;
-            }
-            let sequence = self.prefixes.start_sequence(
-                self.kernels,
-                request.scope,
-                request.reusable_prefix(),
-                request.capacity(request.prompt.len()),
-                spare_bytes,
-            )?;
-            let cached_tokens = sequence.position();
-            self.cache_hits.push((text, cached_tokens));
-            let new = request.prompt[cached_tokens..].to_vec();
-            let requests = vec![(text, request)];
-            let output = Vec::new();
-            self.active.push(ActiveSequence { requests, sequence, cached_tokens, new, output });
+            };
+            self.cache_hits.push((number, sequence.cache.position()));
+            self.logprobs.extend(sequence.scores.iter().map(|score| (number, score.clone())));
+            self.active.push(ActiveSequence { number, request, sequence, rows: 0..0 });
         }
         Ok(())
     }
 
-    /// Appends a token to `text`, which stays active unless it has finished.
-    fn grow(
+    /// Computes the next tokens of every active sequence. Returns the logits that score a prompt or
+    /// follow a sequence's last token, and tells each sequence its rows of them.
+    fn run_pass(&mut self) -> Result<Vec<f32>, ModelError> {
+        let mut pieces = Vec::with_capacity(self.active.len());
+        let mut row = 0;
+        let mut logit_row = 0;
+        for active in &mut self.active {
+            let is_scored = !active.unscored().is_empty();
+            let mut room = MAX_NEW_TOKENS.saturating_sub(row);
+            if is_scored {
+                room = room.min(MAX_SCORED_ROWS.saturating_sub(logit_row));
+            }
+            let unseen = active.unseen().len();
+            let count = unseen.min(room.max(1));
+            let wanted = if is_scored { count } else { usize::from(count == unseen) };
+            let CachedSequence { tokens, cache, .. } = &mut active.sequence;
+            let positions = cache.position()..cache.position() + count;
+            if positions.end > cache.room {
+                cache.set_capacity(self.kernels, active.request.capacity(positions.end))?;
+            }
+            active.rows = logit_row..logit_row + wanted;
+            logit_row += wanted;
+            row += count;
+            let tokens = &tokens[positions];
+            let rows = row - count..row;
+            pieces.push(Piece { sequence: cache, tokens, rows, wanted: row - wanted..row });
+        }
+        if pieces.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.work.passes += 1;
+        self.work.tokens += row;
+        decode(self.kernels, self.model, &mut pieces)
+    }
+
+    /// Uses the rows of `logits` that precede a token of a prompt.
+    fn score_prompts(&mut self, logits: &[f32]) {
+        let vocab = self.model.vocab();
+        for active in &mut self.active {
+            let Some(top) = active.request.prompt_logprobs else { continue };
+            if active.unscored().is_empty() {
+                continue;
+            }
+            let logits = &logits[active.rows.start * vocab..active.rows.end * vocab];
+            let targets = logits.par_chunks(vocab).zip(active.unscored());
+            let score = |(logits, &token)| TokenLogprobs::from_logits(logits, token, top);
+            let scores = run_in_pool(self.kernels, || targets.map(score).collect::<Vec<_>>());
+            self.logprobs.extend(scores.iter().map(|score| (active.number, score.clone())));
+            active.rows.start += scores.len();
+            active.sequence.scores.extend(scores);
+        }
+    }
+
+    /// Extends or finishes each sequence that has an unused row of `logits`.
+    fn choose_tokens(
         &mut self,
-        mut text: ActiveSequence,
-        token: u32,
-        chosen: &mut Vec<(usize, Option<u32>)>,
-    ) {
-        let Some((number, request)) = text.requests.first() else { return };
-        let stops = self.stop_tokens.contains(&token);
-        if !stops {
-            text.output.push(token);
-            chosen.push((*number, Some(token)));
+        logits: &[f32],
+        masks: &BTreeMap<usize, &[u32]>,
+    ) -> Vec<(usize, Option<u32>)> {
+        let vocab = self.model.vocab();
+        let stop_tokens = self.stop_tokens;
+        let choose = |active: &ActiveSequence| {
+            let ActiveSequence { number, request, rows, .. } = active;
+            (!rows.is_empty() && request.max_tokens > 0).then(|| {
+                let logits = &logits[rows.start * vocab..][..vocab];
+                request.choose(logits, active.output(), stop_tokens, masks.get(number).copied())
+            })
+        };
+        let all = mem::take(&mut self.active);
+        let choices: Vec<_> =
+            run_in_pool(self.kernels, || all.par_iter().with_max_len(1).map(choose).collect());
+        let mut chosen = Vec::with_capacity(all.len());
+        for (mut active, choice) in all.into_iter().zip(choices) {
+            let number = active.number;
+            // A row that adds no token is the end: a stop token, or a request for none.
+            let mut has_ended = active.rows.next().is_some();
+            if let Some((token, logprobs)) = choice {
+                self.logprobs.extend(logprobs.map(|logprobs| (number, logprobs)));
+                if !stop_tokens.contains(&token) {
+                    active.sequence.tokens.push(token);
+                    chosen.push((number, Some(token)));
+                    has_ended = active.output().len() >= active.request.max_tokens;
+                }
+            }
+            if has_ended {
+                chosen.push((number, None));
+                self.prefixes.insert(active.sequence);
+            } else {
+                self.active.push(active);
+            }
         }
-        if stops || text.output.len() >= request.max_tokens {
-            chosen.push((*number, None));
-            self.prefixes.insert(text.into_prefix());
-        } else {
-            text.new = vec![token];
-            self.active.push(text);
-        }
+        chosen
+    }
+
+    /// The memory that the admitted and the active requests leave.
+    fn spare_bytes(&self) -> u64 {
+        let admitted = self.admitted.iter().map(|(_, request)| request);
+        let requests = admitted.chain(self.active.iter().map(|active| &active.request));
+        self.cache_bytes - requests.map(|request| self.size_bytes(request)).sum::<u64>()
     }
 
     fn size_bytes(&self, request: &DecodingRequest) -> u64 {

@@ -46,7 +46,7 @@ pub use activations::{
 };
 pub use bucket::{Bucket, TiedHead};
 pub use config::{Config, Dims, PRESETS, shortest_decimal};
-pub use decoding_batch::{DecodingBatch, DecodingRequest};
+pub use decoding_batch::{DecodingBatch, DecodingRequest, DecodingWork};
 pub use generate::{KvCache, NewTokens};
 pub use growth::{GrownState, Growth};
 pub use logprobs::TokenLogprobs;

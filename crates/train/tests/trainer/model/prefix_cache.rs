@@ -4,11 +4,12 @@ use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Precision;
 use neuroshard_model::{
     CacheScope, DecodingBatch, DecodingRequest, KvCache, NeuroLlm, NewTokens, PackedModel, Params,
+    TokenLogprobs,
 };
 
 use super::dims;
 
-fn load(precision: Precision) -> (Cpu, PackedModel) {
+pub fn load(precision: Precision) -> (Cpu, PackedModel) {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let params = Params::random(&cpu, &dims(true), 7).unwrap();
     let model = NeuroLlm::new(&cpu, dims(true), precision, params, 300).unwrap();
@@ -26,35 +27,90 @@ fn request(prompt: &[u32], scope: u64) -> DecodingRequest {
     }
 }
 
-/// Completes `request`, and compares each token and score with those of a plain prefill. Returns
-/// the number of cached tokens, and the prompt with its completion.
+/// What a batch returns for one request.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Answer {
+    pub output: Vec<u32>,
+    pub scores: Vec<TokenLogprobs>,
+}
+
+/// Decodes token by token, with no batch and nothing shared. `mask` gets the output so far.
+pub fn decode_alone(
+    cpu: &Cpu,
+    model: &PackedModel,
+    request: &DecodingRequest,
+    stop_tokens: &[u32],
+    mask: impl Fn(&[u32]) -> Option<Vec<u32>>,
+) -> Answer {
+    let prompt = &request.prompt;
+    let sequence = &mut KvCache::new(cpu, model, prompt.len() + request.max_tokens).unwrap();
+    let all = model.append_with_all_logits(cpu, NewTokens { sequence, tokens: prompt }).unwrap();
+    let mut answer = Answer::default();
+    if let Some(top) = request.prompt_logprobs {
+        let rows = all.chunks(model.vocab()).zip(&prompt[1..]);
+        answer.scores.extend(rows.map(|(row, &token)| TokenLogprobs::from_logits(row, token, top)));
+    }
+    let mut logits = all[all.len() - model.vocab()..].to_vec();
+    while answer.output.len() < request.max_tokens {
+        let mask = mask(&answer.output);
+        let (token, score) = request.choose(&logits, &answer.output, stop_tokens, mask.as_deref());
+        answer.scores.extend(score);
+        if stop_tokens.contains(&token) {
+            break;
+        }
+        answer.output.push(token);
+        logits = model.append(cpu, &mut [NewTokens { sequence, tokens: &[token] }]).unwrap();
+    }
+    answer
+}
+
+/// Completes `requests` together, and compares each token and score with those of
+/// [`decode_alone`]. Returns each one's number of cached tokens, and its prompt and completion.
+pub fn complete_all(
+    cpu: &Cpu,
+    model: &PackedModel,
+    batch: &mut DecodingBatch<'_>,
+    requests: &[DecodingRequest],
+) -> Vec<(usize, Vec<u32>)> {
+    for (number, request) in requests.iter().enumerate() {
+        batch.add(number, request.clone()).unwrap();
+    }
+    let mut answers = vec![Answer::default(); requests.len()];
+    let mut results = Vec::from_iter(requests.iter().map(|it| (0, it.prompt.clone())));
+    while !batch.is_empty() {
+        for (number, token) in batch.step().unwrap() {
+            answers[number].output.extend(token);
+            results[number].1.extend(token);
+        }
+        for (number, score) in batch.take_logprobs() {
+            answers[number].scores.push(score);
+        }
+        for &(number, cached) in batch.cache_hits() {
+            results[number].0 += cached;
+        }
+    }
+    for (request, answer) in requests.iter().zip(answers) {
+        assert_eq!(answer, decode_alone(cpu, model, request, &[], |_| None));
+    }
+    results
+}
+
 fn complete(
     cpu: &Cpu,
     model: &PackedModel,
     batch: &mut DecodingBatch<'_>,
     request: &DecodingRequest,
 ) -> (usize, Vec<u32>) {
-    batch.add(0, request.clone()).unwrap();
-    let mut text = request.prompt.clone();
-    let mut scores = Vec::new();
-    let mut cached = 0;
-    while !batch.is_empty() {
-        text.extend(batch.step().unwrap().into_iter().filter_map(|(_, token)| token));
-        scores.extend(batch.take_logprobs());
-        cached += batch.cache_hits().first().map_or(0, |hit| hit.1);
-    }
-    let sequence = &mut KvCache::new(cpu, model, text.len()).unwrap();
-    let logits = model.append_with_all_logits(cpu, NewTokens { sequence, tokens: &text }).unwrap();
-    let output = &text[request.prompt.len()..];
-    let rows = logits.chunks(model.vocab()).skip(request.prompt.len() - 1);
-    assert_eq!(scores.len(), request.max_tokens);
-    for (i, (row, (_, score))) in rows.zip(scores).enumerate() {
-        assert_eq!(request.choose(row, &output[..i], &[], None), (output[i], Some(score)));
-    }
-    (cached, text)
+    complete_all(cpu, model, batch, std::slice::from_ref(request)).remove(0)
 }
 
-/// A second turn, an edited one, and the same from another client. Needs 14 positions.
+/// A request for one token after `context` tokens and an ending of four.
+fn choice(context: u32, ending: u32, top: Option<usize>, scope: u64) -> DecodingRequest {
+    let prompt = Vec::from_iter((0..context).map(|i| i * i % 61).chain([ending; 4]));
+    DecodingRequest { max_tokens: 1, prompt_logprobs: top, ..request(&prompt, scope) }
+}
+
+/// A second turn, an edited one, the same from another client, and scored. Needs 14 positions.
 pub fn check_turns(cpu: &Cpu, model: &PackedModel) {
     let mut batch = DecodingBatch::new(cpu, model, &[], u64::MAX).with_prefix_cache(u64::MAX);
     let mut ask = |prompt: &[u32], scope| complete(cpu, model, &mut batch, &request(prompt, scope));
@@ -62,6 +118,8 @@ pub fn check_turns(cpu: &Cpu, model: &PackedModel) {
     assert_eq!(ask(&[&first[..], &[6, 7, 8]].concat(), 0).0, 7);
     let edited = [&first[..], &[9, 7]].concat();
     assert_eq!([0, 1, 1].map(|scope| ask(&edited, scope).0), [8, 0, 9]);
+    let scored = DecodingRequest { prompt_logprobs: Some(2), ..request(&edited, 2) };
+    assert_eq!([(); 2].map(|()| complete(cpu, model, &mut batch, &scored).0), [0, 9]);
 }
 
 #[test]
@@ -114,13 +172,53 @@ fn clients_take_turns() {
 }
 
 #[test]
-fn simultaneous_clients_do_not_share_a_prefill() {
-    let (cpu, model) = load(Precision::F32);
-    for (scope, finished) in [(0, 2), (1, 1)] {
-        let mut batch = DecodingBatch::new(&cpu, &model, &[], u64::MAX);
-        batch.add(0, request(&[1; 200], 0)).unwrap();
-        batch.add(1, request(&[1; 200], scope)).unwrap();
-        // A step has room for one such prompt.
-        assert_eq!(batch.step().unwrap().len(), finished);
+fn a_context_is_computed_once_for_each_client() {
+    for precision in [Precision::F32, Precision::Grid] {
+        let (cpu, model) = load(precision);
+        // It takes more than one pass, and ends within a block of the KV cache.
+        let context = 270;
+        for (top, shared) in [(None, 270), (Some(2), 269)] {
+            // No finished sequence is kept, and the first one ends with its prefill.
+            let mut batch = DecodingBatch::new(&cpu, &model, &[], u64::MAX);
+            let requests = [(1, 0), (2, 0), (3, 0), (1, 1)]
+                .map(|(ending, client)| choice(context, ending, top, client));
+            let results = complete_all(&cpu, &model, &mut batch, &requests);
+            let cached = Vec::from_iter(results.iter().map(|(cached, _)| *cached));
+            assert_eq!(cached, [0, shared, shared, 0]);
+            assert_eq!(batch.work().tokens, 4 * 274 - 2 * shared);
+        }
     }
+}
+
+#[test]
+fn a_request_never_waits_for_the_prefix_of_another_client() {
+    let (cpu, model) = load(Precision::F32);
+    for (client, started) in [(0, 1), (1, 2)] {
+        let mut batch = DecodingBatch::new(&cpu, &model, &[], u64::MAX);
+        batch.add(0, choice(290, 1, None, 0)).unwrap();
+        batch.add(1, choice(290, 1, None, client)).unwrap();
+        batch.step().unwrap();
+        assert_eq!(batch.cache_hits().len(), started);
+        // Nor for one that has been cancelled.
+        batch.retain(|number| number == 1);
+        let steps = [(); 2].map(|()| batch.step().unwrap());
+        assert_eq!(steps.concat().last(), Some(&(1, None)));
+    }
+}
+
+#[test]
+fn finished_sequences_share_the_scores_that_they_have() {
+    let (cpu, model) = load(Precision::Grid);
+    let mut batch = DecodingBatch::new(&cpu, &model, &[], u64::MAX).with_prefix_cache(u64::MAX);
+    let mut ask = |request| complete(&cpu, &model, &mut batch, &request);
+    assert_eq!(ask(choice(20, 1, None, 0)).0, 0);
+    assert_eq!(ask(choice(20, 1, Some(2), 0)).0, 0, "it has no scores");
+    assert_eq!(ask(choice(20, 1, None, 0)).0, 23);
+    assert_eq!(ask(DecodingRequest { max_tokens: 0, ..choice(20, 2, Some(2), 0) }).0, 19);
+    assert_eq!(ask(choice(20, 3, Some(1), 0)).0, 0, "other alternatives");
+    assert_eq!(ask(choice(20, 3, Some(2), 1)).0, 0, "another client");
+    let (cached, text) = ask(DecodingRequest { max_tokens: 5, ..choice(20, 1, Some(2), 0) });
+    assert_eq!(cached, 23);
+    let continued = DecodingRequest { prompt: text, ..choice(20, 1, Some(2), 0) };
+    assert_eq!(ask(continued).0, 23, "only the prompt was scored");
 }
