@@ -3,6 +3,9 @@
 //!
 //! Every sequence is decoded one token per step, so each weight is read once for the whole batch.
 //! Long prompts are prefilled in chunks, interleaved with the decoding of the others.
+//!
+//! A pass with few rows also computes the logits after some guessed tokens. A step still chooses
+//! one token in the ordinary way, but if that was the guess, the next step needs no pass.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -14,6 +17,7 @@ use neuroshard_kernels::ops::{Kernels, run_in_pool};
 use rayon::prelude::*;
 
 use super::decoder::{Piece, decode};
+use super::guesses::Guesser;
 use super::prefix_cache::{CacheScope, CachedSequence, PrefixCache, PrefixQuery};
 use super::turn_queue::TurnQueue;
 use super::{
@@ -91,7 +95,7 @@ impl DecodingRequest {
 pub struct DecodingWork {
     /// The forward passes, each of which reads all weights.
     pub passes: usize,
-    /// The tokens in them.
+    /// The tokens in them, including wrong guesses.
     pub tokens: usize,
 }
 
@@ -108,6 +112,8 @@ pub struct DecodingBatch<'a> {
     /// The requests that have a place and memory, but wait for a prefix that is being computed.
     admitted: Vec<(usize, DecodingRequest)>,
     active: Vec<ActiveSequence>,
+    /// Those of the last pass, while a sequence has unused rows of them.
+    logits: Vec<f32>,
     /// The scores of the last step.
     logprobs: Vec<(usize, TokenLogprobs)>,
     /// See [`Self::cache_hits`].
@@ -122,6 +128,9 @@ struct ActiveSequence {
     sequence: CachedSequence,
     /// Its rows of the last pass's logits that have not been used.
     rows: Range<usize>,
+    /// Its tokens in the last pass: those of a prompt, or the newest one and any guesses.
+    input: Vec<u32>,
+    guesser: Guesser,
 }
 
 impl ActiveSequence {
@@ -140,6 +149,34 @@ impl ActiveSequence {
         match self.request.prompt_logprobs {
             Some(_) => &self.request.prompt[1 + self.sequence.scores.len()..],
             None => &[],
+        }
+    }
+
+    /// At most `room` guesses. The last token that the limit allows needs no logits after it.
+    fn guess(&self, room: usize) -> Vec<u32> {
+        match self.output().len() {
+            0 => Vec::new(),
+            done => {
+                let room = room.min(self.request.max_tokens - done - 1);
+                self.guesser.guess(&self.sequence.tokens, room)
+            }
+        }
+    }
+
+    /// Appends a chosen token. If another was guessed, all that followed from it is discarded.
+    fn push(&mut self, token: u32) {
+        let position = self.sequence.tokens.len();
+        self.sequence.tokens.push(token);
+        // Each unused row follows a guess.
+        let unchecked = self.rows.len();
+        let Some(&guess) = self.input.get(self.input.len() - unchecked) else { return };
+        let guessed = self.input.len() - 1;
+        if guess != token {
+            self.guesser.record(guessed - unchecked, guessed);
+            self.sequence.cache.truncate(position);
+            self.rows = 0..0;
+        } else if unchecked == 1 {
+            self.guesser.record(guessed, guessed);
         }
     }
 }
@@ -161,6 +198,7 @@ impl<'a> DecodingBatch<'a> {
             waiting: TurnQueue::new(),
             admitted: Vec::new(),
             active: Vec::new(),
+            logits: Vec::new(),
             logprobs: Vec::new(),
             cache_hits: Vec::new(),
             work: DecodingWork::default(),
@@ -222,11 +260,18 @@ impl<'a> DecodingBatch<'a> {
         self.cache_hits.clear();
         self.admit_requests();
         self.start_requests()?;
-        let logits = self.run_pass()?;
-        self.score_prompts(&logits);
-        // The sequences that others have waited for may finish now, and may not be kept.
-        self.start_requests()?;
-        Ok(self.choose_tokens(&logits, masks))
+        let mut logits = mem::take(&mut self.logits);
+        if !self.has_unused_logits() {
+            logits = self.run_pass()?;
+            self.score_prompts(&logits);
+            // The sequences that others have waited for may finish now, and may not be kept.
+            self.start_requests()?;
+        }
+        let chosen = self.choose_tokens(&logits, masks);
+        if self.has_unused_logits() {
+            self.logits = logits;
+        }
+        Ok(chosen)
     }
 
     /// Removes the scores that the last step computed, in each request's order. A stop token has
@@ -270,14 +315,26 @@ impl<'a> DecodingBatch<'a> {
             };
             self.cache_hits.push((number, sequence.cache.position()));
             self.logprobs.extend(sequence.scores.iter().map(|score| (number, score.clone())));
-            self.active.push(ActiveSequence { number, request, sequence, rows: 0..0 });
+            self.active.push(ActiveSequence {
+                number,
+                request,
+                sequence,
+                rows: 0..0,
+                input: Vec::new(),
+                guesser: Guesser::new(),
+            });
         }
         Ok(())
     }
 
     /// Computes the next tokens of every active sequence. Returns the logits that score a prompt or
-    /// follow a sequence's last token, and tells each sequence its rows of them.
+    /// follow a sequence's last token or a guess, and tells each sequence its rows of them.
     fn run_pass(&mut self) -> Result<Vec<f32>, ModelError> {
+        if self.active.is_empty() {
+            return Ok(Vec::new());
+        }
+        let unseen: usize = self.active.iter().map(|active| active.unseen().len()).sum();
+        let guess_room = MAX_GUESSING_ROWS.saturating_sub(unseen) / self.active.len();
         let mut pieces = Vec::with_capacity(self.active.len());
         let mut row = 0;
         let mut logit_row = 0;
@@ -287,23 +344,24 @@ impl<'a> DecodingBatch<'a> {
             if is_scored {
                 room = room.min(MAX_SCORED_ROWS.saturating_sub(logit_row));
             }
-            let unseen = active.unseen().len();
-            let count = unseen.min(room.max(1));
-            let wanted = if is_scored { count } else { usize::from(count == unseen) };
-            let CachedSequence { tokens, cache, .. } = &mut active.sequence;
-            let positions = cache.position()..cache.position() + count;
-            if positions.end > cache.room {
-                cache.set_capacity(self.kernels, active.request.capacity(positions.end))?;
+            let unseen = active.unseen();
+            let known = &unseen[..unseen.len().min(room.max(1))];
+            let guesses = active.guess(guess_room);
+            let ends = usize::from(known.len() == unseen.len());
+            let wanted = if is_scored { known.len() } else { ends + guesses.len() };
+            active.input = [known, &guesses].concat();
+            let count = active.input.len();
+            let cache = &mut active.sequence.cache;
+            let end = cache.position() + count;
+            if end > cache.room {
+                cache.set_capacity(self.kernels, active.request.capacity(end))?;
             }
             active.rows = logit_row..logit_row + wanted;
             logit_row += wanted;
             row += count;
-            let tokens = &tokens[positions];
+            let tokens = &active.input;
             let rows = row - count..row;
             pieces.push(Piece { sequence: cache, tokens, rows, wanted: row - wanted..row });
-        }
-        if pieces.is_empty() {
-            return Ok(Vec::new());
         }
         self.work.passes += 1;
         self.work.tokens += row;
@@ -354,7 +412,7 @@ impl<'a> DecodingBatch<'a> {
             if let Some((token, logprobs)) = choice {
                 self.logprobs.extend(logprobs.map(|logprobs| (number, logprobs)));
                 if !stop_tokens.contains(&token) {
-                    active.sequence.tokens.push(token);
+                    active.push(token);
                     chosen.push((number, Some(token)));
                     has_ended = active.output().len() >= active.request.max_tokens;
                 }
@@ -367,6 +425,10 @@ impl<'a> DecodingBatch<'a> {
             }
         }
         chosen
+    }
+
+    fn has_unused_logits(&self) -> bool {
+        self.active.iter().any(|active| !active.rows.is_empty())
     }
 
     /// The memory that the admitted and the active requests leave.
@@ -387,5 +449,8 @@ const GROWTH_TOKENS: usize = 256;
 const MAX_BATCH_SIZE: usize = 32;
 /// The token budget of a step, so that a long prefill does not stall the other requests.
 const MAX_NEW_TOKENS: usize = 256;
+/// A pass with more rows is bound by arithmetic, not by reading the weights, so a guess would cost
+/// as much as it saves.
+const MAX_GUESSING_ROWS: usize = 16;
 /// Prompt tokens that are scored at once. With a vocabulary of 150,000, their logits take 38 MB.
 const MAX_SCORED_ROWS: usize = 64;

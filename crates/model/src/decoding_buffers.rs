@@ -117,6 +117,6 @@ impl DecodingBuffers {
 /// The largest batch of single tokens. A longer pass is a prefill, which rarely repeats its size,
 /// and whose work outweighs the allocations.
 const MAX_KEPT_ROWS: usize = 32;
-/// A pipeline decodes several batches in turn. With a vocabulary of 150,000, the logits of all kept
-/// passes take at most 38 MB in mixed precision.
+/// A pipeline decodes several batches in turn, and guesses vary a pass's rows. With a vocabulary of
+/// 150,000, the logits of all kept passes take at most 38 MB in mixed precision.
 const MAX_KEPT_PASSES: usize = 4;

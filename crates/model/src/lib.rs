@@ -19,6 +19,7 @@ mod decoding_buffers;
 mod executor;
 mod generate;
 mod growth;
+mod guesses;
 mod head;
 mod logprobs;
 mod lora;

@@ -18,7 +18,7 @@ pub struct CacheScope(pub u64);
 /// The tokens of a sequence, and what has been computed for them.
 pub(super) struct CachedSequence {
     scope: CacheScope,
-    /// The prompt and the output. `cache` may lack the last ones.
+    /// The prompt and the output. `cache` may lack the last ones, or continue with guesses.
     pub tokens: Vec<u32>,
     pub cache: KvCache,
     /// The number of alternatives in `scores`, if the prompt is scored.
@@ -104,6 +104,7 @@ impl<'a> PrefixCache<'a> {
         if self.size_of(&new) > self.max_bytes {
             return;
         }
+        new.cache.truncate(new.tokens.len());
         new.tokens.truncate(new.cache.position());
         self.finished.retain(|old| {
             old.scope != new.scope

@@ -1,6 +1,7 @@
 //! The model: gradients against finite differences, and results that must stay bitwise identical.
 
 mod growth;
+mod guesses;
 mod pipeline;
 mod prefix_cache;
 

@@ -106,6 +106,10 @@ fn check(dims: Dims, precision: Precision) {
         let successor = ring(&[0, 2, 3], usize::MAX, None);
         pipeline.set_ring(Some(ring(&[0, 1, 3], lifetime, Some(successor))));
         super::prefix_cache::check_turns(&cpu, &model);
+
+        let successor = ring(&[0, 2, 3], usize::MAX, None);
+        pipeline.set_ring(Some(ring(&[0, 1, 3], lifetime, Some(successor))));
+        super::guesses::check_wrong_guess(&cpu, &model);
     }
     pipeline.set_ring(None);
 }
