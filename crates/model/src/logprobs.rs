@@ -26,7 +26,40 @@ impl TokenLogprobs {
 /// The log-probability of each token, as a function of it.
 pub(super) fn log_softmax(logits: &[f32]) -> impl Fn(u32) -> f64 {
     let best = f64::from(largest(logits));
-    let sum: f64 = logits.iter().map(|&logit| libm::exp(f64::from(logit) - best)).sum();
-    let log_sum = libm::log(sum);
+    let log_sum = libm::log(sum_of_exponentials(logits, best));
     move |token| (f64::from(logits[token as usize]) - best) - log_sum
+}
+
+/// The sum of `exp(logit - best)`, in order. Logits that were bf16 have few distinct values, so the
+/// terms are remembered in a table.
+fn sum_of_exponentials(logits: &[f32], best: f64) -> f64 {
+    let entry = |logit: f32| (logit.to_bits(), libm::exp(f64::from(logit) - best));
+    let mut table = vec![entry(0.0); 1 << 12];
+    let mut sum = 0.0;
+    for &logit in logits {
+        // The sign, four bits of the exponent, and the seven of a bf16's fraction.
+        let bits = logit.to_bits();
+        let known = &mut table[(((bits >> 31) << 11) | ((bits >> 16) & 0x7ff)) as usize];
+        if known.0 != bits {
+            *known = entry(logit);
+        }
+        sum += known.1;
+    }
+    sum
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remembered_terms_give_the_plain_sum() {
+        // Values that repeat, and others that share their place in the table.
+        let values = (0..9000).map(|i| (i * i % 1013) as f32 / 37.0 - 14.0);
+        let mut logits = Vec::from_iter(values.flat_map(|x| [x, x.round(), x / 65_536.0]));
+        logits.extend([0.0, -0.0, f32::NEG_INFINITY]);
+        let best = f64::from(largest(&logits));
+        let plain: f64 = logits.iter().map(|&logit| libm::exp(f64::from(logit) - best)).sum();
+        assert_eq!(sum_of_exponentials(&logits, best).to_bits(), plain.to_bits());
+    }
 }
