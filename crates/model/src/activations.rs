@@ -61,6 +61,9 @@ pub struct Scratch {
     pub token_gradients: Option<TokenGradients>,
     /// Empty, unless a trainer on a GPU has replaced it. [`Self::size_bytes`] does not count it.
     pub weight_cache: WeightCache,
+    /// Whether the LM head on a CPU skips the rows without a target, as it does by default. This
+    /// changes no result, but the time of a pass then depends on the loss mask.
+    pub skips_masked_rows: bool,
 }
 
 /// The activations of one micro-batch, and scratch memory, for the whole model.
@@ -176,6 +179,7 @@ impl Scratch {
             lora: LoraScratch::new(kernels, dims, precision, n)?,
             token_gradients: TokenGradients::new(kernels, dims, precision, n)?,
             weight_cache: WeightCache::default(),
+            skips_masked_rows: true,
         })
     }
 

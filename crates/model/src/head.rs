@@ -1,4 +1,5 @@
-//! The LM head and the loss in training. Logits are computed in chunks of rows.
+//! The LM head and the loss in training. Logits are computed in chunks of rows, and on a CPU only
+//! for those that have a target.
 
 use std::ops::Range;
 
@@ -8,6 +9,7 @@ use neuroshard_kernels::ops::{Kernels, OpError, Precision, cross_entropy, elemen
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use super::lora::TokenGradients;
+use super::target_rows::TargetRows;
 use super::token_sums::TokenSums;
 use super::weight_cache::{CacheEntry, cached_weight};
 
@@ -19,8 +21,10 @@ pub(super) struct LmHead<'a> {
     pub sums: TokenSums,
     /// `(R, V)`: the logits of a chunk, then their gradients. `None` if another stage has the head.
     pub logits: Option<&'a mut Tensor>,
-    /// `(N)`.
-    pub targets: &'a Tensor,
+    /// `(N)`. Like those of `inp`, its rows are reordered while a chunk is computed.
+    pub targets: &'a mut Tensor,
+    /// See [`Scratch::skips_masked_rows`](super::Scratch::skips_masked_rows).
+    pub skips_masked_rows: bool,
     /// `(N)`: the loss of each token, in nats.
     pub losses: &'a mut Tensor,
     /// Gradients are those of the sum of the losses times this.
@@ -32,9 +36,12 @@ pub(super) struct LmHead<'a> {
 }
 
 impl LmHead<'_> {
-    /// Computes the losses.
-    pub fn losses(&mut self, inp: &Tensor, weight: &Tensor) -> Result<(), OpError> {
-        for rows in self.chunks(inp) {
+    /// Computes the losses. Leaves `inp` as it was.
+    pub fn losses(&mut self, inp: &mut Tensor, weight: &Tensor) -> Result<(), OpError> {
+        for chunk in self.chunks(inp) {
+            let order = target_rows(self.targets, &chunk, self.skips_masked_rows);
+            let rows = order.computed(chunk.start);
+            swap_rows(&order, &chunk, [inp, self.targets]);
             let logits = logits_of(&mut self.logits, &rows);
             let logits = forward(self.kernels, self.precision, logits, inp, &rows, weight)?;
             let args = cross_entropy::Forward {
@@ -43,6 +50,8 @@ impl LmHead<'_> {
                 targets: self.targets.view().rows(rows),
             };
             cross_entropy::forward(self.kernels, args)?;
+            swap_rows(&order, &chunk, [inp, self.targets]);
+            order.scatter(self.kernels, self.losses.view_mut().rows(chunk))?;
         }
         Ok(())
     }
@@ -68,49 +77,73 @@ impl LmHead<'_> {
         dweight: &mut Tensor,
         start: AccumulatorInit,
     ) -> Result<(), OpError> {
-        let Self { kernels, precision, .. } = *self;
-        let chunks = self.chunks(inp);
-        // The entry serves only the head, so any number names its layer.
-        let weight = cached_weight(kernels, self.cache.as_deref_mut(), 0, weight)?;
-        let is_trained = self.tokens.is_none() && !dweight.shape().is_empty();
-        let saved = if is_trained { SavedInput::ForBackward } else { SavedInput::Unchanged };
-        for rows in chunks {
-            let mut logits = logits_of(&mut self.logits, &rows);
-            let args = matmul::LinearForward {
-                out: logits.reborrow(),
-                inp: inp.view_mut().rows(rows.clone()),
-                saved,
-                weight,
-                precision,
-            };
-            matmul::linear_forward(kernels, args)?;
-            let args = cross_entropy::ForwardBackward {
-                losses: self.losses.view_mut().rows(rows.clone()),
-                logits: logits.reborrow(),
-                targets: self.targets.view().rows(rows.clone()),
-                scale: self.loss_scale,
-            };
-            cross_entropy::forward_backward(kernels, args)?;
-            let start = if rows.start == 0 { start } else { AccumulatorInit::Existing };
-            let inp = inp.view().rows(rows.clone());
-            let dout = logits.as_view();
-            if let Some(tokens) = &mut self.tokens {
-                let dweight = dweight.view_mut();
-                let args = matmul::BackwardWeight { dweight, dout, inp, precision, start };
-                tokens.head_backward(kernels, args)?;
-            }
-            let gradient =
-                matmul::LinearGradient { dweight: dweight.view_mut(), inp, saved, start };
-            let args = matmul::LinearBackward {
-                dinp: dinp.view_mut().rows(rows),
-                dout,
-                weight,
-                gradient: is_trained.then_some(gradient),
-                precision,
-            };
-            matmul::linear_backward(kernels, args)?;
+        for chunk in self.chunks(inp) {
+            let start = if chunk.start == 0 { start } else { AccumulatorInit::Existing };
+            self.backward_chunk(chunk, inp, weight, dinp, dweight, start)?;
         }
         Ok(())
+    }
+
+    /// [`Self::backward`] for the rows `chunk`.
+    fn backward_chunk(
+        &mut self,
+        chunk: Range<usize>,
+        inp: &mut Tensor,
+        weight: &Tensor,
+        dinp: &mut Tensor,
+        dweight: &mut Tensor,
+        start: AccumulatorInit,
+    ) -> Result<(), OpError> {
+        let Self { kernels, precision, .. } = *self;
+        // The entry serves only the head, so any number names its layer.
+        let weight = cached_weight(kernels, self.cache.as_deref_mut(), 0, weight)?;
+        let order = target_rows(self.targets, &chunk, self.skips_masked_rows);
+        let rows = order.computed(chunk.start);
+        let is_frozen = self.tokens.is_none() && dweight.shape().is_empty();
+        let is_fused = self.tokens.is_none() && !is_frozen && !order.skips_any();
+        let saved = if is_fused { SavedInput::ForBackward } else { SavedInput::Unchanged };
+        let mut logits = logits_of(&mut self.logits, &rows);
+        swap_rows(&order, &chunk, [inp, self.targets]);
+        let args = matmul::LinearForward {
+            out: logits.reborrow(),
+            inp: inp.view_mut().rows(rows.clone()),
+            saved,
+            weight,
+            precision,
+        };
+        matmul::linear_forward(kernels, args)?;
+        let args = cross_entropy::ForwardBackward {
+            losses: self.losses.view_mut().rows(rows.clone()),
+            logits: logits.reborrow(),
+            targets: self.targets.view().rows(rows.clone()),
+            scale: self.loss_scale,
+        };
+        cross_entropy::forward_backward(kernels, args)?;
+        swap_rows(&order, &chunk, [inp, self.targets]);
+        let inp = inp.view().rows(chunk.clone());
+        let gradient = matmul::LinearGradient { dweight: dweight.view_mut(), inp, saved, start };
+        let args = matmul::LinearBackward {
+            dinp: dinp.view_mut().rows(rows),
+            dout: logits.as_view(),
+            weight,
+            gradient: is_fused.then_some(gradient),
+            precision,
+        };
+        matmul::linear_backward(kernels, args)?;
+        order.scatter(kernels, self.losses.view_mut().rows(chunk.clone()))?;
+        order.scatter(kernels, dinp.view_mut().rows(chunk.clone()))?;
+        if is_frozen || is_fused {
+            return Ok(());
+        }
+        let mut dlogits = logits_of(&mut self.logits, &chunk);
+        order.scatter(kernels, dlogits.reborrow())?;
+        let dweight = dweight.view_mut();
+        let args =
+            matmul::BackwardWeight { dweight, dout: dlogits.as_view(), inp, precision, start };
+        match &mut self.tokens {
+            Some(tokens) => tokens.head_backward(kernels, args),
+            None => matmul::backward_weight(kernels, args),
+        }
     }
 
     /// The rows of `inp`, in chunks that fit into the buffer of logits and into one call.
@@ -122,6 +155,22 @@ impl LmHead<'_> {
             starts.map(move |first| first..part.end.min(first + chunk_rows))
         };
         self.sums.parts(inp.shape()[0]).flat_map(split).collect()
+    }
+}
+
+/// Which rows of `chunk` to compute. A GPU computes all, because it replays launches whose shapes
+/// repeat.
+fn target_rows(targets: &Tensor, chunk: &Range<usize>, skips_masked_rows: bool) -> TargetRows {
+    match targets.view().rows(chunk.clone()).host() {
+        Some(targets) if skips_masked_rows => TargetRows::new(targets),
+        _ => TargetRows::all(chunk.len()),
+    }
+}
+
+/// [`TargetRows::swap`] of the rows `chunk` of each of `inputs`.
+fn swap_rows(order: &TargetRows, chunk: &Range<usize>, inputs: [&mut Tensor; 2]) {
+    for input in inputs {
+        order.swap(input.view_mut().rows(chunk.clone()));
     }
 }
 

@@ -36,6 +36,7 @@ mod qkv;
 mod rope_scaling;
 mod sampling;
 mod size_line;
+mod target_rows;
 mod token_rules;
 mod token_sums;
 mod turn_queue;

@@ -8,6 +8,7 @@ mod export;
 #[path = "../support/gradients.rs"]
 mod gradients;
 mod layouts;
+mod masked_rows;
 mod model;
 mod pipelines;
 mod placement;

@@ -1,7 +1,8 @@
 //! Names a rank that holds up the others.
 //!
-//! Data-parallel ranks have equal work, so their times are compared directly. Pipeline stages do
-//! not, so each time is first divided by the fastest that its stage has had.
+//! Data-parallel ranks have equal work, but for the masked rows that a CPU's head skips, so their
+//! times are compared directly. Pipeline stages do not, so each time is first divided by the
+//! fastest that its stage has had.
 
 /// A rank that has been slow for a while.
 #[derive(Clone, Copy, Debug, PartialEq)]

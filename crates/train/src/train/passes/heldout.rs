@@ -10,6 +10,7 @@ use neuroshard_model::{
     ActivationMode, ActivationSpec, MicroBatchActivations, ModelContext, Scratch,
 };
 
+use super::model_stage::new_scratch;
 use crate::train::communication::comm::Comm;
 use crate::train::communication::pipeline_peers::MessageKind;
 use crate::train::optimizer::state::{StageLayout, State};
@@ -36,7 +37,7 @@ impl ForwardOnly {
             precision: plan.precision,
         };
         let acts = MicroBatchActivations::new(kernels, &plan.dims, &spec)?;
-        Ok(Self { acts, scratch: Scratch::new(kernels, &plan.dims, &spec)? })
+        Ok(Self { acts, scratch: new_scratch(kernels, plan, &spec)? })
     }
 
     /// The per-token losses, on every stage. With `inspect`, runs layer by layer.

@@ -90,7 +90,7 @@ impl ModelStage {
             context: ModelContext::new(k, *dims, plan.precision, train.seq_len)?,
             gradients: GradAccumulator::new(kernels.clone(), dims, state, micro_batches, wave)?,
             activations: activations.collect::<Result<_, _>>()?,
-            scratch: Scratch::new(k, dims, &spec)?,
+            scratch: new_scratch(k, plan, &spec)?,
             losses: losses.transpose()?,
             micro_batches,
             private_targets: Vec::new(),
@@ -306,6 +306,18 @@ impl ModelStage {
         let chain = |shard: &[f32]| shard.iter().fold(0.0, |sum, &l| sum + f64::from(l));
         Ok(all.chunks_exact(all.len() / shards).map(chain).collect())
     }
+}
+
+/// Scratch memory for the passes of `plan`. A private run computes its masked rows too, so that its
+/// time does not reveal how long its documents and answers are.
+pub(super) fn new_scratch(
+    kernels: &dyn Kernels,
+    plan: &Plan,
+    spec: &ActivationSpec,
+) -> Result<Scratch, OpError> {
+    let mut scratch = Scratch::new(kernels, &plan.dims, spec)?;
+    scratch.skips_masked_rows = !plan.privacy.is_on();
+    Ok(scratch)
 }
 
 /// Memory for the losses of a rank's tokens, `(N)` of all micro-batches.
