@@ -47,7 +47,8 @@ impl Target for RunTarget {
             (ResumeMode::Always, false) => Err(nothing_to_resume(run.path().to_owned())),
             (ResumeMode::Never, _) | (_, false) => {
                 request.check_dir_is_free(run, *preparation)?;
-                let parent = GivenSettings::new(&request.settings)?.config.run.parent;
+                GivenSettings::new(&request.settings)?;
+                let parent = request.settings.merged().text("run.parent");
                 if let Some(parent) = parent.filter(|_| request.from.is_none()) {
                     preparation.refuse_here(lacks_parent(&parent))?;
                 }
