@@ -39,3 +39,6 @@ pub mod validation;
 /// The target of a position that does not count towards the loss, like PyTorch's `ignore_index`.
 /// The data loader writes it, and the cross-entropy kernels skip it.
 pub const IGNORE_INDEX: u32 = u32::MAX;
+
+// Only for its features, with which the program and the tests share one build of the libraries.
+use getrandom as _;
