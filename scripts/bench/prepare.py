@@ -25,9 +25,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-# The libraries read these when they start their threads.
-os.environ.update(RAYON_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", TRANSFORMERS_VERBOSITY="error")
-
 GPT2_RULE = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
 # GPT-2's rule after each digit has been split off, as one pattern.
 SMOLLM_RULE = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+|\s+(?![^\s\p{N}])|\s+"
@@ -89,19 +86,24 @@ def splitting_rule(tokenizer: dict[str, Any]) -> str:
     return SMOLLM_RULE if first["type"] == "Digits" else GPT2_RULE
 
 
-def time_tiktoken(bench: Bench, files: list[Path], path: Path) -> float:
-    import tiktoken
-
+def tiktoken_arguments(path: Path) -> dict[str, Any]:
+    """A tokenizer.json as the arguments of `tiktoken.Encoding`."""
     tokenizer = json.loads(path.read_text(encoding="utf-8"))
     printable = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
     others = [byte for byte in range(256) if byte not in printable]
     byte_of = {chr(byte): byte for byte in printable} | {chr(0x100 + at): byte for at, byte in enumerate(others)}
     vocab = tokenizer["model"]["vocab"].items()
     ranks = {bytes(map(byte_of.__getitem__, text)): token for text, token in vocab if set(text) <= byte_of.keys()}
-    rule = splitting_rule(tokenizer)
+    return {"name": "model", "pat_str": splitting_rule(tokenizer), "mergeable_ranks": ranks, "special_tokens": {}}
+
+
+def time_tiktoken(bench: Bench, files: list[Path], path: Path) -> float:
+    import tiktoken
+
+    arguments = tiktoken_arguments(path)
 
     def encode() -> Iterable[Any]:
-        encoding = tiktoken.Encoding("model", pat_str=rule, mergeable_ranks=ranks, special_tokens={})
+        encoding = tiktoken.Encoding(**arguments)
         return (encoding.encode_to_numpy(file.read_text(encoding="utf-8"), disallowed_special=()) for file in files)
 
     return bench.peer(encode)
@@ -211,6 +213,8 @@ def main() -> None:
     parser.add_argument("--neuroshard", default=f"{os.environ.get('CARGO_TARGET_DIR', 'target')}/release/neuroshard")
     parser.add_argument("--rounds", type=int, default=2)
     args = parser.parse_args()
+    # The libraries read these when they start their threads.
+    os.environ.update(RAYON_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", TRANSFORMERS_VERBOSITY="error")
     with tempfile.TemporaryDirectory() as temp:
         compare(Bench(args.neuroshard, Path(temp), args.rounds), args.books, args.models)
 

@@ -1,0 +1,1 @@
+"""The benchmarks of table.py. docs/internals/measurements.md#speed describes their method."""
