@@ -246,10 +246,6 @@ fn check_export(founder: &Founder, dir: &str, damaged: &Damaged<'_>, weights: &[
         // A changed setting shows only in that nothing else fits the file.
         None if damaged.name() == "genesis.toml" => {}
         None if is_in("bundles") || damaged.name() == "chain" => damaged.assert_named(&printed),
-        None if damaged.name() == "chain.redb" => {
-            assert!(printed.contains("cannot be compared with the chain"), "{printed}");
-            assert!(founder.export(&format!("{dir} --unchecked")).0.unwrap() == weights);
-        }
         None => panic!("no weights, although the other files have them: {printed}"),
     }
 }

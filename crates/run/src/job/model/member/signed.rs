@@ -192,8 +192,8 @@ impl SignedHistory {
     }
 
     /// The chain in a member's database. `None` while its node runs, which has compared its files
-    /// with that chain itself. Also `None` if the chain is of no use, and the owner rescues the
-    /// weights unchecked.
+    /// with that chain itself. Also `None` if the node's status stands in for a damaged database,
+    /// or if the chain is of no use and the owner rescues the weights unchecked.
     fn read_from_member(
         dir: &Path,
         genesis: &Genesis,
@@ -213,6 +213,14 @@ impl SignedHistory {
                 }
                 Err(error) => error.diagnose(),
             },
+            // Its node has compared these files with the chain, and noted any false work.
+            Err(error @ node::Error::DamagedDatabase { .. })
+                if read_status(dir, genesis).is_some() =>
+            {
+                let damage = error.diagnose().summary();
+                tracing::warn!("{damage}; reading the weights as its node has left them");
+                return Ok(None);
+            }
             Err(error) => error.diagnose(),
         };
         if why.is_from_other_release() {
