@@ -46,6 +46,8 @@ pub struct DecodingRequest {
     /// Its client: whose turn it waits for, and whose prefills it may reuse. It
     /// does not affect the completion.
     pub scope: CacheScope,
+    /// Whether each token takes a pass, so that their timing does not show which were guessed.
+    pub no_guesses: bool,
 }
 
 impl DecodingRequest {
@@ -155,7 +157,7 @@ impl ActiveSequence {
     /// At most `room` guesses. The last token that the limit allows needs no logits after it.
     fn guess(&self, room: usize) -> Vec<u32> {
         match self.output().len() {
-            0 => Vec::new(),
+            done if done == 0 || self.request.no_guesses => Vec::new(),
             done => {
                 let room = room.min(self.request.max_tokens - done - 1);
                 self.guesser.guess(&self.sequence.tokens, room)

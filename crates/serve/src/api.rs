@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::blocking::{BLOCKING_THREADS, BlockingQueue};
-use super::client_id::ClientIds;
+use super::client_id::{ClientIds, is_remote};
 use super::engine::Engine;
 use super::request::{ApiEndpoint, CompletionRequest, check_name};
 use super::response::{CompletionResponse, ResponseBody, ResponseMetadata};
@@ -103,6 +103,7 @@ impl Api {
             return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, format!("{path}: use POST")));
         }
         let client = self.clients.identify(&request);
+        let is_remote = is_remote(&request);
         let payer = self.find_payer(&request);
         if let Some((billing, key)) = payer.clone() {
             // Check the balance before reading the body, which may be long.
@@ -125,7 +126,7 @@ impl Api {
             None => None,
         };
         let scope = self.clients.cache_scope(client, request.cache_salt.as_deref());
-        let events = self.engine.begin(permits, &request, scope, &self.model)?;
+        let events = self.engine.begin(permits, &request, scope, is_remote, &self.model)?;
         let stream = request.stream;
         let model = self.model.clone();
         let metadata = ResponseMetadata::new(&model);

@@ -34,8 +34,36 @@ impl ClientIds {
     }
 }
 
+/// Whether `request` came from another machine, over an encrypted connection, or through a reverse
+/// proxy that says so.
+pub fn is_remote<B>(request: &Request<B>) -> bool {
+    let client = request.extensions().get::<ClientAddress>();
+    !client.is_some_and(|client| client.0.ip().to_canonical().is_loopback())
+        || ["forwarded", "x-forwarded-for"].iter().any(|&it| request.headers().contains_key(it))
+}
+
 /// Carries a proxy's pseudonym for its client. Only encrypted connections may use it.
 pub const CLIENT_ID_HEADER: &str = "x-neuroshard-client";
 /// API keys, and the client's address behind a reverse proxy.
 const IDENTIFYING_HEADERS: [&str; 5] =
     ["authorization", "api-key", "x-api-key", "forwarded", "x-forwarded-for"];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_direct_client_on_this_machine_is_not_remote() {
+        let from =
+            |address: &str| Request::builder().extension(ClientAddress(address.parse().unwrap()));
+        for (request, expected) in [
+            (from("127.0.0.1:1"), false),
+            (from("[::ffff:127.0.0.1]:1"), false),
+            (from("192.0.2.1:1"), true),
+            (from("127.0.0.1:1").header("X-Forwarded-For", "192.0.2.1"), true),
+            (Request::builder(), true),
+        ] {
+            assert_eq!(is_remote(&request.body(()).unwrap()), expected);
+        }
+    }
+}

@@ -137,6 +137,7 @@ impl Engine {
         Permits(mut permits): Permits,
         request: &CompletionRequest,
         scope: CacheScope,
+        is_remote: bool,
         model: &ServedModel,
     ) -> Result<CompletionEvents, ApiError> {
         let (events, received) = unbounded_channel();
@@ -144,16 +145,17 @@ impl Engine {
         let lanes = self.lanes.iter().take(stages);
         let lane =
             lanes.min_by_key(|lane| Arc::strong_count(&lane.load)).ok_or_else(engine_failed)?;
+        // On an encrypted link, bursts of tokens would show where a text repeats its context.
+        let no_guesses = (is_remote && request.stream) || self.pipeline.is_some();
         for (choice, decoding) in request.receipt.requests().enumerate() {
             let progress = ChoiceProgress::new(model, choice, &decoding, request);
             let progress = progress.map_err(|error| ApiError::internal(&error))?;
             let Some(permit) = permits.split(1) else { unreachable!("one for each completion") };
             let slot = Slot { events: events.clone(), permit, load: lane.load.clone() };
             let text = Sequence { progress, grammar: request.grammar.clone(), slot };
+            let request = DecodingRequest { scope, no_guesses, ..decoding };
             // If the thread has exited, the receiver reports it.
-            _ = lane
-                .inbox
-                .send(NewSequence { request: DecodingRequest { scope, ..decoding }, text });
+            _ = lane.inbox.send(NewSequence { request, text });
         }
         Ok(received)
     }

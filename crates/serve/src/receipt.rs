@@ -80,6 +80,7 @@ impl CompletionReceipt {
             logprobs: self.logprobs,
             prompt_logprobs: self.logprobs.filter(|_| self.echo),
             scope: CacheScope::default(),
+            no_guesses: false,
         })
     }
 

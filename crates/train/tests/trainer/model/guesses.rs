@@ -63,6 +63,21 @@ pub fn check_wrong_guess(cpu: &Cpu, model: &PackedModel) {
 }
 
 #[test]
+fn without_guesses_the_work_does_not_depend_on_the_text() {
+    let (cpu, model) = load(Precision::F32);
+    let passes = [false, true].map(|no_guesses| {
+        let mut batch = DecodingBatch::new(&cpu, &model, &[], u64::MAX);
+        let request = DecodingRequest { prompt: vec![1; 9], max_tokens: 17, ..Default::default() };
+        batch.add(0, DecodingRequest { no_guesses, ..request }).unwrap();
+        while !batch.is_empty() {
+            batch.step_with_masks(&BTreeMap::from([(0, &[2, 0][..])])).unwrap();
+        }
+        batch.work().passes
+    });
+    assert_eq!(passes, [3, 17]);
+}
+
+#[test]
 fn a_quote_or_an_edit_takes_few_passes() {
     for precision in [Precision::F32, Precision::Grid] {
         let (cpu, model) = load(precision);
