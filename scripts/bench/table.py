@@ -5,7 +5,7 @@
     scripts/bench/table.py --books DIR --llama DIR [--quick] [BENCHMARK...]
 
 Nothing else should run meanwhile. Each result is written as soon as it is measured, and the others stay as they
-are. A benchmark that fails does not stop the rest. docs/internals/measurements.md#speed has the method.
+are. A benchmark that fails does not stop the rest. docs/evidence/benchmarks.md has the method.
 
 NEUROSHARD_BIN names the program; the default is the release build. All sides use every core that this process may
 use, so limit them with taskset. torch.compile needs g++. A llama.cpp without this CPU's SIMD is refused, as is a

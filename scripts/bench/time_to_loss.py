@@ -22,7 +22,7 @@ import time
 
 from peers import BINARY, MODELS, QUIET, TARGET, busy_seconds, cpu, llama
 
-# Tuned for `nano` on novels (docs/internals/measurements.md). `hold` is the share of the steps before the linear decay.
+# Tuned for `nano` on novels (docs/evidence/benchmarks.md). `hold` is the share of the steps before the linear decay.
 PEERS = {
     "adamw": dict(batch=4, lr=1.2e-3, embedding_lr=0.06, head_lr=3e-3, beta1=0.8, beta2=0.99, warmup=0.1, hold=0.4),
     "muon": dict(batch=8, lr=4.5e-3, embedding_lr=0.08, head_lr=4.5e-3, beta1=0.7, beta2=0.999, warmup=0.02, hold=0.0, momentum=0.9,

@@ -7,7 +7,7 @@
 # ARCHIVE is from scripts/release.sh, and MODEL a Hugging Face directory in bf16, such as SmolLM2-135M. Four books or more are
 # divided among the members. Bern has one machine and hosts two volunteers. Jena has a real Slurm with two compute nodes behind a
 # firewall. A club has a pool of two machines, one behind NAT. Mallory starts to cheat. Links have 100 Mbit/s.
-# tests/federation/lab/consortium.rs lists the events, and docs/internals/measurements.md has a result.
+# tests/federation/lab/consortium.rs lists the events, and docs/evidence/benchmarks.md has a result.
 #
 # MINUTES (20) is the least time for which the federation trains. SERVER_MEMORY (500MB) is the budget of each pool machine for
 # serving, and must be too small for the whole model. Needs root. The new directory DIR keeps everything.

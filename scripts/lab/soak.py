@@ -8,7 +8,7 @@
 A process that this script kills is started again, as by a service manager (the cluster's by its job
 script). Any other exit is a failure. When the time is up, a run gets a last step, and must finish
 with the state hash of an undisturbed one. In a federation, every member must still train, and none
-may have been slashed. Needs root, to write into processes. See docs/internals/measurements.md.
+may have been slashed. Needs root, to write into processes. See docs/evidence/benchmarks.md.
 """
 import argparse
 import collections

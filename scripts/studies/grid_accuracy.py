@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks the determinism and the loss of the grid profile (docs/internals/measurements.md).
+"""Checks the determinism and the loss of the grid profile (docs/evidence/benchmarks.md).
 
     grid_accuracy.py PROGRAM WORK bits DATASET
     grid_accuracy.py PROGRAM WORK loss DATASET

@@ -1,1 +1,1 @@
-"""The benchmarks of table.py. docs/internals/measurements.md#speed describes their method."""
+"""The benchmarks of table.py. docs/evidence/benchmarks.md describes their method."""

@@ -14,7 +14,7 @@ from .timing import OURS, Result
 from .workspace import ROOT
 
 PAGE = ROOT / "docs/evidence/benchmarks.md"
-RESULTS = ROOT / "docs/internals/benchmarks.jsonl"
+RESULTS = ROOT / "docs/evidence/benchmarks.jsonl"
 HEADER = "| Task | NeuroShard | Ratio to the best peer |\n|---|--:|---|\n"
 
 

@@ -1,4 +1,4 @@
-//! The speedup that `federation create` predicts (docs/internals/measurements.md).
+//! The speedup that `federation create` predicts (docs/evidence/benchmarks.md).
 
 use neuroshard_base::units::format_si;
 use neuroshard_diloco::genesis::{ENOUGH_ROUNDS, Genesis, RoundTimes, SlowestMember};

@@ -1,5 +1,5 @@
 //! Predicts the time of a traced step on H100s. The calls are counted; **every rate is assumed.**
-//! docs/internals/measurements.md has the results.
+//! docs/evidence/benchmarks.md has the results.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use neuroshard_train::train::Plan;
 use super::{Call, JOB_1B, JOB_7B, RANKS, RankTrace, StepTrace};
 
 #[test]
-#[ignore = "measurement: prints the tables of docs/internals/measurements.md"]
+#[ignore = "measurement: prints the tables of docs/evidence/benchmarks.md"]
 fn predict_steps() {
     for job in [JOB_1B, JOB_7B] {
         for optimizer in ["muon", "adamw"] {

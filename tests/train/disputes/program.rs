@@ -150,7 +150,7 @@ fn every_tile_of_every_operation_of_a_round_has_a_judge() {
 }
 
 #[test]
-#[ignore = "measurement: takes minutes, for docs/internals/measurements.md"]
+#[ignore = "measurement: takes minutes, for docs/evidence/benchmarks.md"]
 fn the_largest_proofs_at_125m() {
     let sets = ["model.preset=125m", "train.seq_len=2048", "train.batch_sequences=1"];
     let sets = [&sets[..], &["outer.inner_steps=1", "optim.kind=muon"]].concat();

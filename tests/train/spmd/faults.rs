@@ -1,5 +1,5 @@
 //! Fault injection into trainers. The ignored tests are the benchmark of
-//! docs/internals/measurements.md.
+//! docs/evidence/benchmarks.md.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

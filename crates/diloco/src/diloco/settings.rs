@@ -95,7 +95,7 @@ fn planned_rounds(plan: &RoundPlan) -> u64 {
 /// the step only along the others, by 1 / (1 - mu), but delays it by as many rounds, which a short
 /// run cannot afford. This gain rises linearly until the middle of the run, because the first
 /// updates are large and alike, and would overshoot. Then it falls to 1, which anneals the noise
-/// like a decay of the learning rate. The constants are fitted (docs/internals/measurements.md).
+/// like a decay of the learning rate. The constants are fitted (docs/evidence/benchmarks.md).
 fn default_momentum(members: f64, round: u64, rounds: u64) -> f64 {
     let peak = 0.75 * members.sqrt() * libm::cbrt(rounds as f64);
     let rounds_left = rounds.saturating_sub(round).saturating_sub(1);

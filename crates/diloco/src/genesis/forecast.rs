@@ -14,7 +14,7 @@ use crate::diloco::OuterSource;
 /// The latency of a round's blocks, measured with four members and round trips of 50 ms.
 const BLOCKS_S: f64 = 0.7;
 
-/// A node's memory apart from its peers and the ledger (docs/internals/measurements.md).
+/// A node's memory apart from its peers and the ledger (docs/evidence/benchmarks.md).
 const BASE_BYTES: u64 = 300_000_000;
 /// The program and the node of a volunteer, which aggregates nothing and has few peers.
 const VOLUNTEER_BASE_BYTES: u64 = 80_000_000;

@@ -47,7 +47,7 @@ pub struct Continued<'a> {
     pub steps: u64,
 }
 
-/// How a federation's outer optimizer amplifies the inner steps (docs/internals/measurements.md).
+/// How a federation's outer optimizer amplifies the inner steps (docs/evidence/benchmarks.md).
 #[derive(Clone, Copy, Debug)]
 pub struct OuterLoop {
     /// Inner steps of a round.
@@ -272,7 +272,7 @@ impl OptimizerRules<'_> {
     ///
     /// With a short horizon, the LM head forgets a rare token's gradient magnitude and pushes it
     /// down at full step size until it recurs. This hurts federation members most, since each sees
-    /// only part of the text (docs/internals/measurements.md).
+    /// only part of the text (docs/evidence/benchmarks.md).
     fn betas(&self, optim: &Config) -> Choice<[f64; 2]> {
         if let Some(parent) = self.parent_with(optim.kind) {
             return Choice::new(parent.optim.betas, INHERITED);
@@ -303,7 +303,7 @@ impl OptimizerRules<'_> {
     }
 
     /// Half the factor of the original Transformer (Vaswani et al. 2017, section 3.4), capped at
-    /// the largest value tested (docs/internals/measurements.md).
+    /// the largest value tested (docs/evidence/benchmarks.md).
     fn embedding_scale(&self) -> Choice<f64> {
         if self.has_private_recipe() {
             Choice::new(1.0, PRIVATE)
@@ -426,7 +426,7 @@ pub fn is_small_model(dims: &Dims) -> bool {
 }
 
 /// How short a run of `tokens` is for a small model: 1 up to half a token per weight in its blocks,
-/// and then falling linearly to 0 at one and a half (docs/internals/measurements.md).
+/// and then falling linearly to 0 at one and a half (docs/evidence/benchmarks.md).
 pub fn shortness(dims: &Dims, tokens: f64) -> f64 {
     let tokens_per_weight = tokens / dims.block_parameters() as f64;
     if is_small_model(dims) { (1.5 - tokens_per_weight).clamp(0.0, 1.0) } else { 0.0 }
@@ -450,7 +450,7 @@ fn least_muon_tokens(dims: &Dims, shortness: f64) -> u64 {
 ///
 /// Nearly independent of the step count. From 76 million weights up, the values follow the runs
 /// published by Li et al. (AdamW; Muon's updates have the same size). Below that, they are ours
-/// (docs/internals/measurements.md).
+/// (docs/evidence/benchmarks.md).
 fn best_lr(block_parameters: f64, batch_tokens: f64, schedule: Schedule) -> f64 {
     let parameters = block_parameters.max(1.0);
     let of_large = 17.4 * libm::pow(parameters, -0.665);

@@ -32,7 +32,7 @@ pub fn gpu_slowdown(precision: Precision, width: usize) -> f64 {
 }
 
 /// The widths of the presets from `125m` to `7b`, and the predictions for them from
-/// docs/internals/measurements.md. Narrower and wider models get the nearest one.
+/// docs/evidence/benchmarks.md. Narrower and wider models get the nearest one.
 const GRID_SLOWDOWNS: [(usize, f64); 5] =
     [(768, 1.36), (1152, 1.34), (1920, 1.28), (3072, 1.23), (4224, 1.19)];
 

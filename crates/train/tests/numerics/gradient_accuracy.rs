@@ -1,4 +1,4 @@
-//! For docs/internals/measurements.md: the gradients of a pretrained model in `grid`
+//! For docs/evidence/benchmarks.md: the gradients of a pretrained model in `grid`
 //! against those in `f32`. It needs about 10 bytes of memory per parameter.
 
 use std::path::PathBuf;

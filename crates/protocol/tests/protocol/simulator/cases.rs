@@ -261,7 +261,7 @@ fn rounds_wait_when_the_history_is_at_its_bound() {
     assert!(World::run(scenario).coverage["history full"] > 0);
 }
 
-/// Prints the table in docs/internals/measurements.md.
+/// Prints the table in docs/evidence/benchmarks.md.
 #[test]
 fn members_in_batch_queues_finish_the_budget() {
     let rounds = sweep::cases(100, 8) as u64;

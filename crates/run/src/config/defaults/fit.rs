@@ -243,7 +243,7 @@ const TOKENS_PER_WEIGHT: u64 = 5;
 /// The longest that a run should take unless it is asked to.
 const TARGET_S: f64 = 20.0 * 60.0;
 /// In `grid`, a core of a Skylake reaches 30e9, and one of a Zen 3 60e9
-/// (docs/internals/measurements.md).
+/// (docs/evidence/benchmarks.md).
 const CORE_FLOPS_PER_S: f64 = 30e9;
 /// Small models cannot keep more cores busy.
 const MAX_USEFUL_CORES: usize = 32;

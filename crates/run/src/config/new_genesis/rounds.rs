@@ -119,7 +119,7 @@ fn member_steps(genesis: &Genesis, length: RunLength, inner_steps: u64) -> u64 {
 }
 
 /// Above this round length, halving it with one bit per weight gains more than the coarser updates
-/// lose (docs/internals/measurements.md).
+/// lose (docs/evidence/benchmarks.md).
 const MAX_DEFAULT_CODEC_STEPS: u64 = 50;
 /// With fewer rounds, members learn too little from each other. Waiting for the link costs less.
 const FEWEST_ROUNDS: u64 = 32;
