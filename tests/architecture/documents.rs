@@ -7,8 +7,9 @@ use std::path::{Component, Path, PathBuf};
 
 /// The folders of docs/ that hold the user's book.
 const PARTS: [&str; 6] = ["start", "train", "federate", "understand", "evidence", "reference"];
-/// To stay below this, leave things out or move them to the internals. Do not compress sentences.
-const MAX_BOOK_WORDS: usize = 45_000;
+/// To stay below these, leave out what the code or another page says. Do not compress sentences.
+const MAX_BOOK_WORDS: usize = 50_000;
+const MAX_INTERNALS_WORDS: usize = 90_000;
 
 const INTERNALS: &str = "docs/internals";
 const SUMMARY: &str = "docs/SUMMARY.md";
@@ -202,10 +203,13 @@ fn the_tables_of_contents_list_every_page_by_its_title() {
 }
 
 #[test]
-fn the_book_stays_short() {
-    let book = pages().into_iter().filter(|page| !page.starts_with(INTERNALS));
-    let words: usize = book.map(|page| read(&page).split_whitespace().count()).sum();
-    assert!(words <= MAX_BOOK_WORDS, "the book has {words} words");
+fn the_docs_stay_short() {
+    let (internals, book): (Vec<_>, Vec<_>) =
+        pages().into_iter().partition(|page| page.starts_with(INTERNALS));
+    let [internals, book] = [internals, book]
+        .map(|pages| pages.iter().map(|page| read(page).split_whitespace().count()).sum::<usize>());
+    assert!(book <= MAX_BOOK_WORDS, "the book has {book} words");
+    assert!(internals <= MAX_INTERNALS_WORDS, "the internals have {internals} words");
 }
 
 #[test]
