@@ -28,9 +28,9 @@ pub struct Args {
 const EXAMPLES: &str = "\
 Examples:
   neuroshard train book.txt
-  neuroshard train books/ --out runs/larger --size 30m --tokens 20M
-  neuroshard train --resume runs/larger
-  neuroshard train --from runs/larger --out runs/longer --steps 500
+  neuroshard train books/ --out runs/small --size 1m --epochs 2
+  neuroshard train --resume runs/small
+  neuroshard train --from runs/small --out runs/longer --epochs 1
   neuroshard train chats.jsonl --from HuggingFaceTB/SmolLM2-135M-Instruct --lora 16
   mpirun -np 8 neuroshard train --config run.toml
 

@@ -74,10 +74,10 @@ pub struct Args {
 
 const AFTER_HELP: &str = "\
 Examples:
-  neuroshard audit proved-hf --data book.txt
+  neuroshard audit book-hf --data book.txt
   neuroshard audit runs/book
-  neuroshard audit runs/proved --at 57 --set device.kind=cuda
-  neuroshard audit runs/archived/anna --member anna --sample 2
+  neuroshard audit runs/book --at 20 --set device.threads=1
+  neuroshard audit member --member jena --sample 1
   neuroshard audit answer.json --model runs/book
 
 Training is bitwise deterministic, so a replay must give exactly the claimed result. An archive is

@@ -36,7 +36,7 @@ Examples:
   neuroshard federation create books/
   neuroshard federation create books/ --from runs/books --dir founder --no-start
   neuroshard federation create --out federation.toml --size tiny \\
-      --member bern=KEY@130.92.0.7:4919 --member jena=KEY@141.35.0.9:4919
+      --member bern=$BERN_KEY@bern.example:4919 --member jena=$JENA_KEY@jena.example:4919
 
 It prepares the text, starts training, and writes invitation.txt, with which another machine can
 `neuroshard join`. Ctrl-C stops, and `neuroshard federation start` continues.

@@ -34,7 +34,7 @@ use crate::job::federation::{
 Examples:
   neuroshard join invitation.txt
   neuroshard join invitation.txt --name basel --threads 4
-  neuroshard join ADDRESS --service --when 22-7,plugged-in
+  neuroshard join $ADDRESS --when 22-7,plugged-in
 
 The invitation decides what this machine becomes, and `join` first says whom you will trust:
   a member      with the file from `federation create` or `federation invite`

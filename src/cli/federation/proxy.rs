@@ -35,7 +35,7 @@ pub struct Args {
 
 const EXAMPLE: &str = "\
 Examples:
-  neuroshard proxy KEY@192.168.1.20:8000
+  neuroshard proxy $KEY@server.example:8000
   curl http://127.0.0.1:8000/v1/completions -d '{\"prompt\": \"It was\", \"max_tokens\": 40}'
 
 The server must run with --encrypted. docs/train/serve-a-model.md says who can read what.";

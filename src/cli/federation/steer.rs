@@ -78,7 +78,7 @@ pub struct ProposeArgs {
 #[command(after_help = "\
 Examples:
   neuroshard federation vote
-  neuroshard federation vote 5f0c2a9e7b3d4c18a6e1f09b72d8c345
+  neuroshard federation vote $ID
 
 The first command lists the open proposals with their IDs, the current settings and the restore
 points. To vote, your member must be running.")]
