@@ -62,6 +62,7 @@ pub use ledger::{
     SHARED_DISPUTES, SnapshotError, SnapshotRef, SpanPhase, SpanRecord, Spans, Supply,
     TrainerRecord, Window,
 };
+pub use ledger::{Credits, DatasetTotals, MemberTotals, Totals};
 pub(crate) use ledger::{MAX_ACCOUNTS, MAX_DISPUTES};
 pub use member::{Grant, Member, Members, Seat, Seats, Validator};
 pub use model_history::{FalseUpdate, ModelHistory, rounds_in_model};

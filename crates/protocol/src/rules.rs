@@ -55,6 +55,9 @@ pub struct Rules {
     pub balances: BTreeMap<PeerId, u64>,
     /// The volunteers' updates in the model of the federation that this one continues.
     pub volunteer_totals: VolunteerTotals,
+    /// Whether the ledger keeps [`Credits`](super::Credits). Its copy of the rules has this off.
+    #[borsh(skip)]
+    pub keeps_credits: bool,
     /// Hash of the outer state before the first round.
     pub outer_state: Hash,
     /// Tokens in a batch.
@@ -174,7 +177,7 @@ impl Rules {
 
     /// These rules as a ledger keeps them.
     pub(crate) fn without_balances(&self) -> Self {
-        Self { balances: BTreeMap::new(), ..self.clone() }
+        Self { balances: BTreeMap::new(), keeps_credits: false, ..self.clone() }
     }
 }
 

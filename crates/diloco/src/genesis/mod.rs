@@ -104,6 +104,10 @@ pub struct FederationConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
     pub volunteer_totals: Option<VolunteerTotals>,
+    /// Whether the ledger keeps what each member has trained, audited, supplied and earned, for the
+    /// statement. `federation create` sets it to true. Default: it does not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub credits: Option<bool>,
     /// The inner steps that the privacy budget covers (`total`), and those of them that earlier
     /// federations have taken (`spent`). `federation create --continue` sets it. Default: all
     /// of `train.steps` are left.
@@ -171,6 +175,7 @@ impl Default for FederationConfig {
             initial_weights: None,
             model_files: None,
             volunteer_totals: None,
+            credits: None,
             privacy_steps: None,
             tokens: None,
             byzantine_fraction: None,

@@ -18,6 +18,7 @@ impl Genesis {
             first_charter: self.first_charter(),
             balances: self.balances.iter().map(|(key, amount)| (*key, amount.0)).collect(),
             volunteer_totals: federation.volunteer_totals.unwrap_or_default(),
+            keeps_credits: federation.credits == Some(true),
             outer_state,
             batch_tokens: self.tokens_per_batch(),
             data: self.data_source(),

@@ -92,6 +92,7 @@ pub fn set_dataset(
             Some(shared_bundle(corpus.dir(), corpus.manifest())?.id())
         }
     };
+    genesis.federation.credits.get_or_insert(true);
     genesis.use_newest_version();
     Ok(())
 }

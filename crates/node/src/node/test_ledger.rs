@@ -35,6 +35,7 @@ pub(super) fn founded(grants: &[(u32, u16)]) -> Ledger {
         first_charter,
         balances: Default::default(),
         volunteer_totals: Default::default(),
+        keeps_credits: false,
         outer_state: Hash([2; 32]),
         batch_tokens: 1,
         data: None,

@@ -106,6 +106,9 @@ impl Ledger {
         amendment: &Amendment,
         events: &mut Vec<LedgerEvent>,
     ) {
+        if let Some(credits) = &mut self.credits {
+            credits.follow(&self.charter.members);
+        }
         for member in self.members().clone().iter() {
             let Member { seat, key, .. } = *member;
             let old = before.members.get(seat);
@@ -172,6 +175,7 @@ impl Ledger {
                 (size > before.model_size).then_some(LedgerEvent::ModelGrown { round, size }),
             );
         }
+        self.credit_new_charter(amendment.rollback);
         self.note_finish(events);
     }
 }

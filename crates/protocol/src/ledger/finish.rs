@@ -36,6 +36,7 @@ impl Ledger {
         self.spans.pause_queued_moves();
         self.prune_history();
         self.drop_invalid_proposals();
+        self.finish_credits();
     }
 
     fn apply_tallies(&mut self, events: &mut Vec<LedgerEvent>) {
@@ -166,6 +167,7 @@ impl Ledger {
                 self.spans.end(&self.clocks, |_, span| span.seat == update.seat);
             }
         }
+        self.credit_round(&closed);
         let batches_per_step = counted_batches(&closed, self.members());
         self.rounds.close(&self.rules, &self.charter, closed, batches_per_step);
         self.change_places(places, events);

@@ -11,6 +11,7 @@
 //! * `examine` validates a transaction, and `record` stores it. Neither decides anything.
 //! * `finish` ends the block: it settles spans, slashes, and closes the round.
 //! * `amend` accepts an amendment, `volunteers` fills the places, and `pay` moves funds.
+//! * `credit` keeps the totals of each member, which decide nothing.
 //!
 //! `block_building` fills a block as an honest proposer does, and `snapshot` encodes the state.
 
@@ -19,6 +20,7 @@
 
 mod amend;
 mod block_building;
+mod credit;
 mod event;
 mod examine;
 mod finish;
@@ -40,6 +42,7 @@ pub use snapshot::SnapshotError;
 pub use state::accounts::{Account, Accounts, MAX_ACCOUNTS};
 pub use state::clocks::{Clocks, Window};
 pub use state::convictions::{Conviction, Convictions};
+pub use state::credits::{Credits, DatasetTotals, MemberTotals, Totals};
 pub use state::deposits::Deposit;
 use state::deposits::Deposits;
 pub use state::pending::{MissingPart, PendingRound, PendingUpdate};
@@ -82,6 +85,9 @@ pub struct Ledger {
     deposits: Deposits,
     accounts: Accounts,
     volunteer_totals: VolunteerTotals,
+    /// A snapshot ends with them, so one without them has the bytes that it has always had.
+    #[borsh(skip)]
+    credits: Option<Credits>,
 }
 
 impl Ledger {
@@ -105,6 +111,7 @@ impl Ledger {
             deposits: Deposits::new(&charter.members),
             accounts: Accounts::new(&rules.balances),
             volunteer_totals: rules.volunteer_totals,
+            credits: rules.keeps_credits.then(|| Credits::new(&charter.members)),
         }
     }
 
@@ -288,6 +295,11 @@ impl Ledger {
     /// continues.
     pub fn volunteer_totals(&self) -> VolunteerTotals {
         self.volunteer_totals
+    }
+
+    /// Who has done and earned what, unless the genesis file has no `federation.credits`.
+    pub fn credits(&self) -> Option<&Credits> {
+        self.credits.as_ref()
     }
 }
 

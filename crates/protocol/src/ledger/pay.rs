@@ -203,11 +203,18 @@ impl Ledger {
     ) {
         let Some(deposit) = self.deposits.get_mut(conviction.seat) else { return };
         let mut rest = std::mem::take(&mut deposit.balance);
+        if let Some(credits) = &mut self.credits {
+            credits.forfeit(conviction.seat, rest);
+        }
         let mut winners = accused;
         for (id, span) in spans {
             winners.extend(span.open_draws());
             for (challenger, _) in span.disputes() {
                 self.mint_pay(challenger, PayReason::Audit { span: *id }, span.pay, events);
+                if let Some(credits) = &mut self.credits {
+                    let tokens = span.batches.saturating_mul(self.rules.batch_tokens);
+                    credits.add_audit(challenger, tokens);
+                }
             }
         }
         let reward = share(rest / REWARD_DIVISOR, 1, winners.len() as u64);
@@ -269,6 +276,9 @@ impl Ledger {
         let member = self.charter.members.get(seat).filter(|_| amount > 0);
         let Some((member, deposit)) = member.zip(self.deposits.get_mut(seat)) else { return 0 };
         deposit.balance = deposit.balance.saturating_add(amount);
+        if let Some(credits) = &mut self.credits {
+            credits.add_pay(seat, amount);
+        }
         events.push(LedgerEvent::Paid { member: member.key, reason, amount });
         amount
     }

@@ -118,6 +118,7 @@ impl Ledger {
     ) {
         let span = testimony.span;
         let AuditFinding::Differs { round, ref result } = testimony.finding else {
+            self.credit_attestation(auditor.seat, &span);
             self.spans.set_audit(&span, auditor.seat, AuditState::Attested);
             return events.push(LedgerEvent::SpanAttested { span, auditor: auditor.key });
         };

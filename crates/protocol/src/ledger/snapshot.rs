@@ -50,13 +50,15 @@ impl Ledger {
             deposits,
             accounts,
             volunteer_totals,
+            credits,
         } = self;
-        digest(&(
+        let root = digest(&(
             (digest(rules), height, last_block, last_validators, digest(charter)),
             (digest(rounds), digest(pending), digest(trainers), digest(spans), clocks),
             (digest(proposals), digest(restore_points), digest(convictions)),
             (digest(deposits), accounts.commitment(), volunteer_totals),
-        ))
+        ));
+        credits.as_ref().map_or(root, |credits| digest(&(root, digest(credits))))
     }
 
     /// A hash of the state without heights, block IDs and replay counters, and with deadlines
@@ -85,6 +87,7 @@ impl Ledger {
             deposits,
             accounts,
             volunteer_totals,
+            credits: _,
         } = self;
         digest(&(
             (charter, rounds, pending, trainers.projected(), spans.projected(clocks)),
@@ -95,7 +98,9 @@ impl Ledger {
 
     /// The ledger as bytes. Equal ledgers have equal bytes.
     pub fn to_snapshot(&self) -> Vec<u8> {
-        encode(&(VERSION, self))
+        let mut bytes = encode(&(VERSION, self));
+        bytes.extend(self.credits.iter().flat_map(encode));
+        bytes
     }
 
     /// Reads a ledger. `root` is the agreed root, which the next block contains.
@@ -104,7 +109,10 @@ impl Ledger {
         let mut rest = bytes;
         let found = u32::deserialize(&mut rest).map_err(malformed)?;
         OtherVersion::check(found, VERSION).map_err(SnapshotError::Version)?;
-        let ledger: Self = borsh::from_slice(rest).map_err(malformed)?;
+        let mut ledger = Self::deserialize(&mut rest).map_err(malformed)?;
+        if !rest.is_empty() {
+            ledger.credits = Some(borsh::from_slice(rest).map_err(malformed)?);
+        }
         match ledger.root() {
             found if found == root => Ok(ledger),
             found => Err(SnapshotError::Root { found, expected: root }),

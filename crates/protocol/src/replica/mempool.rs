@@ -204,6 +204,7 @@ mod tests {
             first_charter,
             balances: BTreeMap::new(),
             volunteer_totals: Default::default(),
+            keeps_credits: false,
             outer_state: Hash([0; 32]),
             batch_tokens: 1,
             data: None,

@@ -187,6 +187,7 @@ fn rules(scope: &Scope, federation: Hash) -> Rules {
         first_charter,
         balances: BTreeMap::new(),
         volunteer_totals: Default::default(),
+        keeps_credits: false,
         outer_state: TRUE_STATE,
         batch_tokens: 1,
         data: Some(DataSource { bundle: blob(3), weight: 1, contributor: Seat(1) }),

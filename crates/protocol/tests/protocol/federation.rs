@@ -57,6 +57,7 @@ pub fn rules_with(grants: &[Grant]) -> Rules {
         first_charter,
         balances: BTreeMap::new(),
         volunteer_totals: Default::default(),
+        keeps_credits: false,
         outer_state: state(0),
         batch_tokens: 100,
         data: None,

@@ -3,6 +3,7 @@
 pub mod accounts;
 pub mod clocks;
 pub mod convictions;
+pub mod credits;
 pub mod deposits;
 pub mod pending;
 pub mod proposals;

@@ -11,6 +11,7 @@ mod agents;
 mod amendments;
 mod audits;
 mod blocks;
+mod credits;
 mod disputes;
 mod game;
 mod history;

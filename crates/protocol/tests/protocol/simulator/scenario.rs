@@ -136,6 +136,7 @@ pub fn default_rules(trainers: usize) -> Rules {
         first_charter,
         balances: BTreeMap::new(),
         volunteer_totals: Default::default(),
+        keeps_credits: false,
         outer_state: Hash([0; 32]),
         batch_tokens: 1 << 19,
         data: None,
