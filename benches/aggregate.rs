@@ -45,7 +45,7 @@ const SLICE: usize = 64;
 
 fn cases() -> Vec<Case> {
     let rule = |rule| Config { rule, ..Config::default() };
-    let bare = |rule| Config { rule, clip: Clip::None };
+    let bare = |rule| Config { rule, clip: Clip::None, ..Config::default() };
     let case =
         |name, codec, own, peers, blocks, config| Case { name, codec, own, peers, blocks, config };
     let int2 = codec::CodecKind::Int2;
@@ -98,6 +98,7 @@ fn bench(criterion: &mut Criterion, case: &Case) {
         peer: PeerId::from_index(i as u64),
         weight: 1,
         scale: UpdateScale::FULL,
+        is_exempt: false,
         update,
     };
     let inputs: Vec<Input<'_>> =

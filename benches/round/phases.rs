@@ -194,7 +194,13 @@ impl<'a> OverheadBench<'a> {
             sources: Vec::new(),
             is_step_coded: false,
         };
-        let empty = |plan| ClosedRound { plan, grows: false, byzantine_weight, updates: vec![] };
+        let empty = |plan| ClosedRound {
+            plan,
+            grows: false,
+            byzantine_weight,
+            updates: vec![],
+            exempts_private: false,
+        };
         self.rounds = numbers.map(plan).map(empty).collect();
         let codec = format.codec.as_ref();
         let layout = format.layout(0);

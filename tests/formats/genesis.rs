@@ -65,7 +65,7 @@ fn a_file_with_a_version_is_loaded_with_the_hash_of_its_bytes() {
     assert_ne!(load(&text, &["outer.lr=0.5".into()]).unwrap().hash(), genesis.hash());
     let typo = load(&text.replace("votes", "voets"), &[]).unwrap_err();
     assert!(typo.to_string().contains("did you mean members.votes?"), "{typo}");
-    let newer = load(&text.replace("version = 2", "version = 3\nrule = 1"), &[]).unwrap_err();
+    let newer = load(&text.replace("version = 3", "version = 4\nrule = 1"), &[]).unwrap_err();
     assert!(newer.diagnose().is_from_other_release(), "{newer}");
 }
 
@@ -73,7 +73,7 @@ fn a_file_with_a_version_is_loaded_with_the_hash_of_its_bytes() {
 fn a_proof_of_an_unknown_version_gets_no_verdict() {
     let mut newer = include_bytes!("../golden/fraud.proof").to_vec();
     newer["neuroshard fraud proof ".len()] += 1;
-    for bytes in [newer, proof_with_genesis(|text| format!("version = 3\n{text}"))] {
+    for bytes in [newer, proof_with_genesis(|text| format!("version = 4\n{text}"))] {
         let error = FraudProof::from_bytes(&bytes).unwrap_err();
         assert!(!error.is_verdict() && error.diagnose().is_from_other_release(), "{error}");
     }

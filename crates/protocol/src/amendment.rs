@@ -8,23 +8,7 @@ use neuroshard_base::crypto::{Domain, Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
 use super::transaction::encode;
-use super::{BlobRef, ByzantineFraction, Economy, Grant, Ledger, Seat, Seats};
-
-/// The maximum number of datasets in a mixture.
-pub const MAX_SOURCES: usize = 64;
-
-/// A dataset in the training mixture.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
-)]
-pub struct DataSource {
-    /// The index of its files.
-    pub bundle: BlobRef,
-    /// Its share of the sequences, relative to the other sources; at least 1.
-    pub weight: u32,
-    /// The member that is paid when it is trained on.
-    pub contributor: Seat,
-}
+use super::{ByzantineFraction, DataChange, Economy, Grant, Ledger, PublicCorpus, Seat, Seats};
 
 /// A peak learning rate, as the bits of an `f64`. Positive floats are ordered like their bits.
 #[derive(
@@ -75,8 +59,8 @@ pub struct Amendment {
     pub inner_steps: Option<u64>,
     /// The base audit rate (p), in percent.
     pub audit_percent: Option<u8>,
-    /// The data mixture.
-    pub sources: Option<Vec<DataSource>>,
+    /// A corpus, or the whole mixture if the federation has no names.
+    pub data: DataChange,
     /// Rewards and fees.
     pub economy: Option<Economy>,
     /// Cancels the open round, and continues from the restore point before this earlier one, with
@@ -144,6 +128,11 @@ impl Amendment {
         Self { rollback: Some(to), ..Self::default() }
     }
 
+    /// The amendment that only changes the data.
+    pub fn from_data(data: DataChange) -> Self {
+        Self { data, ..Self::default() }
+    }
+
     /// Its identity, which members name when they vote.
     pub fn id(&self) -> Hash {
         Hash::digest(Domain::Transaction, &encode(&("amendment", self)))
@@ -161,6 +150,7 @@ impl Amendment {
         let rules = ledger.rules();
         let seated = |seat: &Seat| match ledger.members().get(*seat) {
             Some(member) => name(&member.key),
+            None if *seat == PublicCorpus::NO_OWNER => "a former member".to_owned(),
             None => seat.to_string(),
         };
         let mut lines = Vec::from_iter(self.rollback.map(|to| match to {
@@ -183,13 +173,7 @@ impl Amendment {
         lines.extend(self.inner_steps.map(|steps| format!("outer.inner_steps = {steps}")));
         lines.extend(self.audit_percent.map(|it| format!("federation.audit_percent = {it}")));
         lines.extend(self.volunteer_percent.map(|it| format!("volunteers.percent = {it}")));
-        let sources = self.sources.as_deref().unwrap_or_default();
-        let all: u64 = sources.iter().map(|source| u64::from(source.weight)).sum();
-        for DataSource { bundle, weight, contributor } in sources {
-            let hash = bundle.hash.to_string();
-            let contributor = seated(contributor);
-            lines.push(format!("{weight}/{all} of the data: {hash:.32} from {contributor}"));
-        }
+        lines.extend(self.data.describe(&ledger.charter().corpora, &seated));
         if let Some(ByzantineFraction(units)) = self.byzantine_fraction {
             let fraction = f64::from(units) / f64::from(ByzantineFraction::ONE);
             lines.push(format!("federation.byzantine_fraction = {fraction:.4}"));

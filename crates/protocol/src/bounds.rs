@@ -68,12 +68,17 @@ impl StorageBounds {
         let answer_bytes = (MAX_ANSWERS * MAX_ANSWER_HASHES * size_of::<Hash>()) as u64;
         let dispute_bytes = answer_bytes + 2 * RECORD_BYTES + ATTESTATION_BYTES * members;
         // A round has its plan twice.
-        let plan_bytes = RECORD_BYTES * 3 / 2 + 2 * SOURCE_BYTES * charter.sources.len() as u64;
+        let sources = charter.corpora.planned(rules).len() as u64;
+        let plan_bytes = RECORD_BYTES * 3 / 2 + 2 * SOURCE_BYTES * sources;
+        // The charter, and the first one in the rules.
+        let named =
+            [charter, &rules.first_charter].map(|it| it.corpora.named().map_or(0, <[_]>::len));
         Self {
             updates: rounds * members,
             snapshots: ranges * (length / rules.snapshot_rounds + 2),
             ledger_bytes: rounds.saturating_mul(plan_bytes + members * update_bytes)
                 + disputes * dispute_bytes
+                + named.iter().sum::<usize>() as u64 * CORPUS_BYTES
                 + (members + 8 + u64::from(rules.restore_points)) * 2 * RECORD_BYTES,
         }
     }
@@ -83,3 +88,5 @@ impl StorageBounds {
 const RECORD_BYTES: u64 = 256;
 const ATTESTATION_BYTES: u64 = 16;
 const SOURCE_BYTES: u64 = 48;
+/// A corpus with the longest name and license.
+const CORPUS_BYTES: u64 = 352;

@@ -6,8 +6,8 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::rules::require_range;
 use super::{
-    Amendment, DataSource, Economy, LearningRate, MAX_BATCHES, MAX_DATASET_PERCENT,
-    MAX_ROUND_STEPS, MAX_SOURCES, Member, Members, Rules, RulesError, Seat,
+    Amendment, Corpora, Economy, LearningRate, MAX_BATCHES, MAX_DATASET_PERCENT, MAX_ROUND_STEPS,
+    Member, Members, Rules, RulesError, Seat,
 };
 
 /// The configuration in force. Only an accepted [`Amendment`] replaces it. Within it,
@@ -33,8 +33,8 @@ pub struct Charter {
     pub inner_steps: u64,
     /// The base audit rate (p), in percent. 0: no audits and no pay.
     pub audit_percent: u8,
-    /// The data mixture. Empty: the genesis dataset alone.
-    pub sources: Vec<DataSource>,
+    /// What the members train on, unless they are private.
+    pub corpora: Corpora,
     /// Rewards and fees.
     pub economy: Economy,
 }
@@ -58,10 +58,7 @@ impl Charter {
         next.inner_steps = amendment.inner_steps.unwrap_or(self.inner_steps);
         next.audit_percent = amendment.audit_percent.unwrap_or(self.audit_percent);
         next.economy = amendment.economy.unwrap_or(self.economy);
-        if let Some(sources) = &amendment.sources {
-            require_range("the number of datasets", sources.len() as u64, 1..=MAX_SOURCES as u64)?;
-            next.sources.clone_from(sources);
-        }
+        next.corpora = self.corpora.amended(&amendment.data, &next.members)?;
         let size = u64::from(self.model_size);
         require_range("the model size", next.model_size.into(), size..=size + 1)?;
         Ok(next)
@@ -109,6 +106,12 @@ impl Charter {
         member.ok_or(RulesError::UnknownSeat(seat))
     }
 
+    /// Whether there are private members, with at most f of all shares, present or not.
+    pub fn tolerates_private_members(&self) -> bool {
+        let private = self.members.shares_where(|member| member.grant.is_private);
+        private > 0 && !self.byzantine_fraction.is_exceeded_by(private, self.members.total_shares())
+    }
+
     /// Checks that every value is in its range, and that the members' keys differ.
     pub(crate) fn check(&self, rules: &Rules) -> Result<(), RulesError> {
         let sizes = rules.growth.sizes.len().max(1) as u64;
@@ -134,12 +137,7 @@ impl Charter {
         if self.lr.is_some_and(|lr| !lr.is_valid()) {
             return Err(RulesError::Invalid("optim.lr must be from 1e-12 to 10"));
         }
-        let bundles = BTreeSet::from_iter(self.sources.iter().map(|source| source.bundle.hash));
-        if bundles.len() < self.sources.len() || self.sources.iter().any(|it| it.weight == 0) {
-            return Err(RulesError::Invalid(
-                "a mixture has different datasets, with weights above 0",
-            ));
-        }
+        self.corpora.check()?;
         let mut keys = BTreeSet::new();
         for Member { key, grant, .. } in self.members.iter() {
             require_range("a grant of shares", grant.shares.into(), 0..=MAX_BATCHES.into())?;

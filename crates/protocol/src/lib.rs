@@ -11,6 +11,7 @@
 //! * [`Charter`]: the members, their grants and every other setting that can change. [`Amendment`]:
 //!   the only way to change it, except that hosts fill their own [`PlaceId`]s with volunteers.
 //!   [`Rules`]: what the genesis file fixes for good.
+//! * [`Corpora`]: what the members train on. Each corpus has an owner, who may have no votes.
 //! * [`participant`]: what a node states, fetches, keeps and asks of its trainer, given the ledger.
 //! * [`consensus`]: Byzantine fault tolerant agreement on the next block (Tendermint).
 //! * [`CertifiedLedger`]: a ledger snapshot with its proof, for state sync.
@@ -25,6 +26,7 @@ mod bounds;
 mod certified_ledger;
 mod charter;
 pub mod consensus;
+mod corpora;
 mod dispute;
 mod economy;
 mod game;
@@ -41,14 +43,17 @@ mod tolerance;
 mod transaction;
 mod volunteer;
 
-pub(crate) use amendment::MAX_SOURCES;
-pub use amendment::{Amendment, DataSource, LearningRate, MemberChange};
+pub use amendment::{Amendment, LearningRate, MemberChange};
 pub use audit::{AuditFinding, AuditLot, Offence, SpanId, Testimony, audit_rate};
 pub(crate) use block::MAX_TRANSACTIONS;
 pub use block::{Block, MAX_BLOCK_BYTES};
 pub use bounds::StorageBounds;
 pub use certified_ledger::{CertifiedLedger, CertifiedLedgerError};
 pub use charter::{ByzantineFraction, Charter};
+pub use corpora::{
+    Corpora, CorpusEntry, CorpusSize, CorpusWeight, DataChange, DataSource, PublicCorpus,
+    Visibility,
+};
 pub use dispute::{
     Action, ClaimedRound, DisputeId, MAX_ANSWER_HASHES, MAX_ANSWERS, Move, Transcript,
 };
@@ -72,7 +77,7 @@ pub use receipt::{
 };
 pub use rules::{
     GrowthRules, MAX_BATCHES, MAX_MEMBERS, MAX_MODEL_SIZES, MAX_ROUND_STEPS, MAX_SPAN_ROUNDS,
-    ModelSize, Rules, RulesError,
+    ModelSize, RuleFlags, Rules, RulesError,
 };
 pub use tolerance::{FaultMargin, Tolerance};
 pub use transaction::{Payload, Recipient, Transaction};

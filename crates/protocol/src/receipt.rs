@@ -1,10 +1,13 @@
 //! What a member is assigned in a round, what it claims to have computed, and the public record
 //! of the outcome. Together with the dataset, this is all that a replay needs.
 
+use std::io;
+
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
+use super::transaction::{pack_flags, read_flags};
 use super::{Amount, CodeKind, DataSource, LearningRate, MAX_ROUND_STEPS, PlaceId, Seat};
 
 /// A reference to an update or a snapshot, whose bytes travel outside of blocks.
@@ -156,7 +159,7 @@ pub struct UpdateReceipt {
 }
 
 /// The public record of a closed round.
-#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClosedRound {
     pub plan: RoundPlan,
     /// Whether the model grows right after its outer step.
@@ -168,6 +171,28 @@ pub struct ClosedRound {
     /// has none, and leaves the outer state as it is. A *late* update has a receipt for the
     /// previous round.
     pub updates: Vec<AcceptedUpdate>,
+    /// Whether the updates of private members skip the filter for agreement
+    /// (docs/internals/aggregation.md).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exempts_private: bool,
+}
+
+/// The two flags share a byte, so a round without exemptions has the bytes of stored ledgers.
+impl BorshSerialize for ClosedRound {
+    fn serialize<W: io::Write>(&self, writer: &mut W) -> io::Result<()> {
+        let Self { plan, grows, byzantine_weight, updates, exempts_private } = self;
+        let flags = pack_flags([*grows, *exempts_private]);
+        BorshSerialize::serialize(&(plan, flags, byzantine_weight, updates), writer)
+    }
+}
+
+impl BorshDeserialize for ClosedRound {
+    fn deserialize_reader<R: io::Read>(reader: &mut R) -> io::Result<Self> {
+        let plan = RoundPlan::deserialize_reader(reader)?;
+        let [grows, exempts_private] = read_flags(reader)?;
+        let (byzantine_weight, updates) = BorshDeserialize::deserialize_reader(reader)?;
+        Ok(Self { plan, grows, byzantine_weight, updates, exempts_private })
+    }
 }
 
 /// The aggregation weight of one batch. With this unit, f times a weight is a whole number.
@@ -222,7 +247,25 @@ impl UpdateScale {
     pub const FULL: Self = Self(u8::MAX);
 }
 
+impl AcceptedUpdate {
+    /// Whether its author has trained on its own text. The ledger accepts a receipt without an
+    /// execution key from those members, and from no others.
+    pub fn is_private(&self) -> bool {
+        self.receipt.result.execution_key.is_none()
+    }
+}
+
 impl ClosedRound {
+    /// A round without updates, which leaves the outer state as it is unless the model `grows`.
+    pub fn empty(plan: RoundPlan, grows: bool) -> Self {
+        Self { plan, grows, byzantine_weight: 0, updates: Vec::new(), exempts_private: false }
+    }
+
+    /// Whether one of its updates skips the filter for agreement.
+    pub fn exempts(&self, update: &AcceptedUpdate) -> bool {
+        self.exempts_private && update.is_private()
+    }
+
     /// Whether its updates move the outer state: they must weigh more than twice the Byzantine
     /// weight.
     pub fn has_aggregate(&self) -> bool {

@@ -1,6 +1,7 @@
 //! The parameters of the genesis file that the ledger enforces.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::ops::RangeInclusive;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -8,6 +9,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use thiserror::Error;
 
 use super::economy::share;
+use super::transaction::{pack_flags, read_flags};
 use super::{Charter, DataSource, MAX_ACCOUNTS, MAX_SUPPLY, Seat, VolunteerTotals};
 
 /// The maximum number of members that any federation can have.
@@ -73,9 +75,8 @@ pub struct Rules {
     pub snapshot_rounds: u64,
     /// How many older snapshots nodes keep for a rollback.
     pub restore_points: u8,
-    /// Whether the founders have chosen f. If not, an invitation proposes a third from the fourth
-    /// trainer on.
-    pub has_explicit_fraction: bool,
+    /// The rules that are either on or off.
+    pub flags: RuleFlags,
     /// The planned duration of a round of the first charter with its transfers, in milliseconds; 0
     /// if unknown. Only a hint for how long nodes wait for stragglers.
     pub round_ms: u64,
@@ -89,6 +90,31 @@ pub struct Rules {
     pub draw_window_s: u64,
     /// The least time for finishing an audit after its draw, in seconds.
     pub audit_window_s: u64,
+}
+
+/// The rules that are either on or off. They share one byte, so a new one that is off leaves the
+/// encoding of the [`Rules`] as it was.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RuleFlags {
+    /// Whether the founders have chosen f. If not, an invitation proposes a third from the fourth
+    /// trainer on.
+    pub has_explicit_fraction: bool,
+    /// Whether the updates of private members skip the filter for agreement, as long as the charter
+    /// [tolerates](Charter::tolerates_private_members) them.
+    pub exempts_private: bool,
+}
+
+impl BorshSerialize for RuleFlags {
+    fn serialize<W: io::Write>(&self, writer: &mut W) -> io::Result<()> {
+        pack_flags([self.has_explicit_fraction, self.exempts_private]).serialize(writer)
+    }
+}
+
+impl BorshDeserialize for RuleFlags {
+    fn deserialize_reader<R: io::Read>(reader: &mut R) -> io::Result<Self> {
+        let [has_explicit_fraction, exempts_private] = read_flags(reader)?;
+        Ok(Self { has_explicit_fraction, exempts_private })
+    }
 }
 
 /// Why a genesis file or an amendment is invalid.

@@ -1,6 +1,7 @@
 //! Transactions: the signed statements of members and accounts.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, VrfProof};
@@ -180,4 +181,18 @@ fn signed(federation: Hash, payload: &Payload) -> Vec<u8> {
 pub(super) fn encode(value: &impl BorshSerialize) -> Vec<u8> {
     // Writing to memory cannot fail for these types.
     borsh::to_vec(value).unwrap_or_default()
+}
+
+/// Up to seven flags in one byte. If all but the first are off, that is the encoding of a `bool`.
+pub(super) fn pack_flags<const N: usize>(flags: [bool; N]) -> u8 {
+    flags.into_iter().rev().fold(0, |byte, flag| byte << 1 | u8::from(flag))
+}
+
+/// Reads the byte of [`pack_flags`].
+pub(super) fn read_flags<const N: usize>(reader: &mut impl io::Read) -> io::Result<[bool; N]> {
+    let byte = u8::deserialize_reader(reader)?;
+    if byte >> N != 0 {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a flag is unknown"));
+    }
+    Ok(std::array::from_fn(|bit| byte >> bit & 1 == 1))
 }

@@ -348,7 +348,8 @@ impl Member {
             }
         };
         let updates = Vec::from_iter(update.map(accept));
-        let closed = ClosedRound { plan, grows, byzantine_weight: 0, updates };
+        let closed =
+            ClosedRound { plan, grows, byzantine_weight: 0, updates, exempts_private: false };
         self.spool.history().add_round(&closed, |_| Some(file.clone())).unwrap();
         _ = fs::remove_file(&file);
         let mut slot = Some(self.model.clone());

@@ -230,7 +230,13 @@ impl<'a> Federation<'a> {
             world.broadcast(rank, &mut theirs).unwrap();
             bytes.extend(theirs);
         }
-        let update = Received { peer, weight: 1, scale: UpdateScale::FULL, bytes: bytes.into() };
+        let update = Received {
+            peer,
+            weight: 1,
+            scale: UpdateScale::FULL,
+            is_exempt: false,
+            bytes: bytes.into(),
+        };
         Work { losses, key: cluster.execution_key().public_key(), update }
     }
 }

@@ -77,7 +77,7 @@ fn aggregate(
     let mut inputs = Vec::new();
     for (index, update) in updates.iter().enumerate() {
         let peer = PeerId::from_index(index as u64);
-        inputs.push(Input { peer, weight: 1, scale: UpdateScale::FULL, update });
+        inputs.push(Input { peer, weight: 1, scale: UpdateScale::FULL, is_exempt: false, update });
     }
     let mut mean = vec![f32::NAN; outer.len()];
     job.aggregator().aggregate(RoundLimits::default(), &layout, &inputs, &mut mean).unwrap();

@@ -351,7 +351,13 @@ impl Span {
             receipt,
         };
         let updates = Vec::from_iter(receipt.map(accept));
-        let closed = ClosedRound { plan: plan.clone(), grows, byzantine_weight: 0, updates };
+        let closed = ClosedRound {
+            plan: plan.clone(),
+            grows,
+            byzantine_weight: 0,
+            updates,
+            exempts_private: false,
+        };
         self.history.add_round(&closed, |_| Some(file.clone())).unwrap();
         _ = fs::remove_file(&file);
     }

@@ -83,7 +83,8 @@ impl Aggregator {
             .map_err(|fault| fault.into_error(&inputs))?;
         let norms: Vec<f64> = (0..inputs.len()).map(|i| gram.norm(i)).collect();
         let factors = clip_factors(config.clip, &norms, &weights);
-        let method = solve(config.rule, &gram, &weights, &factors, out.len());
+        let exempt = Vec::from_iter(inputs.iter().map(|input| input.is_exempt));
+        let method = solve(config.rule, &gram, &weights, &factors, &exempt, out.len());
         let cap = (config.clip != Clip::None).then(|| ChunkCap::new(&norms, &weights, out.len()));
 
         let scales = inputs.iter().map(|it| factor(it.scale)).collect();
@@ -142,6 +143,7 @@ fn solve<'a>(
     gram: &Gram,
     weights: &'a Weights,
     factors: &[f64],
+    exempt: &[bool],
     elements: usize,
 ) -> CombineMethod<'a> {
     let per_coordinate =
@@ -149,7 +151,7 @@ fn solve<'a>(
     let coefficients = match rule {
         Rule::Median => return per_coordinate(CoordinateMean::Median),
         Rule::TrimmedMean => return per_coordinate(CoordinateMean::Trimmed),
-        Rule::FilteredMean => filtered_mean::solve(gram, weights, factors, elements),
+        Rule::FilteredMean => filtered_mean::solve(gram, weights, factors, exempt, elements),
         Rule::Krum => krum::solve(gram, weights, factors, 1),
         Rule::MultiKrum => krum::solve(gram, weights, factors, weights.honest()),
         Rule::Mean => {

@@ -14,6 +14,11 @@ pub struct Config {
     pub rule: Rule,
     /// Norm clipping, applied first. `"equal"` also caps the norm of every chunk, and limits drift.
     pub clip: Clip,
+    /// Whether the updates of private members skip the filter of `"filtered_mean"`, as long as
+    /// those members have at most `federation.byzantine_fraction` of all shares. Their text may
+    /// then differ from the others'. `federation create` sets it to true. Default: they do not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exempt_private: Option<bool>,
 }
 
 /// The bounds that the caller knows about one round.
@@ -74,6 +79,11 @@ impl Rule {
 impl Config {
     /// The plain mean without clipping or caps: the baseline of experiments.
     pub fn plain_mean() -> Self {
-        Self { rule: Rule::Mean, clip: Clip::None }
+        Self { rule: Rule::Mean, clip: Clip::None, exempt_private: None }
+    }
+
+    /// Whether its rule has a filter for agreement, and private members may skip that.
+    pub fn exempts_private(&self) -> bool {
+        self.exempt_private == Some(true) && self.rule == Rule::FilteredMean
     }
 }

@@ -76,6 +76,9 @@ pub struct Input<'a> {
     pub weight: u64,
     /// Its agreed scale, which multiplies it after the rule has chosen the coefficients.
     pub scale: UpdateScale,
+    /// Whether it skips the filter for agreement, as the ledger has
+    /// [decided](neuroshard_protocol::ClosedRound::exempts).
+    pub is_exempt: bool,
     pub update: &'a dyn Contribution,
 }
 

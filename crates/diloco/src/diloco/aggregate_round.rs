@@ -17,6 +17,8 @@ pub struct Received {
     pub weight: u64,
     /// Its agreed scale.
     pub scale: UpdateScale,
+    /// Whether it skips the filter for agreement.
+    pub is_exempt: bool,
     pub bytes: Arc<[u8]>,
 }
 
@@ -39,7 +41,8 @@ pub fn aggregate_round(
     }
     let mut inputs = Vec::new();
     for (from, update) in received.iter().zip(&updates) {
-        inputs.push(Input { peer: from.peer, weight: from.weight, scale: from.scale, update });
+        let Received { peer, weight, scale, is_exempt, .. } = *from;
+        inputs.push(Input { peer, weight, scale, is_exempt, update });
     }
     let mut aggregate = vec![0.0; layout.elements()];
     aggregator.aggregate(limits, layout, &inputs, &mut aggregate).map_err(failed)?;

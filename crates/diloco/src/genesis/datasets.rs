@@ -6,17 +6,10 @@ use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_data::{Corpus, DataError, Dataset, Manifest, SETTINGS_FILES, TOKENIZER_CONFIG};
-use neuroshard_protocol::{DataSource, Seat};
 
 use super::Genesis;
 
 impl Genesis {
-    /// The genesis dataset as a part of a mixture. It counts as the first founder's.
-    pub fn data_source(&self) -> Option<DataSource> {
-        let bundle = self.federation.data_bundle?;
-        Some(DataSource { bundle, weight: 1, contributor: Seat(0) })
-    }
-
     /// Checks every byte of a dataset, and that no trainer can fail on it. A contributed dataset
     /// must have the tokenizer of the genesis dataset in `original`, and its chat settings or none.
     /// Without `original`, it must be the genesis dataset itself.

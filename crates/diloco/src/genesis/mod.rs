@@ -1,5 +1,6 @@
 //! The genesis file: the founding members, training job and rules of a federation.
 
+mod corpora;
 mod datasets;
 mod file;
 mod forecast;
@@ -13,6 +14,7 @@ mod validate;
 
 use std::collections::BTreeMap;
 
+pub use corpora::GenesisCorpus;
 pub use file::Encoding;
 pub use forecast::{NodeFootprint, TrafficForecast, VolunteerForecast, frozen_file_bytes};
 pub use members::GenesisMember;
@@ -63,6 +65,9 @@ pub struct Genesis {
     pub economy: Economy,
     /// The first members.
     pub members: Vec<GenesisMember>,
+    /// The first public corpora.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub corpora: Vec<GenesisCorpus>,
     /// The initial accounts of a federation that continues another.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub balances: BTreeMap<PeerId, Amount>,

@@ -2,7 +2,7 @@
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::{
-    AuditLot, ByzantineFraction, Charter, DEFAULT_VOLUNTEER_PERCENT, Rules, audit_rate,
+    AuditLot, ByzantineFraction, Charter, DEFAULT_VOLUNTEER_PERCENT, RuleFlags, Rules, audit_rate,
 };
 
 use super::Genesis;
@@ -26,7 +26,10 @@ impl Genesis {
             span_rounds: self.span_rounds(),
             snapshot_rounds: federation.snapshot_rounds,
             restore_points: federation.restore_points,
-            has_explicit_fraction: federation.byzantine_fraction.is_some(),
+            flags: RuleFlags {
+                has_explicit_fraction: federation.byzantine_fraction.is_some(),
+                exempts_private: self.aggregate.exempts_private(),
+            },
             round_ms: round_s.saturating_mul(1000),
             max_update_bytes: max_update_bytes.first().copied().unwrap_or(0),
             growth: self.growth_rules(max_update_bytes),
@@ -49,7 +52,7 @@ impl Genesis {
             inner_steps: self.outer.inner_steps,
             audit_percent: self.federation.audit_percent,
             volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
-            sources: Vec::new(),
+            corpora: self.first_corpora(),
             economy: self.economy,
         }
     }
@@ -105,13 +108,15 @@ impl Genesis {
 
     /// What the audits among honest founders are expected to add to the compute of the whole run,
     /// as a fraction of their training. Rewards for audits and uptime fill the deposits sooner, so
-    /// this errs on the high side.
+    /// this errs on the high side. Nobody audits a private founder.
     pub fn audit_overhead(&self) -> f64 {
+        let public = self.founders().shares_where(|member| !member.grant.is_private);
         let spans = self.spans();
         let early = spans.min(SPANS_TO_BASE_RATE);
         let early_audits: f64 = (0..early).map(|paid| self.audit_rate(paid)).sum();
         let later_audits = (spans - early) as f64 * self.audit_rate(SPANS_TO_BASE_RATE);
-        (early_audits + later_audits) / spans as f64
+        let audited = public as f64 / self.total_shares().max(1) as f64;
+        audited * (early_audits + later_audits) / spans as f64
     }
 
     /// f at the start of the run.
@@ -185,9 +190,9 @@ mod tests {
         assert_eq!(four.first_charter.byzantine_fraction, ByzantineFraction::THIRD);
         assert_eq!(four.first_charter.total_batches, 8 * genesis.train.steps);
         assert_eq!(genesis.rounds(), genesis.train.steps / genesis.outer.inner_steps);
-        assert!(!four.has_explicit_fraction);
+        assert!(!four.flags.has_explicit_fraction);
         genesis.federation.byzantine_fraction = Some(0.1);
         assert_eq!(rules(&genesis).first_charter.byzantine_fraction, ByzantineFraction(300));
-        assert!(rules(&genesis).has_explicit_fraction);
+        assert!(rules(&genesis).flags.has_explicit_fraction);
     }
 }

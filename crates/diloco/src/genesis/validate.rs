@@ -1,7 +1,6 @@
 //! Validation of a genesis file.
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::naming::named;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_protocol::MAX_SPAN_ROUNDS;
 use neuroshard_train::train::Profile;
@@ -55,6 +54,7 @@ impl Genesis {
         let reason = format!("{name:?} must have 1 to 64 letters, digits, `-`, `_`, `.`");
         errors.require(is_plain_name(name), "federation.name", reason);
         errors.merge(self.validate_inputs());
+        errors.merge(self.validate_corpora());
         let reason = "the file exceeds the 1 MiB that a fraud proof can carry; drop small balances";
         errors.require(self.to_toml().len() <= Self::MAX_BYTES, "balances", reason);
         errors.into_result()
@@ -63,10 +63,7 @@ impl Genesis {
     /// Checks the dataset and the initial model.
     fn validate_inputs(&self) -> Result<(), ValidationErrors> {
         let mut errors = ValidationErrors::new();
-        let reason = format!(
-            "a federation starts with one dataset; add more with {}",
-            named("data").in_command("federation propose")
-        );
+        let reason = "a genesis file has [[corpora]] instead; `federation create` writes them";
         errors.require(self.data.mixture.is_empty(), "data.mixture", reason);
         // Nodes fetch the model's bundles without checking them as datasets.
         let data = self.federation.data_bundle;

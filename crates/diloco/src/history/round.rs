@@ -37,6 +37,8 @@ pub(super) struct OpenRound {
     size: usize,
     limits: RoundLimits,
     rates: OuterRates,
+    /// The authors whose updates skip the filter for agreement.
+    exempt: Vec<PeerId>,
     /// Empty if the round is taken from its `step`.
     updates: Vec<(AcceptedUpdate, UpdateFile)>,
     step: Option<StepFile>,
@@ -79,6 +81,12 @@ impl OpenRound {
             size: closed.plan.size.into(),
             limits: setup.limits(closed),
             rates: setup.settings.round_rates(closed),
+            exempt: closed
+                .updates
+                .iter()
+                .filter(|it| closed.exempts(it))
+                .map(|it| it.member)
+                .collect(),
             updates: Vec::new(),
             step: None,
             step_writer: None,
@@ -131,6 +139,7 @@ impl OpenRound {
     pub fn fork(&self) -> Self {
         Self {
             setup: self.setup.clone(),
+            exempt: self.exempt.clone(),
             updates: self.updates.clone(),
             step: self.step.clone(),
             step_writer: None,
@@ -182,6 +191,7 @@ impl OpenRound {
             peer: it.member,
             weight: it.weight,
             scale: it.scale,
+            is_exempt: self.exempt.contains(&it.member),
             update,
         });
         let inputs: Vec<_> = inputs.collect();

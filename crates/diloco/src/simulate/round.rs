@@ -245,7 +245,7 @@ impl<'a> Simulation<'a> {
             let peer = accepted.member;
             let weight = accepted.weight;
             let scale = accepted.scale;
-            Some(Received { peer, weight, scale, bytes })
+            Some(Received { peer, weight, scale, is_exempt: closed.exempts(accepted), bytes })
         });
         let received = received.collect::<Vec<_>>();
         let id = self.update_id(&closed.plan, 0);

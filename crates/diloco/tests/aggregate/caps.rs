@@ -63,6 +63,7 @@ impl Round {
         let updates: Vec<_> = (0..self.updates.len()).map(|i| self.parse(i)).collect();
         let input = |(i, update): (usize, _)| Input {
             scale: UpdateScale::FULL,
+            is_exempt: false,
             peer: PeerId::from_index(i as u64),
             weight: 1,
             update,

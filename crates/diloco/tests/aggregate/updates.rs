@@ -100,6 +100,7 @@ pub fn weighted<'a, V: Contribution>(vectors: &'a [V], weights: &[u64]) -> Vec<I
         peer: PeerId::from_index(i as u64),
         weight,
         scale: UpdateScale::FULL,
+        is_exempt: false,
         update,
     };
     vectors.iter().zip(weights).enumerate().map(input).collect()
@@ -126,7 +127,8 @@ impl Case {
 
     pub fn aggregator(&self) -> (Aggregator, RoundLimits) {
         let Self { rule, clip, f } = *self;
-        (Aggregator::new(&Config { rule, clip }), RoundLimits { byzantine_weight: f, lr_sum: 0.0 })
+        let config = Config { rule, clip, ..Config::default() };
+        (Aggregator::new(&config), RoundLimits { byzantine_weight: f, lr_sum: 0.0 })
     }
 
     pub fn try_run(

@@ -230,7 +230,13 @@ fn the_aggregate_of_equal_updates_is_proportional_to_their_scale() {
     let update = &Update::parse(&bytes, codec.as_ref(), &layout, &id).unwrap();
     let scale = UpdateScale(51);
     let limits = RoundLimits { byzantine_weight: 1, lr_sum: 0.0 };
-    let inputs = [0, 1, 2].map(|i| Input { peer: PeerId::from_index(i), weight: 1, scale, update });
+    let inputs = [0, 1, 2].map(|i| Input {
+        peer: PeerId::from_index(i),
+        weight: 1,
+        scale,
+        is_exempt: false,
+        update,
+    });
     for rule in [Rule::FilteredMean, Rule::Median] {
         let aggregator = Aggregator::new(&Config { rule, ..Config::default() });
         let mut out = [0.0; 100];

@@ -68,7 +68,13 @@ impl Run {
     /// Closes a round as an amendment does.
     pub fn close_empty(&mut self, grows: bool) {
         let plan = self.plan(self.rounds.len() as u64);
-        let closed = ClosedRound { plan, grows, byzantine_weight: 0, updates: Vec::new() };
+        let closed = ClosedRound {
+            plan,
+            grows,
+            byzantine_weight: 0,
+            updates: Vec::new(),
+            exempts_private: false,
+        };
         self.history.add_round(&closed, |_| None).unwrap();
         self.rounds.push(closed);
         if grows {
@@ -102,13 +108,20 @@ impl Run {
                 peer,
                 weight: 1 + index,
                 scale: UpdateScale(255 - 50 * index as u8),
+                is_exempt: false,
                 bytes: bytes.unwrap().into(),
             }
         };
         let received: Vec<_> = (0..updates).map(update).collect();
         let plan = self.plan(round);
         let accepted = received.iter().map(|it| self.store(round, it)).collect();
-        let closed = ClosedRound { plan, grows: false, byzantine_weight: 0, updates: accepted };
+        let closed = ClosedRound {
+            plan,
+            grows: false,
+            byzantine_weight: 0,
+            updates: accepted,
+            exempts_private: false,
+        };
         self.rounds.push(closed);
         self.rewrite(round as usize);
         let rule = Aggregator::new(&self.genesis.aggregate);

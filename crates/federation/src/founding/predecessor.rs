@@ -112,7 +112,7 @@ impl Predecessor {
     /// dataset, so the successor's members must propose the others again.
     pub fn mixture(&self) -> Vec<(PathBuf, u32)> {
         let history = node_history(self.dir.path());
-        let sources = self.ledger.sources().iter();
+        let sources = self.ledger.sources().into_iter();
         sources.map(|source| (history.bundle_dir(source.bundle), source.weight)).collect()
     }
 
@@ -305,7 +305,7 @@ impl Predecessor {
     /// f, unless it has only followed the number of trainers, as the successor's will.
     fn chosen_fraction(&self) -> Option<f64> {
         let fraction = self.ledger.charter().byzantine_fraction;
-        let is_default = !self.ledger.rules().has_explicit_fraction
+        let is_default = !self.ledger.rules().flags.has_explicit_fraction
             && [ByzantineFraction::ZERO, ByzantineFraction::THIRD].contains(&fraction);
         (!is_default).then(|| f64::from(fraction.0) / f64::from(ByzantineFraction::ONE))
     }

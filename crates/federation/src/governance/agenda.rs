@@ -2,7 +2,7 @@
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_protocol::{Amendment, LearningRate, Ledger, Proposal, Seat};
+use neuroshard_protocol::{Amendment, DataChange, LearningRate, Ledger, Proposal, Seat};
 use neuroshard_run::job::{Error, FederationError, node_history};
 
 use super::names::Names;
@@ -99,7 +99,7 @@ impl<'a> LedgerView<'a> {
         // Members choose their names, so a name alone could be another's.
         let name = |id: &PeerId| format!("{} (key {:.16})", self.names.name(id), id.to_string());
         let mut lines = amendment.describe(&self.ledger, &name);
-        let Some(next) = &amendment.sources else { return lines };
+        let DataChange::Mixture(next) = &amendment.data else { return lines };
         for source in self.ledger.sources() {
             if next.iter().all(|kept| kept.bundle != source.bundle) {
                 let hash = source.bundle.hash.to_string();
@@ -144,7 +144,7 @@ impl<'a> LedgerView<'a> {
             audit_percent: Some(charter.audit_percent),
             volunteer_percent: (charter.members.total_places() > 0)
                 .then_some(charter.volunteer_percent),
-            sources: Some(ledger.sources().to_vec()),
+            data: DataChange::Mixture(ledger.sources()),
             ..Amendment::default()
         };
         Agenda {

@@ -10,8 +10,8 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
-    Amendment, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, DataSource, Economy, Ledger, Payload,
-    Seat, Transaction,
+    Amendment, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, DataChange, DataSource, Economy,
+    Ledger, Payload, Seat, Transaction,
 };
 use neuroshard_run::job::{Error, FederationError, node_history};
 use neuroshard_train::train::StopSignal;
@@ -91,8 +91,9 @@ impl NodeDir {
         let mut amendment = changes.resolve(&view)?;
         if let Some((text, weight)) = &changes.data {
             let files = MixtureFiles { dir: self, stop, observer: &observer };
-            let before = view.ledger.sources().to_vec();
-            amendment.sources = Some(files.with_text(&before, text, *weight, view.own_seat()?)?);
+            let before = view.ledger.sources();
+            amendment.data =
+                DataChange::Mixture(files.with_text(&before, text, *weight, view.own_seat()?)?);
             // The preparation can take hours.
             view = LedgerView::open(self)?;
             if view.ledger.sources() != before {
@@ -122,7 +123,7 @@ impl NodeDir {
             sleep(POLL_PERIOD);
             view = LedgerView::open(self)?;
         }
-        if let Some(sources) = view.find(id).and_then(|it| it.amendment.sources.as_deref()) {
+        if let Some(DataChange::Mixture(sources)) = view.find(id).map(|it| &it.amendment.data) {
             MixtureFiles { dir: self, stop, observer: &observer }.fetch_all(sources)?;
             // The others may have decided during the download.
             view = LedgerView::open(self)?;
@@ -259,7 +260,8 @@ impl Ballot {
         }
         let tolerance = view.tolerance_change(amendment)?;
         let is_riskier = tolerance != self.tolerance && tolerance.is_some_and(|it| it.is_worse);
-        let undoes_mixture = amendment.sources.is_some() && view.ledger.sources() != self.sources;
+        let undoes_mixture = matches!(amendment.data, DataChange::Mixture(_))
+            && view.ledger.sources() != self.sources;
         let undoes_economy =
             amendment.economy.is_some() && view.ledger.charter().economy != self.economy;
         let has_new_risk = risks(&view.ledger, amendment).iter().any(|it| !self.risks.contains(it));
@@ -293,7 +295,7 @@ impl Ballot {
             dir: view.dir.clone(),
             amendment: None,
             charter: view.ledger.charter().number,
-            sources: view.ledger.sources().to_vec(),
+            sources: view.ledger.sources(),
             economy: view.ledger.charter().economy,
         }
     }
@@ -312,10 +314,7 @@ fn risks(ledger: &Ledger, amendment: &Amendment) -> Vec<&'static str> {
         .is_ok_and(|next| next.members.total_places() > charter.members.total_places());
     let raises_cap = amendment.volunteer_percent > Some(DEFAULT_VOLUNTEER_PERCENT);
     // These two replace a whole value, so an older proposal can undo one that was accepted since.
-    let changes_dataset = amendment
-        .sources
-        .as_ref()
-        .is_some_and(|next| ledger.sources().iter().any(|source| !next.contains(source)));
+    let changes_dataset = matches!(&amendment.data, DataChange::Mixture(next) if ledger.sources().iter().any(|source| !next.contains(source)));
     let changes_economy = amendment.economy.is_some_and(|next| next != charter.economy);
     let risks = [
         (opens_places, "lets strangers train the model, who could plant a backdoor"),
@@ -367,8 +366,7 @@ fn warn_of_stalls(view: &LedgerView<'_>, amendment: &Amendment) {
 fn end_downloads(view: &LedgerView<'_>, id: &str) -> Result<bool, Error> {
     let amendments = view.ledger.proposals().iter().map(|proposal| &proposal.amendment);
     let others = amendments.filter(|amendment| amendment.short_id() != id);
-    let sources = others.flat_map(|amendment| amendment.sources.iter().flatten());
-    let needed = Vec::from_iter(sources.map(|source| source.bundle));
+    let needed = Vec::from_iter(others.flat_map(|amendment| amendment.data.bundles()));
     let history = node_history(view.dir.path());
     let mut requested = history.requested_bundles()?;
     requested.retain(|bundle| !needed.contains(bundle));

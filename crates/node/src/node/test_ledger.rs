@@ -27,7 +27,7 @@ pub(super) fn founded(grants: &[(u32, u16)]) -> Ledger {
         inner_steps: 1,
         audit_percent: 5,
         volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
-        sources: Vec::new(),
+        corpora: Default::default(),
         economy: Economy::default(),
     };
     let rules = Rules {
@@ -43,7 +43,7 @@ pub(super) fn founded(grants: &[(u32, u16)]) -> Ledger {
         span_rounds: 4,
         snapshot_rounds: 4,
         restore_points: 0,
-        has_explicit_fraction: false,
+        flags: Default::default(),
         round_ms: 1000,
         max_update_bytes: 100,
         growth: GrowthRules::default(),

@@ -3,7 +3,7 @@
 use neuroshard_base::crypto::PeerId;
 
 use super::{Ledger, LedgerEvent, RestorePoint};
-use crate::{Amendment, ByzantineFraction, Charter, Grant, Member, RulesError};
+use crate::{Amendment, ByzantineFraction, Charter, DataChange, Grant, Member, RulesError, Seat};
 
 /// An invitation proposes f = 1/3 from this many trainers on.
 const TRAINERS_FOR_A_THIRD: usize = 4;
@@ -49,7 +49,7 @@ impl Ledger {
         let raises_fraction = grant.shares > 0
             && trainers + 1 >= TRAINERS_FOR_A_THIRD
             && self.charter.byzantine_fraction == ByzantineFraction::ZERO
-            && !self.rules.has_explicit_fraction;
+            && !self.rules.flags.has_explicit_fraction;
         Amendment {
             join: [(key, grant)].into(),
             byzantine_fraction: raises_fraction.then_some(ByzantineFraction::THIRD),
@@ -64,17 +64,40 @@ impl Ledger {
         }
     }
 
+    /// Whether a member without votes may back `amendment`, which adds nothing to its tally: it is
+    /// the member's request to leave, or concerns only one of its own corpora.
+    pub(super) fn is_own_request(&self, seat: Seat, amendment: &Amendment) -> bool {
+        // A corpus outlasts its owner's membership.
+        let is_owner = amendment.data.owner(&self.charter.corpora) == Some(seat)
+            && self.members().get(seat).is_some_and(|member| !member.is_removed());
+        *amendment == Amendment::removal(seat)
+            || is_owner && *amendment == Amendment::from_data(amendment.data.clone())
+    }
+
+    /// The owner of the corpus that `amendment` offers, if it does not back that. Nobody can be
+    /// named as the source of a text against its will.
+    pub(super) fn missing_owner(&self, amendment: &Amendment) -> Option<Seat> {
+        let DataChange::Offer(corpus) = &amendment.data else { return None };
+        (!self.proposals.is_backed_by(amendment, corpus.owner)).then_some(corpus.owner)
+    }
+
     /// Drops the proposals that can no longer take effect, and the backings of members that have
     /// lost their votes.
     pub(super) fn drop_invalid_proposals(&mut self) {
-        let invalid = self.proposals.iter().filter(|it| self.charter_after(&it.amendment).is_err());
-        for id in invalid.map(|proposal| proposal.amendment.id()).collect::<Vec<_>>() {
+        let mut proposals = std::mem::take(&mut self.proposals);
+        proposals.retain_backings(|seat, amendment| {
+            self.charter.members.get(seat).is_some_and(Member::is_validator)
+                || self.is_own_request(seat, amendment)
+        });
+        self.proposals = proposals;
+        let invalid = self
+            .proposals
+            .iter()
+            .map(|proposal| &proposal.amendment)
+            .filter(|it| self.charter_after(it).is_err() || self.missing_owner(it).is_some());
+        for id in invalid.map(Amendment::id).collect::<Vec<_>>() {
             self.proposals.remove(&id);
         }
-        self.proposals.retain_backings(|seat, amendment| {
-            self.charter.members.get(seat).is_some_and(Member::is_validator)
-                || *amendment == Amendment::removal(seat)
-        });
     }
 
     /// Accepts an amendment that more than two thirds of the votes back, if there is one.

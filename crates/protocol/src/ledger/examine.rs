@@ -224,8 +224,8 @@ impl Ledger {
     }
 
     fn examine_backing(&self, member: &Member, amendment: &Amendment, height: u64) -> Examined {
-        let is_leaving = *amendment == Amendment::removal(member.seat);
-        require(member.is_validator() || is_leaving, NoVotes)?;
+        require(member.is_validator() || self.is_own_request(member.seat, amendment), NoVotes)?;
+        require(self.missing_owner(amendment).is_none_or(|it| it == member.seat), NotOffered)?;
         require(!self.proposals.is_backed_by(amendment, member.seat), Repeated)?;
         require(self.proposals.backed_by(member.seat).count() < MAX_BACKINGS, TooManyBackings)?;
         self.charter_after(amendment)?;

@@ -225,6 +225,8 @@ impl Ledger {
             grows: false,
             byzantine_weight: fraction.times(members.total_shares() * BATCH_WEIGHT + volunteers),
             updates,
+            exempts_private: self.rules.flags.exempts_private
+                && self.charter.tolerates_private_members(),
         })
     }
 

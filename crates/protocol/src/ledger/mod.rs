@@ -60,9 +60,9 @@ use super::consensus::pace_factor;
 use super::economy::share;
 use super::transaction::encode;
 use super::{
-    AuditLot, BlobRef, Block, Charter, ClosedRound, DataSource, DisputeId, MAX_BLOCK_BYTES,
-    MAX_TRANSACTIONS, Member, Members, Payload, Rules, Seat, SpanId, Transaction, Transcript,
-    Validator, VolunteerTotals,
+    AuditLot, BlobRef, Block, Charter, ClosedRound, CorpusEntry, DataSource, DisputeId,
+    MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Member, Members, Payload, Rules, Seat, SpanId, Transaction,
+    Transcript, Validator, VolunteerTotals,
 };
 
 /// The state that all members share, after a block.
@@ -431,14 +431,20 @@ impl Ledger {
     }
 
     /// The data mixture. Empty if nodes do not share the genesis dataset.
-    pub fn sources(&self) -> &[DataSource] {
-        self.mixture(&self.charter.sources)
+    pub fn sources(&self) -> Vec<DataSource> {
+        self.charter.sources(&self.rules)
+    }
+
+    /// The public corpora in the order of [`Self::sources`], and then the private ones.
+    pub fn corpora(&self) -> Vec<CorpusEntry> {
+        self.charter.corpus_entries(&self.rules)
     }
 
     /// The bundles of the genesis dataset, of the mixture, and of all known rounds.
     pub fn datasets_in_use(&self) -> BTreeSet<BlobRef> {
         let planned = self.rounds.iter().flat_map(|(_, record)| &record.plan.sources);
-        planned.chain(self.sources()).chain(&self.rules.data).map(|source| source.bundle).collect()
+        let current = self.sources();
+        planned.chain(&current).chain(&self.rules.data).map(|source| source.bundle).collect()
     }
 
     /// `sources`, or the genesis dataset if there is none.

@@ -128,8 +128,13 @@ pub enum RefusalReason {
     #[error("the run has finished")]
     Finished,
     /// Only validators make this statement.
-    #[error("the member has no votes; it can only train, audit and ask to leave")]
+    #[error(
+        "the member has no votes; it can only train, audit, offer its own corpora and ask to leave"
+    )]
     NoVotes,
+    /// Only its owner can propose a corpus.
+    #[error("the owner of this corpus does not offer it")]
+    NotOffered,
     /// A volunteer has no part in this kind of statement, neither as its signer nor as the accused.
     #[error("a volunteer can only announce that it trains, publish updates and ask to leave")]
     Volunteer,

@@ -149,7 +149,7 @@ fn growth(ledger: &Ledger) -> Option<Amendment> {
             && rules.scale_work(trainer.requested_batches.into(), charter.model_size, size) > 0
     };
     // An f that the founders have not chosen can still rise to a third.
-    let fraction = if rules.has_explicit_fraction {
+    let fraction = if rules.flags.has_explicit_fraction {
         charter.byzantine_fraction
     } else {
         ByzantineFraction::THIRD

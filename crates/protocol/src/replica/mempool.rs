@@ -196,7 +196,7 @@ mod tests {
             total_batches: 1,
             inner_steps: 1,
             audit_percent: 0,
-            sources: Vec::new(),
+            corpora: Default::default(),
             economy: Economy::default(),
         };
         Ledger::new(&Rules {
@@ -212,7 +212,7 @@ mod tests {
             span_rounds: 1,
             snapshot_rounds: 1,
             restore_points: 0,
-            has_explicit_fraction: false,
+            flags: Default::default(),
             round_ms: 0,
             max_update_bytes: 1,
             growth: Default::default(),

@@ -9,7 +9,8 @@ use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
     Amount, AuditFinding, AuditLot, BlobRef, ByzantineFraction, Charter, CodeKind,
     DEFAULT_VOLUNTEER_PERCENT, DataSource, Economy, Grant, GrowthRules, Ledger, Members, Payload,
-    PlaceApplication, Rules, Seat, SnapshotRef, SpanId, Testimony, UpdateReceipt, WorkResult,
+    PlaceApplication, RuleFlags, Rules, Seat, SnapshotRef, SpanId, Testimony, UpdateReceipt,
+    WorkResult,
 };
 
 use crate::scope::{FAULTY, HOST, Letter, Scope, Seating, Ticket};
@@ -174,7 +175,7 @@ fn rules(scope: &Scope, federation: Hash) -> Rules {
         inner_steps: 1,
         audit_percent: 100,
         volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
-        sources: Vec::new(),
+        corpora: Default::default(),
         // One snapshot fills a reserve, so that funds flow within two rounds.
         economy: Economy {
             round_pay: Amount(ROUND_PAY),
@@ -195,7 +196,7 @@ fn rules(scope: &Scope, federation: Hash) -> Rules {
         span_rounds: scope.span_rounds,
         snapshot_rounds: 1,
         restore_points: 0,
-        has_explicit_fraction: true,
+        flags: RuleFlags { has_explicit_fraction: true, ..RuleFlags::default() },
         round_ms: 0,
         max_update_bytes: 1,
         growth: GrowthRules::default(),

@@ -44,7 +44,7 @@ pub fn rules_with(grants: &[Grant]) -> Rules {
         inner_steps: 2,
         audit_percent: 20,
         volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
-        sources: Vec::new(),
+        corpora: Default::default(),
         economy: Economy {
             round_pay: Amount(1000),
             uptime_pay: Amount(0),
@@ -65,7 +65,7 @@ pub fn rules_with(grants: &[Grant]) -> Rules {
         span_rounds: 2,
         snapshot_rounds: 4,
         restore_points: 0,
-        has_explicit_fraction: false,
+        flags: Default::default(),
         round_ms: 0,
         max_update_bytes: 1000,
         growth: GrowthRules::default(),

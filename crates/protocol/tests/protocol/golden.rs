@@ -10,8 +10,8 @@ use neuroshard_protocol::replica::{
 };
 use neuroshard_protocol::{
     Action, Amendment, Amount, AuditFinding, Block, ByzantineFraction, CertifiedLedger, CodeKind,
-    DisputeId, LearningRate, MemberChange, Move, Payload, PlaceApplication, Recipient, Seat,
-    Testimony, UpdateScale, Window,
+    DataChange, DisputeId, LearningRate, MemberChange, Move, Payload, PlaceApplication, Recipient,
+    Seat, Testimony, UpdateScale, Window,
 };
 
 use crate::federation::{Federation, GENESIS, compute, grant, hash, rules, snapshot};
@@ -46,7 +46,7 @@ fn large_amendment(f: &Federation) -> Amendment {
         total_batches: Some(900),
         inner_steps: Some(3),
         audit_percent: Some(5),
-        sources: Some(vec![source(1, 2)]),
+        data: DataChange::Mixture(vec![source(1, 2)]),
         economy: Some(f.ledger.charter().economy),
         rollback: f.ledger.restore_points().keys().next().copied(),
         ..Amendment::default()

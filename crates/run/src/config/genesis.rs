@@ -30,6 +30,7 @@ pub(super) const GENESIS_SECTIONS: &[Section] = &[
     section::<aggregate::Config>("aggregate"),
     section::<Economy>("economy"),
     list_section::<genesis::GenesisMember>("members"),
+    list_section::<genesis::GenesisCorpus>("corpora"),
     map_section::<BTreeMap<PeerId, Amount>>("balances"),
 ];
 

@@ -9,7 +9,17 @@ use super::super::gram::Gram;
 use super::super::weights::Weights;
 
 /// The coefficient of each update of a tensor of `elements` elements, including its clip factor.
-pub fn solve(gram: &Gram, weights: &Weights, factors: &[f64], elements: usize) -> Vec<f64> {
+///
+/// An `exempt` update keeps its weight whatever its agreement. It still takes part in the medians,
+/// which need an honest majority. So an exemption changes no other update's verdict, and can only
+/// lower its coefficient.
+pub fn solve(
+    gram: &Gram,
+    weights: &Weights,
+    factors: &[f64],
+    exempt: &[bool],
+    elements: usize,
+) -> Vec<f64> {
     let n = weights.len();
     // A majority's cosines include an honest one, so cheaters cannot vouch for each other.
     let agreement = |i: usize| {
@@ -22,7 +32,7 @@ pub fn solve(gram: &Gram, weights: &Weights, factors: &[f64], elements: usize) -
     let tolerance = typical.max(2.0 / (elements as f64).sqrt()).min(1.0) * (1.0 - typical) / 2.0;
     let kept = |(i, agreement): (usize, &f64)| match typical - agreement {
         _ if factors[i] == 0.0 => 0.0,
-        deficit if deficit <= tolerance => weights.weight(i),
+        deficit if deficit <= tolerance || exempt[i] => weights.weight(i),
         deficit => weights.weight(i) * (2.0 - deficit / tolerance).max(0.0),
     };
     let kept: Vec<f64> = agreements.iter().enumerate().map(kept).collect();

@@ -99,8 +99,8 @@ impl Genesis {
     /// whatever the defaults of a new federation are.
     pub fn from_table(mut table: Table) -> Result<Self, toml::de::Error> {
         for (name, absent) in &*ABSENT {
-            let empty =
-                if name == MEMBERS { Value::Array(Vec::new()) } else { Table::new().into() };
+            let is_list = [MEMBERS, CORPORA].contains(&name.as_str());
+            let empty = if is_list { Value::Array(Vec::new()) } else { Table::new().into() };
             let tables = match table.entry(name).or_insert(empty) {
                 Value::Array(tables) => &mut tables[..],
                 table => std::slice::from_mut(table),
@@ -114,8 +114,10 @@ impl Genesis {
         Self::deserialize(Value::Table(table))
     }
 
-    /// Makes this a new federation: its file gets the newest version, and spells out its model.
+    /// Makes this a new federation: its file gets the newest version and the newest rules, and
+    /// spells out its model.
     pub fn use_newest_version(&mut self) {
+        self.aggregate.exempt_private.get_or_insert(true);
         self.encoding = Encoding(Version::Newest(None));
         let Ok(dims) = self.model.dims() else { return };
         let model::Config { width, layers, heads, kv_heads, head_dim, ffn, vocab, .. } =
@@ -212,7 +214,7 @@ impl Genesis {
 fn parse_table(text: &str) -> Result<(u64, Table), Error> {
     let mut table: Table = bounded_toml::from_str(text).map_err(invalid_setting)?;
     let version = take_number(&mut table, VERSION_KEY)?.unwrap_or(unversioned::VERSION);
-    if version != unversioned::VERSION {
+    if !(unversioned::VERSION..VERSION).contains(&version) {
         OtherVersion::check(version, VERSION)?;
     }
     let arithmetic = match (take_number(&mut table, ARITHMETIC_KEY)?, version) {
@@ -239,12 +241,13 @@ fn damaged(why: impl std::fmt::Display) -> Error {
 }
 
 /// A release that adds a setting writes the next version, so that earlier ones name the cause.
-const VERSION: u64 = 2;
+const VERSION: u64 = 3;
 const VERSION_KEY: &str = "version";
 const ARITHMETIC_KEY: &str = "arithmetic";
 const MEMBERS: &str = "members";
+const CORPORA: &str = "corpora";
 const NOTICE: &str = "# The identity of this federation is the hash of this file, byte for byte.\n\
-    # Only the lines of `name`, `addresses` and `dir` may change.\n";
+    # Only the lines of `name`, `addresses` and `dir` may change, but not in the corpora.\n";
 
 /// A test parses it.
 static ABSENT: LazyLock<Table> =

@@ -74,7 +74,7 @@ fn a_new_identity_is_the_hash_of_the_stored_bytes() {
     let text = founded().replace("seed = 1\n", "").replace("lr = 1.0", "lr=1");
     let is_label = |line: &&str| line.starts_with("name =") || line.starts_with("addresses =");
     let hashed = String::from_iter(text.split_inclusive('\n').filter(|line| !is_label(line)));
-    assert!(hashed.contains("version = 2\narithmetic = 4\n") && hashed.contains("width = 192\n"));
+    assert!(hashed.contains("version = 3\narithmetic = 4\n") && hashed.contains("width = 192\n"));
     assert_eq!(hash_of(&text), Hash::digest(Domain::Genesis, hashed.as_bytes()));
     assert_eq!(Genesis::parse(&text).unwrap().to_toml(), text);
 
@@ -86,6 +86,17 @@ fn a_new_identity_is_the_hash_of_the_stored_bytes() {
     );
     assert_eq!(hash_of(&moved), hash_of(&text));
     assert_eq!(Genesis::parse(&moved).unwrap().members[0].addresses, ["a.org:1"]);
+}
+
+#[test]
+fn a_file_of_version_2_keeps_its_text_and_gets_no_later_rule() {
+    let text =
+        founded().replace("version = 3", "version = 2").replace("exempt_private = true\n", "");
+    let genesis = Genesis::parse(&text).unwrap();
+    assert_eq!(genesis.to_toml(), text);
+    assert_eq!(genesis.hash(), Hash::digest(Domain::Genesis, labels::remove(&text).as_bytes()));
+    let rules = genesis.rules(Hash([0; 32]), &[0]);
+    assert!(!rules.flags.exempts_private && rules.first_charter.corpora.named().is_none());
 }
 
 #[test]
@@ -105,7 +116,7 @@ fn no_setting_can_hide_on_the_line_of_a_label() {
 
 #[test]
 fn an_unknown_version_or_arithmetic_is_no_damage() {
-    for (old, new) in [("version = 2", "version = 3\nrule = 1"), ("ic = 4", "ic = 5")] {
+    for (old, new) in [("version = 3", "version = 4\nrule = 1"), ("ic = 4", "ic = 5")] {
         let error = Genesis::parse(&founded().replace(old, new)).unwrap_err();
         assert!(error.diagnose().is_from_other_release(), "{new}");
     }
@@ -151,7 +162,8 @@ fn absent_settings_keep_their_meaning() {
 
 #[test]
 fn every_setting_with_a_default_has_a_frozen_meaning() {
-    let default = Genesis { members: vec![GenesisMember::default()], ..Genesis::default() };
+    let members = vec![GenesisMember::default()];
+    let default = Genesis { members, corpora: vec![Default::default()], ..Genesis::default() };
     for (name, section) in Table::try_from(default).unwrap() {
         let table = section.get(0).unwrap_or(&section).as_table().unwrap();
         for key in table.keys().filter(|key| *key != "key") {

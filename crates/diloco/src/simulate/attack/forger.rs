@@ -57,7 +57,13 @@ pub fn updates_in(dir: &Path, codec: &dyn Codec, layout: &Layout, id: &UpdateId)
         let peer = codec::author_of(&bytes, codec, layout, id).filter(|peer| *peer != id.author)?;
         file.read_to_end(&mut bytes).ok()?;
         Update::parse(&bytes, codec, layout, &id.with_author(peer)).ok()?;
-        Some(Received { peer, weight: 1, scale: UpdateScale::FULL, bytes: bytes.into() })
+        Some(Received {
+            peer,
+            weight: 1,
+            scale: UpdateScale::FULL,
+            is_exempt: false,
+            bytes: bytes.into(),
+        })
     };
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut updates: Vec<Received> = entries.filter_map(|entry| read(&entry.path())).collect();

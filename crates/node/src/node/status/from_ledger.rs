@@ -174,7 +174,13 @@ mod tests {
                 is_step_coded: false,
             };
             let updates = claims.iter().map(|&(loss, weight)| update(loss, weight)).collect();
-            median_loss(&ClosedRound { plan, grows: false, byzantine_weight: 0, updates })
+            median_loss(&ClosedRound {
+                plan,
+                grows: false,
+                byzantine_weight: 0,
+                updates,
+                exempts_private: false,
+            })
         };
         assert_eq!(shown(&[(3.0, 1), (1e30, 1), (2.0, 1)]), Some(3.0));
         // Only weight counts, not the number of members.

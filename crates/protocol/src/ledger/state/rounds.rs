@@ -182,7 +182,7 @@ impl Rounds {
         self.records.entry(self.open).and_modify(|record| {
             let plan = record.plan.clone();
             let grows = charter.model_size > plan.size;
-            record.closed = Some(ClosedRound { plan, grows, byzantine_weight: 0, updates: vec![] });
+            record.closed = Some(ClosedRound::empty(plan, grows));
         });
         self.open = self.open.saturating_add(1);
         self.plan_charter(rules, charter);
@@ -249,7 +249,7 @@ impl Rounds {
             steps: charter.inner_steps,
             size: charter.model_size,
             schedule: SchedulePosition { batches_before, batches_per_step, total_batches, lr },
-            sources: charter.sources.clone(),
+            sources: charter.corpora.planned(rules),
             is_step_coded: charter.members.total_places() > 0,
         };
         let is_regular = round > 0 && round.is_multiple_of(rules.snapshot_rounds);

@@ -2,8 +2,9 @@
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::{
-    Amendment, Amount, ByzantineFraction, Charter, Economy, LearningRate, LedgerEvent,
-    MAX_BACKINGS, MemberChange, Payload, RefusalReason, Rules, RulesError, Seat, SpanPhase, Window,
+    Amendment, Amount, ByzantineFraction, Charter, Corpora, DataChange, Economy, LearningRate,
+    LedgerEvent, MAX_BACKINGS, MemberChange, Payload, RefusalReason, Rules, RulesError, Seat,
+    SpanPhase, Window,
 };
 
 use super::{amendment, drawn, growth, rollback, source, steps};
@@ -111,7 +112,7 @@ fn an_amendment_sets_the_named_fields_and_no_others() {
         it.lr = lr;
         it.total_batches = Some(900);
         it.audit_percent = Some(5);
-        it.sources = Some(vec![source(1, 2)]);
+        it.data = DataChange::Mixture(vec![source(1, 2)]);
         it.economy = Some(economy);
     }));
     f.amend(&steps(3));
@@ -123,7 +124,7 @@ fn an_amendment_sets_the_named_fields_and_no_others() {
         total_batches: 900,
         inner_steps: 3,
         audit_percent: 5,
-        sources: vec![source(1, 2)],
+        corpora: Corpora::Unnamed(vec![source(1, 2)]),
         economy,
         ..before
     };
@@ -165,10 +166,13 @@ fn invalid_settings_are_refused_with_their_reason() {
         (steps(u64::MAX), "from 1 to 8192"),
         (amendment(|it| it.total_batches = Some(0)), "total_batches is 0"),
         (amendment(|it| it.audit_percent = Some(101)), "audit_percent is 101"),
-        (amendment(|it| it.sources = Some(vec![])), "number of datasets is 0"),
-        (amendment(|it| it.sources = Some((0..65).map(|n| source(n, 1)).collect())), "is 65"),
-        (amendment(|it| it.sources = Some(vec![source(0, 0)])), "a mixture"),
-        (amendment(|it| it.sources = Some(vec![source(0, 1); 2])), "a mixture"),
+        (amendment(|it| it.data = DataChange::Mixture(vec![])), "number of datasets is 0"),
+        (
+            amendment(|it| it.data = DataChange::Mixture((0..65).map(|n| source(n, 1)).collect())),
+            "is 65",
+        ),
+        (amendment(|it| it.data = DataChange::Mixture(vec![source(0, 0)])), "a mixture"),
+        (amendment(|it| it.data = DataChange::Mixture(vec![source(0, 1); 2])), "a mixture"),
         (amendment(|it| it.economy = Some(economy)), "dataset_percent is 51"),
         (amendment(|it| it.byzantine_fraction = Some(ByzantineFraction(1001))), "byzantine"),
         (growth(1), "the model size is 1"),

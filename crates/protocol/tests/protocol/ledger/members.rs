@@ -146,7 +146,9 @@ fn an_invitation_grants_no_vote_and_proposes_a_third_from_the_fourth_trainer_on(
     assert_eq!(fraction(&rules(3), grant(1, 0)), None);
     assert_eq!(fraction(&rules_with(&[grant(1, 1), grant(1, 1), grant(1, 0)]), default), None);
     assert_eq!(fraction(&with_f(500, rules(3)), default), None);
-    assert_eq!(fraction(&Rules { has_explicit_fraction: true, ..rules(3) }, default), None);
+    let mut chosen = rules(3);
+    chosen.flags.has_explicit_fraction = true;
+    assert_eq!(fraction(&chosen, default), None);
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Rewards, and their flow through the deposit to its owner.
 
 use neuroshard_protocol::{
-    Amendment, Amount, Economy, MAX_SUPPLY, MemberFunds, Payload, Rules, Seat, SnapshotRef, Window,
+    Amendment, Amount, DataChange, Economy, MAX_SUPPLY, MemberFunds, Payload, Rules, Seat,
+    SnapshotRef, Window,
 };
 
 use super::{amendment, audited, source};
@@ -143,8 +144,8 @@ fn the_contributors_of_a_spans_mixture_are_paid_by_weight_when_it_settles() {
     let mut f = Federation::new(&Rules { data: Some(source(0, 1)), span_rounds: 8, ..rules(4) });
     f.train_to(2, &ALL);
     let sources = vec![source(0, 1), source(1, 3)];
-    f.amend(&amendment(|it| it.sources = Some(sources.clone())));
-    assert_eq!((f.ledger.sources(), f.ledger.datasets_in_use().len()), (&sources[..], 2));
+    f.amend(&amendment(|it| it.data = DataChange::Mixture(sources.clone())));
+    assert_eq!((f.ledger.sources(), f.ledger.datasets_in_use().len()), (sources.clone(), 2));
     f.train_to(11, &ALL);
     f.replace_key(1, 7);
     assert_eq!(f.total(0), 10_000);

@@ -224,7 +224,8 @@ fn a_false_report_of_memory_cannot_leave_the_honest_members_below_quorum() {
         (0, true, 2, false),
         (0, false, 1, false),
     ] {
-        let rules = Rules { has_explicit_fraction, ..growing(with_f(fraction, rules(4))) };
+        let mut rules = growing(with_f(fraction, rules(4)));
+        rules.flags.has_explicit_fraction = has_explicit_fraction;
         assert_eq!(backs_growth(&rules, 2, |f| f.largest_size[..small].fill(0)), grows);
     }
 }

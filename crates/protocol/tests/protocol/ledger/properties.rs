@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use neuroshard_protocol::{
-    Action, Amendment, ByzantineFraction, Ledger, Payload, Rules, Seat, SnapshotRef, SpanPhase,
-    StorageBounds, UpdateScale, Window,
+    Action, Amendment, ByzantineFraction, DataChange, Ledger, Payload, Rules, Seat, SnapshotRef,
+    SpanPhase, StorageBounds, UpdateScale, Window,
 };
 use proptest::prelude::*;
 
@@ -246,7 +246,7 @@ fn the_root_covers_every_part_of_a_snapshot() {
     let id = f.challenge(0, span, 0);
     f.block(f.next_move(&id));
     f.equivocate(4);
-    f.amend(&amendment(|it| it.sources = Some(vec![source(1, 1)])));
+    f.amend(&amendment(|it| it.data = DataChange::Mixture(vec![source(1, 1)])));
     f.each(&SIX[..2], |f, m| f.back(m, &steps(3)));
     let tick = Payload::Tick { window: Window::Audit, ticks: 0 };
     f.block([f.receipt(0), f.late(0), (0, tick), f.pay_member(0, 1, 5)]);

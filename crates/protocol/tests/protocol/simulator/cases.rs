@@ -330,7 +330,7 @@ fn a_volunteers_messages_hardly_add_to_its_steps_beside_many_members() {
         scenario.members[0].grant.places = places;
         scenario.applicants = vec![Applicant::public(Conduct::Honest); places.into()];
         scenario.rules.max_members = 32;
-        scenario.rules.has_explicit_fraction = true;
+        scenario.rules.flags.has_explicit_fraction = true;
         let charter = &mut scenario.rules.first_charter;
         charter.byzantine_fraction = ByzantineFraction::THIRD;
         charter.audit_percent = 0;

@@ -6,7 +6,7 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
     ByzantineFraction, Charter, DEFAULT_VOLUNTEER_PERCENT, Economy, Grant, GrowthRules, Members,
-    ModelSize, Payload, Rules,
+    ModelSize, Payload, RuleFlags, Rules,
 };
 
 use super::adversary::{Cheat, Move, Strategy};
@@ -128,7 +128,7 @@ pub fn default_rules(trainers: usize) -> Rules {
         inner_steps: 4,
         audit_percent: 100,
         volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
-        sources: Vec::new(),
+        corpora: Default::default(),
         economy: Economy::default(),
     };
     Rules {
@@ -144,7 +144,7 @@ pub fn default_rules(trainers: usize) -> Rules {
         span_rounds: 4,
         snapshot_rounds: 4,
         restore_points: 0,
-        has_explicit_fraction: true,
+        flags: RuleFlags { has_explicit_fraction: true, ..RuleFlags::default() },
         round_ms: 10 * MINUTE,
         max_update_bytes: 125_000_000,
         growth: GrowthRules::default(),
@@ -465,7 +465,7 @@ impl Scenario {
         charter.total_batches = rounds * charter.inner_steps * per_step;
         charter.byzantine_fraction = ByzantineFraction(pick(random, &[0, 500, 1000, 1000]));
         charter.audit_percent = pick(random, &[0, 2, 2, 10, 10, 50, 50, 100, 100, 100]);
-        rules.has_explicit_fraction = charter.byzantine_fraction.0 > 0 || random.chance(0.5);
+        rules.flags.has_explicit_fraction = charter.byzantine_fraction.0 > 0 || random.chance(0.5);
         rules.span_rounds = pick(random, &[1, 1, 2, 2, 3, 5]);
         rules.snapshot_rounds = 1 + random.below(5);
         rules.restore_points = pick(random, &[0, 1, 3]);

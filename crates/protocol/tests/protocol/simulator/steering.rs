@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::{
-    Amendment, Amount, BlobRef, ByzantineFraction, Charter, DataSource, Economy, Grant,
-    LearningRate, LedgerEvent, Member, MemberChange, Offence, Seat,
+    Amendment, Amount, BlobRef, ByzantineFraction, Charter, Corpora, DataChange, DataSource,
+    Economy, Grant, LearningRate, LedgerEvent, Member, MemberChange, Offence, Seat,
 };
 
 use super::scenario::{Scenario, pick};
@@ -37,7 +37,8 @@ impl Scenario {
         let mut charter = self.rules.first_charter.clone();
         if self.amendments > 0 {
             charter.inner_steps *= MAX_STRETCH;
-            charter.sources = (0..MAX_DATASETS).map(|index| source(index, Seat(0))).collect();
+            let sources = (0..MAX_DATASETS).map(|index| source(index, Seat(0)));
+            charter.corpora = Corpora::Unnamed(sources.collect());
         }
         charter
     }
@@ -156,7 +157,8 @@ impl World {
             4 => amendment.audit_percent = Some(pick(random, &[0, 2, 100])),
             5 => {
                 let datasets = 0..1 + random.below(MAX_DATASETS);
-                amendment.sources = Some(datasets.map(|it| source(it, member.seat)).collect());
+                amendment.data =
+                    DataChange::Mixture(datasets.map(|it| source(it, member.seat)).collect());
             }
             6 => {
                 let fraction = ByzantineFraction(pick(random, &[0, 500, 1000]));

@@ -86,7 +86,7 @@ impl Scenario {
         let hostile = founders.shares_where(|it| !self.members[it.seat.0 as usize].is_honest);
         let lacking = (3 * hostile + 2 * places).saturating_sub(founders.total_shares());
         self.members[0].grant.shares += lacking as u16;
-        self.rules.has_explicit_fraction = true;
+        self.rules.flags.has_explicit_fraction = true;
         self.rules.first_charter.byzantine_fraction = ByzantineFraction::THIRD;
         self.rules.first_charter.volunteer_percent = pick(random, &[10, 10, 25, 90]);
         self.policy.download_time = Duration::from_millis(pick(random, &[0, self.compute_time]));

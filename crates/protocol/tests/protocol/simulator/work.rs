@@ -191,7 +191,13 @@ impl Truth {
         self.sizes.push(self.size(to));
         let plan = plan.clone();
         let updates = Vec::new();
-        self.closed.push(ClosedRound { plan, grows: false, byzantine_weight: 0, updates });
+        self.closed.push(ClosedRound {
+            plan,
+            grows: false,
+            byzantine_weight: 0,
+            updates,
+            exempts_private: false,
+        });
     }
 
     /// The rounds that have led to the outer state before round `end`.
