@@ -1,6 +1,6 @@
 //! The totals of each member, which follow the weights and decide nothing.
 
-use neuroshard_protocol::{Amendment, Ledger, Rules, Seat, Totals, Window};
+use neuroshard_protocol::{Amendment, DataChange, Ledger, Rules, Seat, Totals, Window};
 
 use super::{SIX, amendment, audited, rollback, source};
 use crate::federation::{ALL, Federation, rules, with_charter};
@@ -37,7 +37,7 @@ fn credits_only_add_to_a_snapshot_and_the_root_covers_them() {
 fn a_rollback_restores_the_work_and_keeps_the_pay_and_those_who_have_left() {
     let mut f = Federation::new(&credited(Rules { restore_points: 3, ..rules(4) }));
     f.run_to(6);
-    f.amend(&amendment(|it| it.sources = Some(vec![source(1, 1), source(2, 3)])));
+    f.amend(&amendment(|it| it.data = DataChange::Mixture(vec![source(1, 1), source(2, 3)])));
     f.run_to(11);
     let before = totals(&f, 11);
     assert_eq!(updates(&before), [10; 4]);
