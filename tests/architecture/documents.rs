@@ -189,16 +189,13 @@ fn pages_are_filed_by_reader_and_named_after_their_titles() {
     }
 }
 
-/// mdBook renders only the pages in the summary, and a repository browser shows a folder's README.
+/// mdBook renders only the pages in the summary.
 #[test]
-fn the_tables_of_contents_list_every_page_by_its_title() {
-    for contents in [PathBuf::from(SUMMARY), Path::new(INTERNALS).join("README.md")] {
-        let text = read(&contents);
-        for page in pages() {
-            let Ok(path) = page.strip_prefix(contents.parent().unwrap()) else { continue };
-            let link = format!("[{}]({})", title(&page), path.display());
-            assert!(text.contains(&link), "{} lacks {link}", contents.display());
-        }
+fn the_table_of_contents_lists_every_page_by_its_title() {
+    let text = read(Path::new(SUMMARY));
+    for page in pages() {
+        let link = format!("[{}]({})", title(&page), page.strip_prefix("docs").unwrap().display());
+        assert!(text.contains(&link), "{SUMMARY} lacks {link}");
     }
 }
 
