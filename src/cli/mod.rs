@@ -11,6 +11,8 @@ mod completions;
 mod dataset_report;
 mod dataset_summary;
 mod doctor;
+#[cfg(all(test, feature = "federation"))]
+mod documented;
 mod eval;
 mod events;
 mod export;

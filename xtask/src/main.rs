@@ -70,7 +70,6 @@ const TASKS: &[Task] = &[
         run: docs::reference::run,
     },
     Task { name: "simulate", help: "search for protocol bugs by simulation", run: simulate::run },
-    Task { name: "stand-in", help: "(internal to check-docs)", run: docs::stand_in::run },
 ];
 
 fn main() -> ExitCode {

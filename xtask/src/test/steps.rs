@@ -68,9 +68,10 @@ pub static STEPS: &[Step] = &[
         .uses(&["mpi"]).after(BUILT_WITH_EMULATOR),
     Step::function("end-to-end-tests", "tests of the root package", actions::end_to_end_tests)
         .uses(&["cargo-nextest", "chromium", "mpi", "nccl"]),
-    Step::function("doc-commands", "every command in the docs", || docs::commands::run(&[])),
+    Step::function("doc-commands", "every command in the docs", || docs::commands::run(&[]))
+        .needs(&["network", "mpi"]),
     Step::function("guide", "the tutorials, block by block", || docs::guide::run(&[]))
-        .uses(&["python-clients", "llama-cpp"]),
+        .needs(&["network", "python-clients", "llama-cpp"]),
     Step::command("gpu-check", "the check of GPU machines, on the CPU", actions::GPU_CHECK)
         .tier(Tier::Full),
     Step::command("transformers", "exports in Hugging Face's transformers", actions::HF_CHECK)

@@ -1,0 +1,64 @@
+# shellcheck shell=bash
+# The inputs of the examples in `--help`. inputs.sh has the functions.
+
+# before_help COMMAND
+before_help() {
+  case $1 in
+    train) given book.txt books chats.jsonl HuggingFaceTB run.toml ;;
+    plan | prepare | eval | export | serve | verify | prove) given book.txt books runs/book ;;&
+    verify | prove) given data/books ;;
+    launch) given book.txt books run.toml member ;;
+    chat) given runs/book HuggingFaceTB ;;
+    simulate) given docs/scenarios && cp docs/scenarios/attack.toml trial.toml ;;
+    completions) mkdir -p DIR .config/fish/completions .local/share/bash-completion/completions ;;
+    status) given runs/book ;;
+    audit) given book.txt runs/book member && outputs_of_book ;;
+    proxy) given runs/book && on_server && neuroshard serve runs/book --encrypted 0.0.0.0:8000 && server_key ;;
+    pool | 'pool start') given book.txt books runs/book member ;;
+    'pool remove' | 'pool readmit') pool_with_laptop ;;&
+    'pool readmit') neuroshard pool remove runs/pooled laptop ;;
+    'federation create') given books runs/books && keys bern ;;
+    federation | 'federation start') given book.txt member ;;
+    'federation pause' | 'federation resume') open_run && neuroshard join "$ADDRESS" ;;&
+    'federation resume') neuroshard federation pause ;;
+    'federation pause') ;;
+    federation\ * | ledger*) given books && running_member ;;&
+    'federation vote') open_proposal ;;
+    'ledger submit') offline_payment ;;
+    join) open_run ;;
+  esac
+}
+
+# before_example EXAMPLE. The examples of one command are alternatives, so each stops the one before it.
+before_example() {
+  case $1 in
+    'neuroshard federation start member --only node'* | *'--publish site' | *'create books/ --from'*) ctrl_c ;;
+    mpirun*trainer) ctrl_c && neuroshard federation start --only node ;;
+    'neuroshard pool start'*) close_terminals ;;
+    'neuroshard join invitation.txt') neuroshard federation invite bern >invitation.txt ;;
+    'neuroshard join invitation.txt '*) ctrl_c && rm -r member && neuroshard federation invite bern >invitation.txt ;;
+    'neuroshard join '*) ctrl_c ;;
+    # The reader types a line.
+    'neuroshard chat '*) exec <<<'It was' ;;
+  esac
+}
+
+outputs_of_book() {
+  neuroshard export runs/book book-hf
+  neuroshard serve runs/book
+  curl http://127.0.0.1:8000/v1/completions -d '{"prompt": "It was", "max_tokens": 8}' >answer.json
+  ctrl_c
+}
+
+pool_with_laptop() {
+  given book.txt
+  neuroshard pool start train book.txt --out runs/pooled --steps 1000000 --batch 1 --seq-len 16
+  neuroshard join runs/pooled.pool/invitation --name laptop
+  await laptop neuroshard status runs/pooled
+}
+
+offline_payment() {
+  local at
+  at=$(neuroshard ledger show | sed -n 's/.*--at //p')
+  neuroshard ledger transfer member seat:1 200 --sign payment --at "$at"
+}
