@@ -9,7 +9,7 @@ use std::path::{Component, Path, PathBuf};
 const PARTS: [&str; 6] = ["start", "train", "federate", "understand", "evidence", "reference"];
 /// To stay below these, leave out what the code or another page says. Do not compress sentences.
 const MAX_BOOK_WORDS: usize = 50_000;
-const MAX_INTERNALS_WORDS: usize = 90_000;
+const MAX_INTERNALS_WORDS: usize = 86_000;
 
 const INTERNALS: &str = "docs/internals";
 const SUMMARY: &str = "docs/SUMMARY.md";
