@@ -36,7 +36,7 @@ macro_rules! assert_refused {
 /// The directories of a federation's founders, named m0, m1 and so on.
 pub struct Founders {
     pub dirs: Vec<NodeDir>,
-    config: GenesisConfig,
+    pub config: GenesisConfig,
     temp: tempfile::TempDir,
 }
 
@@ -58,7 +58,7 @@ impl Founders {
         Self { dirs, config, temp }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.temp.path().join(name)
     }
 
@@ -72,21 +72,21 @@ impl Founders {
     }
 }
 
-fn node_config(dir: &NodeDir) -> NodeConfig {
+pub fn node_config(dir: &NodeDir) -> NodeConfig {
     let mut config = NodeConfig::new(dir);
     config.network.dashboard = Some(Dashboard::Disabled);
     config
 }
 
-fn start(config: NodeConfig) -> Result<Node, Error> {
+pub fn start(config: NodeConfig) -> Result<Node, Error> {
     Node::start(&config, &StopSignal::new(), |_| ())
 }
 
-fn propose(dir: &NodeDir, changes: Changes) -> Result<VoteOutcome, Error> {
+pub fn propose(dir: &NodeDir, changes: Changes) -> Result<VoteOutcome, Error> {
     dir.draft_proposal(&changes, &StopSignal::new(), |_| ())?.cast()
 }
 
-fn vote(dir: &NodeDir, id: &str) -> Result<VoteOutcome, Error> {
+pub fn vote(dir: &NodeDir, id: &str) -> Result<VoteOutcome, Error> {
     dir.draft_vote(id, &StopSignal::new(), |_| ())?.cast()
 }
 
@@ -108,7 +108,7 @@ fn spawn_trainer(dir: &NodeDir, stop: &StopSignal) -> JoinHandle<(MemberEnding, 
 }
 
 #[track_caller]
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
+pub fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let begun = Instant::now();
     while !condition() {
         assert!(begun.elapsed() < TIMEOUT, "timed out waiting until {what}");

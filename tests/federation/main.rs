@@ -3,6 +3,7 @@
 #[allow(dead_code, reason = "the tests of the program use the rest")]
 #[path = "../support/chats.rs"]
 mod chat_data;
+mod corpora;
 #[path = "../support/damage.rs"]
 mod damage;
 mod demo;

@@ -1,6 +1,7 @@
 //! Simulations of a very small model, and the scenarios in the documentation.
 
 use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 
 use neuroshard::config::{GenesisFile, load_genesis, load_new_genesis};
@@ -11,6 +12,7 @@ use neuroshard_diloco::simulate::attack::{self, AttackKind};
 use neuroshard_diloco::simulate::{
     FaultyMembers, MemberFault, Record, Scenario, SimulationOutcome, simulate,
 };
+use neuroshard_federation::prepare_private_text;
 use neuroshard_kernels::backend;
 use neuroshard_protocol::BlobRef;
 use neuroshard_train::parallel::Mesh;
@@ -239,14 +241,87 @@ fn the_scenario_of_a_genesis_file_has_its_settings() {
 }
 
 #[test]
-fn a_genesis_file_with_initial_weights_growth_or_private_data_has_no_scenario() {
+fn a_genesis_file_with_initial_weights_growth_or_noise_has_no_scenario() {
     let mut genesis = new_genesis(&[1, 1], &["federation.max_growths=1"]);
     genesis.federation.initial_weights = Some(BlobRef { hash: Hash([1; 32]), size_bytes: 63 });
     genesis.members[1].private = true;
+    genesis.privacy.epsilon = Some(8.0);
     let error = Scenario::from_genesis(&genesis, None).unwrap_err().to_string();
-    for key in ["federation.initial_weights", "federation.max_growths", "members.private"] {
+    for key in ["federation.initial_weights", "federation.max_growths", "privacy"] {
         assert!(error.contains(key), "no {key} in {error}");
     }
+}
+
+/// Seven members, of which the first is private and has Rust code. The others read the stories.
+fn with_private_member(dir: &Path, sets: &[&str]) -> Scenario {
+    let mut scenario = honest(Some(7), &[&["train.steps=60"], sets].concat());
+    scenario.genesis.members[0].private = true;
+    scenario.eval_every = 0;
+    let text = dir.join("code.txt");
+    let line = |i: usize| format!("let x{} = self.rows({})?;\n", i * i % 7, i % 5);
+    fs::write(&text, String::from_iter((0..3000).map(line))).unwrap();
+    let public = scenario.genesis.data.dir.clone().unwrap();
+    let dataset = prepare_private_text(&scenario.genesis, &text, &public, &dir.join("run"));
+    Scenario { private_text: Some(dataset.unwrap()), ..scenario }
+}
+
+const EXEMPT: &str = "aggregate.exempt_private=true";
+
+#[test]
+fn a_private_text_that_differs_is_learned_while_private_shares_are_at_most_f() {
+    let temp = tempfile::tempdir().unwrap();
+    let outcome = |sets: &[&str]| run(&with_private_member(temp.path(), sets), 1).0;
+    let bits = |sets: &[&str]| outcome(sets).private_bits_per_byte.unwrap();
+    let [filtered, exempt, unfiltered] = [&[][..], &[EXEMPT], &["aggregate.rule=mean"]].map(bits);
+    assert!(
+        exempt < 0.9 * filtered && exempt < 1.1 * unfiltered,
+        "{filtered} {exempt} {unfiltered}"
+    );
+    // Three of fourteen shares are more than a tenth.
+    let tenth = "federation.byzantine_fraction=0.1";
+    let mut heavy =
+        [&[tenth][..], &[tenth, EXEMPT]].map(|sets| with_private_member(temp.path(), sets));
+    for scenario in &mut heavy {
+        // With equal weights, so small an f would be rounded down to none.
+        for (member, shares) in scenario.genesis.members.iter_mut().zip([3, 1, 2, 2, 2, 2, 2]) {
+            member.shares = shares;
+        }
+        scenario.genesis.train.stop_after = 15;
+    }
+    assert_eq!(run(&heavy[0], 1).0.hash, run(&heavy[1], 1).0.hash);
+}
+
+/// I3: the exemption is of no use to a member that can be audited.
+#[test]
+fn audited_cheaters_gain_nothing_from_the_exemption() {
+    let without_private = [&[][..], &[EXEMPT]].map(|sets| run(&attacked(1, sets), 1).0.hash);
+    assert_eq!(without_private[0], without_private[1]);
+
+    let temp = tempfile::tempdir().unwrap();
+    let loss = |sets: &[&str], kind| {
+        let fault = MemberFault::Attack(attack::Config::from_kind(kind));
+        let scenario = with_private_member(temp.path(), sets);
+        loss(&scenario.with_faulty(FaultyMembers { count: 1, fault }).unwrap())
+    };
+    // Learning the private text costs some loss on the public one, so each has its own baseline.
+    let [before, after] = [&[][..], &[EXEMPT]].map(|sets| {
+        let idle = loss(sets, AttackKind::Zero);
+        [AttackKind::SignFlip, AttackKind::Camouflage].map(|kind| loss(sets, kind) / idle)
+    });
+    for (before, after) in before.into_iter().zip(after) {
+        assert!(after < before + 0.01, "{before} {after}");
+    }
+}
+
+/// I3: the two are below f together.
+#[test]
+fn a_private_cheater_and_an_audited_one_cannot_ruin_the_model() {
+    let attack = attack::Config { kind: AttackKind::SignFlip, strength: Some(10.0), payload: None };
+    let faulty = FaultyMembers { count: 2, fault: MemberFault::Attack(attack) };
+    let mut scenario = honest(Some(7), &[EXEMPT]).with_faulty(faulty).unwrap();
+    scenario.genesis.members[6].private = true;
+    let loss = loss(&scenario);
+    assert!(loss < TRAINED_LOSS, "{loss}");
 }
 
 #[test]

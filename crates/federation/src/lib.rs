@@ -15,6 +15,7 @@
 // can rule out cycles.
 mod agreed;
 mod archiving;
+mod corpora;
 mod founding;
 mod governance;
 mod invitation;
@@ -26,11 +27,12 @@ mod trainer;
 
 pub use agreed::{FederatedJob, InitialModel, evaluate_model, sample_model, set_dataset};
 pub use archiving::{ArchiveSpace, Archiving, warn_of_missing_history};
+pub use corpora::{CorpusLabels, DatasetEvent, ListedCorpus, prepare_private_text, private_trust};
 pub use founding::{
     FederationTarget, Founder, GenesisConfig, Predecessor, TextStore, preview_genesis,
 };
 pub use governance::{
-    Agenda, Ballot, Changes, DatasetEvent, FaultTolerance, InvitationConfig, Names, OpenProposal,
+    Agenda, Ballot, Changes, FaultTolerance, InvitationConfig, Names, OfferConfig, OpenProposal,
     ToleranceChange, ToleratedFaults, VoteOutcome, Withdrawal,
 };
 pub use invitation::AnyInvitation;

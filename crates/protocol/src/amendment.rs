@@ -173,7 +173,6 @@ impl Amendment {
         lines.extend(self.inner_steps.map(|steps| format!("outer.inner_steps = {steps}")));
         lines.extend(self.audit_percent.map(|it| format!("federation.audit_percent = {it}")));
         lines.extend(self.volunteer_percent.map(|it| format!("volunteers.percent = {it}")));
-        lines.extend(self.data.describe(&ledger.charter().corpora, &seated));
         if let Some(ByzantineFraction(units)) = self.byzantine_fraction {
             let fraction = f64::from(units) / f64::from(ByzantineFraction::ONE);
             lines.push(format!("federation.byzantine_fraction = {fraction:.4}"));
@@ -181,6 +180,7 @@ impl Amendment {
         let values = self.economy.iter().flat_map(Economy::values);
         let changed = values.zip(ledger.charter().economy.values()).filter(|(new, old)| new != old);
         lines.extend(changed.map(|((key, value), _)| format!("economy.{key} = {value}")));
+        lines.extend(self.data.describe(&ledger.charter().corpora, &seated));
         lines
     }
 }

@@ -11,6 +11,7 @@ use neuroshard_diloco::genesis::{Genesis, GenesisMember, RoundTimes};
 use neuroshard_federation::ArchiveSpace;
 use neuroshard_run::job::{GENESIS_FILE, Request, read_genesis};
 
+use super::corpora::{CORPORA, LabelArgs};
 use super::datasets::DatasetPrinter;
 use super::narrator::Listener;
 use super::start::{publishing, refuse_launcher};
@@ -34,6 +35,7 @@ use crate::job::federation::{
 #[command(after_help = "\
 Examples:
   neuroshard federation create books/
+  neuroshard federation create books/=3 chats.jsonl=1 --license books=CC0-1.0 --dir lab --no-start
   neuroshard federation create books/ --from runs/books --dir founder --no-start
   neuroshard federation create --out federation.toml --size tiny \\
       --member bern=$BERN_KEY@bern.example:4919 --member jena=$JENA_KEY@jena.example:4919
@@ -110,6 +112,11 @@ pub struct Args {
     #[arg(long, value_name = "TOKENS/S", value_parser = positive, conflicts_with = "predecessor")]
     #[arg(help_heading = "Advanced")]
     tokens_per_s: Option<f64>,
+    #[command(flatten)]
+    labels: LabelArgs,
+    /// The founder that owns the text, and is credited for it. Default: you.
+    #[arg(long = "owner", value_name = "[CORPUS=]MEMBER", help_heading = CORPORA)]
+    owners: Vec<String>,
 }
 
 const TOKENS_HELP: &str = "How many tokens all members train on together, such as 20M or 1.5B. \
@@ -189,8 +196,10 @@ fn describe(
     out: &mut Stdout,
 ) -> Result<(), Failure> {
     let times = RoundTimes::new(genesis, config.slowest)?;
-    if args.starts() && genesis.members.len() == 1 && !args.job.data.is_empty() {
+    let is_alone = genesis.members.len() == 1 && genesis.private_members().is_empty();
+    if args.starts() && is_alone && !args.job.data.is_empty() {
         genesis::print_model(genesis, out)?;
+        genesis::print_corpora(genesis, out)?;
         let tokens = genesis.total_batches() as f64 * genesis.tokens_per_batch() as f64;
         out.line(format_args!(
             "budget      {} tokens of all members; --size and --tokens choose others",
@@ -202,9 +211,11 @@ fn describe(
     }
     if let Some(founder) = &config.founder {
         let size = format_bytes(genesis.archive_bytes()?);
+        let is_public = genesis.private_members().is_empty();
+        let audit = if is_public { "an audit of the model" } else { "an audit of the public work" };
         out.line(match founder.dir.is_archiving()? {
-            true => format!("archive     about {size} by the end; an audit of the model needs it"),
-            false => "archive     none here; an audit of the model needs another member's".into(),
+            true => format!("archive     about {size} by the end; {audit} needs it"),
+            false => format!("archive     none here; {audit} needs another member's"),
         })?;
     }
     if config.slowest.tokens_per_s.is_some() {
@@ -216,7 +227,7 @@ fn describe(
     }
 }
 
-/// What the other founders must run, and what restores a predecessor's mixture.
+/// What the other founders must run.
 fn next_steps(config: &GenesisConfig, genesis: &Genesis, file: &Path) -> Vec<NextStep> {
     let mut next = Vec::new();
     if genesis.members.len() > usize::from(config.founder.is_some()) {
@@ -226,10 +237,6 @@ fn next_steps(config: &GenesisConfig, genesis: &Genesis, file: &Path) -> Vec<Nex
             join.extend(["--continue", "OLD_DIR"]);
         }
         next.push(("each founder, with a copy of the file", command_line(join)));
-    }
-    if let Some((predecessor, founder)) = config.predecessor.as_ref().zip(config.founder.as_ref()) {
-        let dir = founder.dir.path().display().to_string();
-        next.extend(succession::mixture_commands(predecessor, &dir));
     }
     next
 }
@@ -351,6 +358,8 @@ impl Args {
             founder,
             predecessor,
             speeds,
+            labels: self.labels.labels(),
+            owners: self.owners.clone(),
             slowest: SlowestMember { bits_per_s, tokens_per_s: self.tokens_per_s },
             archiving: self.archiving(),
             ..GenesisConfig::default()

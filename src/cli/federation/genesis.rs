@@ -1,16 +1,18 @@
 //! Prints what the members of a federation agree to in its genesis file.
 
 use neuroshard_base::units::{format_duration, format_si};
-use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::genesis::{Genesis, GenesisMember};
+use neuroshard_federation::private_trust;
 use neuroshard_protocol::{Amount, ByzantineFraction, Grant};
 use neuroshard_run::job::check_gpu_heads;
 use neuroshard_train::parallel::{JobShape, RankMemory, RankPosition};
 
+use super::corpora;
 use super::node_status::shown_name;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::cli::status::describe_dims;
-use crate::job::federation::FaultTolerance;
+use crate::job::federation::{FaultTolerance, ListedCorpus};
 
 /// Prints the size of the model and of its rounds.
 pub fn print_model(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
@@ -23,6 +25,19 @@ pub fn print_model(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         genesis.outer.inner_steps,
         genesis.tokens_per_batch()
     ))
+}
+
+/// Prints the founding corpora, if they have names.
+pub fn print_corpora(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
+    if genesis.corpora.is_empty() {
+        return Ok(());
+    }
+    print_rows("corpora", &corpora::lines(&ListedCorpus::from_genesis(genesis)), out)
+}
+
+fn print_rows(title: &str, lines: &[String], out: &mut Stdout) -> Result<(), Failure> {
+    let titles = std::iter::once(title).chain(std::iter::repeat(""));
+    titles.zip(lines).try_for_each(|(title, line)| out.line(format_args!("{title:<12}{line}")))
 }
 
 /// Prints all that the members agree to.
@@ -65,6 +80,7 @@ fn show_training(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         Some(bundle) => format!("            nodes fetch it, as bundle {}", bundle.hash),
         None => "            every member needs a copy: --set data.dir=DIR".to_owned(),
     })?;
+    print_corpora(genesis, out)?;
     let kind = optim.kind.name();
     let schedule = optim.schedule.name();
     out.line(format_args!(
@@ -115,7 +131,8 @@ fn show_members(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         }
     }
     let [blocks, rounds] = FaultTolerance::of_genesis(genesis).lines();
-    out.line(format_args!("tolerance   {blocks}\n            {rounds}"))
+    out.line(format_args!("tolerance   {blocks}\n            {rounds}"))?;
+    print_rows("trust", &private_trust(genesis, &genesis.first_charter()), out)
 }
 
 /// Prints the budget, the quorum and the audits.
@@ -139,10 +156,16 @@ fn show_protocol(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     })?;
     out.line(format_args!("            {}", needed_nodes(genesis)))?;
     let federation = &genesis.federation;
+    let is_audited = |it: &GenesisMember| it.shares > 0 && !it.private;
+    let spans =
+        if genesis.private_members().is_empty() { "spans" } else { "public members' spans" };
     out.line(match federation.audit_percent {
         0 => "audits      none, and no rewards".to_owned(),
+        _ if !genesis.members.iter().any(is_audited) => {
+            "audits      none of the founders' work, since all who train are private".to_owned()
+        }
         percent => format!(
-            "audits      {percent}% of the spans and more of a new member's, so {:.1}% of this \
+            "audits      {percent}% of the {spans} and more of a new member's, so {:.1}% of this \
              run; spans of {} rounds, each audit within {}",
             100.0 * genesis.audit_overhead(),
             genesis.span_rounds(),

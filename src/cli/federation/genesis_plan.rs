@@ -187,8 +187,12 @@ fn print_audits(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     if percent == 0 {
         return out.line("audits      none");
     }
+    if genesis.privacy.is_on() {
+        out.line("audits      none of a private member's work, which nobody can replay")?;
+    }
+    let title = if genesis.privacy.is_on() { "public work" } else { "audits     " };
     out.line(format_args!(
-        "audits      replays add {:.1}% to the compute of {}; a member's audit rate falls from \
+        "{title} replays add {:.1}% to the compute of {}; a member's audit rate falls from \
          {:.1}% to {percent}%",
         100.0 * genesis.audit_overhead(),
         count(genesis.spans(), "span"),

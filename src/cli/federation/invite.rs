@@ -25,7 +25,7 @@ use crate::job::federation::{
 #[derive(Debug, clap::Args)]
 #[command(
     group = clap::ArgGroup::new("hosting").multiple(true).args(["volunteer", "places", "revoke"])
-        .conflicts_with_all(["hours", "votes", "shares"]),
+        .conflicts_with_all(["hours", "votes", "shares", "private"]),
     after_help = "\
 Examples:
   neuroshard federation invite > invitation.txt
@@ -53,6 +53,10 @@ pub struct Args {
     /// The invitee's shares of the training. It trains one batch per step for each share.
     #[arg(long, value_name = "N", default_value_t = InvitationConfig::default().shares)]
     shares: u16,
+    /// The invitee trains on text that it does not share. Nobody can audit that, so you trust it
+    /// not to harm the model. It earns nothing for its training.
+    #[arg(long)]
+    private: bool,
     #[command(flatten)]
     consent: ConsentArgs,
     /// Print an address for the volunteer with this name, which admits the first key that uses it.
@@ -102,7 +106,8 @@ fn invite_member(
     out: &mut Stdout,
 ) -> Result<(), Failure> {
     let Args { hours, votes, .. } = *args;
-    let config = InvitationConfig { hours, only_for, votes, shares: args.shares };
+    let config =
+        InvitationConfig { hours, only_for, votes, shares: args.shares, is_private: args.private };
     let change = dir.tolerance_after_invitation(&config)?;
     if let Some(change) = &change {
         let lines = change_lines(change, "once the invitee has joined");

@@ -11,21 +11,26 @@ use neuroshard_federation::AnyInvitation;
 use neuroshard_node::invitation::{InvitationError, InvitationKind, PoolInvitation};
 use neuroshard_pool::network::{MIN_MACHINE_BYTES, MachineEnding};
 use neuroshard_pool::{LocalMachine, MachineOptions};
+use neuroshard_run::job::split_weight;
 use neuroshard_volunteer::Condition;
 
+use super::corpora::{self, CORPORA, LabelArgs};
 use super::narrator::Listener;
 use super::start::{is_local_dataset, local_dataset, refuse_launcher};
 use super::train::TrainerLaunch;
 use super::{MEMBER_DIR, node_report, pool, volunteer};
+use crate::cli::hub_args::HubArgs;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::{Stdout, print_to_stderr};
+use crate::cli::text_args::TextArgs;
 use crate::cli::values::{parse_size, positive};
 use crate::cli::volunteer_dir::path_or_volunteer;
-use crate::cli::{CommandStatus, Failure};
+use crate::cli::{CommandStatus, Failure, print_error};
 use crate::config::RunConfig;
 use crate::job::StopSignal;
 use crate::job::federation::{
-    EpsilonLimit, NodeAddress, NodeConfig, NodeDir, NodeEntry, NodeNetwork, TrainerConfig,
+    EpsilonLimit, NodeAddress, NodeConfig, NodeDir, NodeEntry, NodeNetwork, OfferConfig,
+    TrainerConfig,
 };
 
 /// Arguments of `join`.
@@ -34,6 +39,7 @@ use crate::job::federation::{
 Examples:
   neuroshard join invitation.txt
   neuroshard join invitation.txt --name basel --threads 4
+  neuroshard join invitation.txt books/ --license CC0-1.0
   neuroshard join $ADDRESS --when 22-7,plugged-in
 
 The invitation decides what this machine becomes, and `join` first says whom you will trust:
@@ -48,6 +54,10 @@ pub struct Args {
     /// host's address itself, or nothing to continue with its last address and limits.
     #[arg(value_name = "INVITATION")]
     invitation: Option<PathBuf>,
+    /// Text that you offer as a member, named as for `train`: with =WEIGHT after each, they are
+    /// corpora of their own. All members can read it, and train on it once the voters accept it.
+    #[arg(value_name = "DATA")]
+    data: Vec<PathBuf>,
     /// Where to keep the key and all downloads. Default: member, or member-2 if that is somebody
     /// else's; for a volunteer, neuroshard/volunteer in your data directory. Not in a pool.
     #[arg(long, value_name = "DIR", value_parser = path_or_volunteer())]
@@ -78,9 +88,9 @@ pub struct Args {
     /// --dir must be a new one. It gets a copy of the old key, which owns your old funds.
     #[arg(long = "continue", value_name = "OLD_DIR", help_heading = MEMBERS)]
     previous_dir: Option<PathBuf>,
-    /// The prepared dataset on which a private member trains. See
-    /// docs/train/differential-privacy.md.
-    #[arg(long, value_name = "DIR", conflicts_with = "no_start", help_heading = MEMBERS)]
+    /// The text on which a private member trains: a file, a directory or a prepared dataset. It
+    /// stays on this machine. See docs/train/differential-privacy.md.
+    #[arg(long, value_name = "PATH", conflicts_with = "no_start", help_heading = MEMBERS)]
     private_text: Option<PathBuf>,
     /// Refuse to train if the federation would spend a larger epsilon on that text. `unlimited`
     /// also allows updates without noise. Later starts and successors remember it. Default: 8.
@@ -111,10 +121,17 @@ pub struct Args {
     /// Cheat, to test a federation.
     #[arg(long, value_name = "ATTACK", hide = true)]
     pub cheat: Option<MemberAttack>,
+    #[command(flatten)]
+    labels: LabelArgs,
+    #[command(flatten, next_help_heading = CORPORA)]
+    hub: HubArgs,
+    #[command(flatten, next_help_heading = CORPORA)]
+    text: TextArgs,
 }
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let offer = args.offer()?;
     let Some(argument) = &args.invitation else {
         args.check_flags(&VOLUNTEER)?;
         return volunteer::run(args, None, out);
@@ -125,8 +142,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let dir = args.dir.as_ref().map_or_else(|| invitation.default_dir(MEMBER_DIR), NodeDir::new);
     out.line(format_args!("You join as {}.\n{}\n", role.name, role.trust))?;
     match invitation {
-        AnyInvitation::Member(text) => join_member(args, NodeEntry::Invitation(text), &dir, out),
-        AnyInvitation::Founder(file) => join_member(args, NodeEntry::Genesis(file), &dir, out),
+        AnyInvitation::Member(text) => {
+            join_member(args, NodeEntry::Invitation(text), &dir, offer, out)
+        }
+        AnyInvitation::Founder(file) => {
+            join_member(args, NodeEntry::Genesis(file), &dir, offer, out)
+        }
         AnyInvitation::Volunteer(address) => volunteer::run(args, Some(address), out),
         AnyInvitation::Pool(invitation) => join_pool(args, invitation, out),
     }
@@ -159,7 +180,7 @@ fn role(invitation: &AnyInvitation) -> JoinRole {
 * You trust the validators with the settings, the data and the membership.
 * Other members see your address and your updates, but not your key or your files.",
             flags: "--dir --name --set --trust --advertise --no-start --continue --cheat \
-                    --private-text",
+                    --private-text DATA",
         },
         AnyInvitation::Founder(_) => JoinRole {
             name: "a founder of a federation",
@@ -167,7 +188,7 @@ fn role(invitation: &AnyInvitation) -> JoinRole {
 * You trust the author of the genesis file with all that it says; `neuroshard status FILE` shows it.
 * You trust its validators, the members who vote, with the settings, the data and the membership.
 * Other members see your address and your updates, but not your key or your files.",
-            flags: "--dir --set --advertise --no-start --continue --cheat --private-text",
+            flags: "--dir --set --advertise --no-start --continue --cheat --private-text DATA",
         },
         AnyInvitation::Volunteer(_) => VOLUNTEER,
         AnyInvitation::Pool(_) => JoinRole {
@@ -185,6 +206,7 @@ fn join_member(
     args: &Args,
     entry: NodeEntry,
     dir: &NodeDir,
+    offer: Option<OfferConfig>,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
     let is_founder = matches!(entry, NodeEntry::Genesis(_));
@@ -202,14 +224,7 @@ fn join_member(
     let text = args.private_text.as_ref().map(|text| format!("--private-text={}", text.display()));
     let start = command_line(["federation", "start", &path].into_iter().chain(text.as_deref()));
     if args.no_start {
-        if let Some(set) = args.overrides.iter().find(|set| !is_local_dataset(set)) {
-            return Err(format!("--set {set} has no effect with --no-start").into());
-        }
-        if node_report::join(&config, &stop)?.is_none() {
-            return Ok(CommandStatus::Stopped);
-        }
-        next_commands(out, &[("start the member", start)])?;
-        return Ok(CommandStatus::Done);
+        return only_join(args, &config, offer.as_ref(), start, &stop, out);
     }
     refuse_launcher(dir)?;
     let Some(node) = node_report::start_node(&config, Listener::Member, &stop)? else {
@@ -232,7 +247,60 @@ fn join_member(
     ];
     next_commands(out, &next)?;
     out.line("")?;
+    if let Some(offer) = offer {
+        args.check_may_publish(dir)?;
+        offer_in_background(dir.clone(), offer, stop.clone());
+    }
     TrainerLaunch { cheat: args.cheat, ..TrainerLaunch::new(trainer) }.run_beside(node, &stop, out)
+}
+
+/// Joins without training. For an `offer`, the node runs until that is proposed.
+fn only_join(
+    args: &Args,
+    config: &NodeConfig,
+    offer: Option<&OfferConfig>,
+    start: String,
+    stop: &StopSignal,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
+    if let Some(set) = args.overrides.iter().find(|set| !is_local_dataset(set)) {
+        return Err(format!("--set {set} has no effect with --no-start").into());
+    }
+    if offer.is_some() && matches!(config.entry, Some(NodeEntry::Genesis(_))) {
+        return Err(
+            "a founder can offer DATA only once the federation runs; leave out --no-start, \
+                    or offer it later with `neuroshard federation propose --data`"
+                .into(),
+        );
+    }
+    if node_report::join(config, stop)?.is_none() {
+        return Ok(CommandStatus::Stopped);
+    }
+    let mut purpose = "start the member";
+    if let Some(offer) = offer {
+        args.check_may_publish(&config.dir)?;
+        let Some(node) = node_report::start_node(config, Listener::Node, stop)? else {
+            return Ok(CommandStatus::Stopped);
+        };
+        corpora::offer(&config.dir, offer, stop)?;
+        node.stop()?;
+        purpose = "start the member, from which the voters fetch the text";
+    }
+    next_commands(out, &[(purpose, start)])?;
+    Ok(CommandStatus::Done)
+}
+
+/// A preparation can take hours, in which the member trains. The same command resumes it.
+fn offer_in_background(dir: NodeDir, offer: OfferConfig, stop: StopSignal) {
+    std::thread::spawn(move || {
+        if let Err(failure) = corpora::offer(&dir, &offer, &stop)
+            && !stop.is_requested()
+        {
+            let retry =
+                "your text is not offered yet; `neuroshard federation propose --data` does that";
+            print_error(&failure, &[retry]);
+        }
+    });
 }
 
 fn join_pool(
@@ -267,8 +335,45 @@ impl Args {
         self.overrides.iter().cloned().chain(threads).collect()
     }
 
+    /// The corpora that the member brings, if any. A mistake in them must not use up an invitation.
+    fn offer(&self) -> Result<Option<OfferConfig>, Failure> {
+        let (hub, text, labels) = (self.hub.selection(), self.text.options(), self.labels.labels());
+        if self.data.is_empty() {
+            let is_plain = (&hub, &text, &labels)
+                == (&Default::default(), &Default::default(), &Default::default());
+            return if is_plain {
+                Ok(None)
+            } else {
+                Err("the flags for corpora need DATA; name the text that you offer".into())
+            };
+        }
+        let private = self.private_text.iter().filter_map(|path| path.canonicalize().ok());
+        for private in private {
+            let mut public =
+                self.data.iter().filter_map(|it| split_weight(it).0.canonicalize().ok());
+            if public.any(|public| public.starts_with(&private) || private.starts_with(&public)) {
+                return Err("DATA has files of --private-text, and every member could read them; leave those out".into());
+            }
+        }
+        let offer = OfferConfig { data: self.data.clone(), hub, text, labels };
+        offer.check()?;
+        Ok(Some(offer))
+    }
+
+    /// A private member that names no private text has probably meant DATA to be that.
+    fn check_may_publish(&self, dir: &NodeDir) -> Result<(), Failure> {
+        let key = dir.signing_key()?.public_key();
+        let is_private = dir.ledger()?.members().by_key(&key).is_some_and(|it| it.grant.is_private);
+        if is_private && self.private_text.is_none() {
+            return Err("you have joined as a private member, and every member could read DATA, so nothing was \
+                        offered. Name your secret text with --private-text; `neuroshard federation propose --data` publishes one".into());
+        }
+        Ok(())
+    }
+
     fn check_flags(&self, role: &JoinRole) -> Result<(), Failure> {
         let given = [
+            self.data.first().map(|_| "DATA"),
             self.dir.as_ref().map(|_| "--dir"),
             self.name.as_ref().map(|_| "--name"),
             self.overrides.first().map(|_| "--set"),

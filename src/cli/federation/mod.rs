@@ -1,5 +1,6 @@
 //! The commands and flags of the cargo feature `federation`.
 
+mod corpora;
 mod create;
 mod datasets;
 mod demo;

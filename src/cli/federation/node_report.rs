@@ -67,8 +67,9 @@ fn print_event(
         )]),
         NodeEvent::Welcomed { name, federation, grant, checks } => {
             let mut lines = vec![field("joins", format!("{} ({federation})", shown_name(name)))];
-            if let Some(Grant { votes, shares, .. }) = grant {
-                lines.push(field("grant", format!("votes = {votes}, shares = {shares}")));
+            if let Some(Grant { votes, shares, is_private, .. }) = grant {
+                let private = if is_private { ", private: no audits and no pay" } else { "" };
+                lines.push(field("grant", format!("votes = {votes}, shares = {shares}{private}")));
             }
             out.show(&lines)?;
             print_readiness(checks, out)

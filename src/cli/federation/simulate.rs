@@ -3,12 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files::ScratchDir;
-use neuroshard_data::Manifest;
+use neuroshard_data::{Manifest, WeightedDir};
 use neuroshard_diloco::aggregate::MAX_PEERS;
+use neuroshard_diloco::genesis::{Genesis, GenesisCorpus};
 use neuroshard_diloco::simulate::attack::{self, AttackKind, AttackPayload};
 use neuroshard_diloco::simulate::{FaultyMembers, MemberFault, Record, Scenario, simulate};
+use neuroshard_federation::prepare_private_text;
 use neuroshard_kernels::backend;
-use neuroshard_run::job::{is_stories, open_device};
+use neuroshard_run::job::{is_stories, node_history, open_device};
 use serde_json::json;
 
 use crate::cli::output::Stdout;
@@ -45,6 +47,10 @@ pub struct Args {
         help_heading = "Advanced"
     )]
     faulty: usize,
+    /// The text of the private founders, whose bits per byte are then reported. With --members,
+    /// the first member is private.
+    #[arg(long, value_name = "PATH", help_heading = "Advanced")]
+    private_text: Option<PathBuf>,
     /// Print each result as one line of JSON.
     #[arg(long)]
     json: bool,
@@ -94,11 +100,15 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
                 "has_places": scenario.has_places,
                 "seed": seed,
                 "heldout_loss": outcome.eval_loss,
+                "private_bits_per_byte": outcome.private_bits_per_byte,
                 "state_hash": outcome.hash.to_string(),
             }))?,
             Ok(outcome) => {
                 let loss = format_loss(outcome.eval_loss);
                 let hash = outcome.hash.to_string();
+                let private = outcome.private_bits_per_byte;
+                let private = private.map(|bits| format!("  private text {bits:.4} bits/byte"));
+                let loss = loss + &private.unwrap_or_default();
                 out.line(format_args!("held-out loss {loss}  state {hash:.8}  {label}"))?;
             }
             Err(error) if runs.len() == 1 => return Err(error.into()),
@@ -141,7 +151,9 @@ impl Args {
             let mut genesis = load_genesis(&file, overrides)?;
             genesis.federation.seed = seed.unwrap_or(genesis.federation.seed);
             genesis.validate()?;
-            if genesis.data.first_dir().is_none_or(|dir| is_stories(dir) && !dir.exists()) {
+            if genesis.corpora.len() > 1 {
+                self.find_corpora(&mut genesis);
+            } else if genesis.data.first_dir().is_none_or(|dir| is_stories(dir) && !dir.exists()) {
                 let vocab = genesis.model.dims()?.vocab;
                 let seq_len = genesis.train.seq_len;
                 let stories = prepare_stories(&scratch.join("run"), vocab, seq_len)?;
@@ -152,6 +164,7 @@ impl Args {
             for members in each_or_default(&self.members) {
                 let mut scenario = Scenario::from_genesis(&genesis, members.map(|it| it.count))?;
                 scenario.has_places = members.is_some_and(|it| it.has_places);
+                self.add_private_text(&mut scenario, scratch)?;
                 if let Some(fault) = self.fault() {
                     scenario = scenario.with_faulty(FaultyMembers { count: self.faulty, fault })?;
                 }
@@ -159,6 +172,41 @@ impl Args {
             }
         }
         Ok(runs)
+    }
+
+    /// Names the datasets of several corpora, if the genesis file is in a member's directory.
+    fn find_corpora(&self, genesis: &mut Genesis) {
+        let history = node_history(self.file.parent().unwrap_or(Path::new(".")));
+        let find = |corpus: &GenesisCorpus| {
+            let bundle = corpus.bundle.filter(|bundle| history.has_bundle(*bundle))?;
+            Some(WeightedDir { dir: history.bundle_dir(bundle), weight: corpus.weight.0 })
+        };
+        genesis.data.mixture =
+            genesis.corpora.iter().map(find).collect::<Option<_>>().unwrap_or_default();
+        genesis.data.dir = None;
+    }
+
+    /// Gives the private members their text, which is prepared in `scratch` if it is raw.
+    fn add_private_text(&self, scenario: &mut Scenario, scratch: &Path) -> Result<(), Failure> {
+        let genesis = &mut scenario.genesis;
+        if self.private_text.is_some() && !self.members.is_empty() {
+            genesis.members[0].private = true;
+        }
+        match (&self.private_text, genesis.private_members().is_empty(), genesis.data.first_dir()) {
+            (None, false, _) => {
+                Err("a founder is private; name its text with --private-text".into())
+            }
+            (Some(_), true, _) => {
+                Err("--private-text: no founder is private; add --set members.0.private=true"
+                    .into())
+            }
+            (Some(text), false, Some(public)) => {
+                scenario.private_text =
+                    Some(prepare_private_text(genesis, text, public, &scratch.join("run"))?);
+                Ok(())
+            }
+            _ => Ok(()),
+        }
     }
 
     fn fault(&self) -> Option<MemberFault> {

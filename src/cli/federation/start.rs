@@ -79,9 +79,9 @@ pub struct Args {
     /// planned rounds if that is more; otherwise never.
     #[arg(long, value_name = "SECONDS", help_heading = "Advanced")]
     idle: Option<u64>,
-    /// The prepared dataset on which a private member trains. See
-    /// docs/train/differential-privacy.md.
-    #[arg(long, value_name = "DIR", help_heading = "Advanced")]
+    /// The text on which a private member trains: a file, a directory or a prepared dataset. It
+    /// stays on this machine. See docs/train/differential-privacy.md.
+    #[arg(long, value_name = "PATH", help_heading = "Advanced")]
     private_text: Option<PathBuf>,
     /// Refuse to train if the federation would spend a larger epsilon on that text. `unlimited`
     /// also allows updates without noise. Later starts and successors remember it. Default: 8.

@@ -1,16 +1,18 @@
 //! `neuroshard federation propose`, `vote` and `leave`: amendments to a running federation.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use neuroshard_volunteer::VolunteerDir;
 use serde_json::json;
 
+use super::corpora::{self, CORPORA, LabelArgs};
 use super::datasets::DatasetPrinter;
 use super::ledger::print_committed;
 use super::tolerance::{ConsentArgs, change_lines, titled_lines};
 use super::{MEMBER_DIR, member_dir};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
+use crate::cli::text_args::TextArgs;
 use crate::cli::volunteer_dir::path_or_volunteer;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::StopSignal;
@@ -26,12 +28,12 @@ use crate::job::federation::{
     after_help = "\
 Examples:
   neuroshard federation propose --set optim.lr=0.001
-  neuroshard federation propose --data books/
+  neuroshard federation propose --data books/ --license CC0-1.0
   neuroshard federation propose --grant jena.votes=1 --grant jena.shares=2
 
 Your member must be running. All changes of one command take effect together, once more than two
 thirds of the votes back them. MEMBER is a name, a public key, or seat:N, and every flag with a
-MEMBER can be repeated.
+MEMBER can be repeated. Without votes, you can propose only about your own corpora.
 
 Settings that can change: optim.lr, federation.tokens (which ends or extends the run),
 outer.inner_steps, federation.audit_percent, federation.byzantine_fraction, volunteers.percent, and
@@ -44,10 +46,14 @@ pub struct ProposeArgs {
     /// Change a setting, such as optim.lr=0.001. Can be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE", group = "change")]
     settings: Vec<String>,
-    /// Add this text or prepared dataset to the training data. All members can then read it. WEIGHT
-    /// is how often it is sampled, relative to the other datasets: 1 by default, and 0 removes it.
+    /// Offer this text as a corpus of yours, which all members can then read. It is named as for
+    /// `train`. WEIGHT is how often it is sampled, relative to the other corpora. Default: 1.
     #[arg(long, value_name = "PATH[=WEIGHT]", group = "change")]
-    data: Option<String>,
+    data: Option<PathBuf>,
+    /// Change a corpus that the federation has: its weight, where 0 removes it, or else the
+    /// --license or --corpus-name of one of yours.
+    #[arg(long, value_name = "[OWNER/]NAME[=WEIGHT]", group = "change", conflicts_with = "data")]
+    corpus: Option<String>,
     /// Change what a member may do. MEMBER.votes=N: its votes, for which it must stay online.
     /// MEMBER.shares=N: the batches that it trains per step. MEMBER.places=N: how many volunteers
     /// it may host. MEMBER.private=true|false: whether it trains on text that it does not share,
@@ -71,6 +77,10 @@ pub struct ProposeArgs {
     /// End the suspension of a slashed member.
     #[arg(long, value_name = "MEMBER", group = "change", help_heading = "Advanced")]
     reinstate: Vec<String>,
+    #[command(flatten)]
+    labels: LabelArgs,
+    #[command(flatten, next_help_heading = CORPORA)]
+    text: TextArgs,
 }
 
 /// Arguments of `federation vote`.
@@ -80,8 +90,8 @@ Examples:
   neuroshard federation vote
   neuroshard federation vote $ID
 
-The first command lists the open proposals with their IDs, the current settings and the restore
-points. To vote, your member must be running.")]
+The first command lists the open proposals with their IDs, the current settings, the corpora and the
+restore points. To vote, your member must be running.")]
 pub struct VoteArgs {
     /// Your member's directory.
     #[arg(value_name = "DIR", default_value = MEMBER_DIR)]
@@ -128,7 +138,10 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
         reinstate: args.reinstate.clone(),
         grow: args.grow,
         rollback: args.rollback,
-        data: args.data.as_deref().map(parse_data),
+        data: args.data.clone().map(|path| (path, 1)),
+        text: args.text.options(),
+        corpus: args.corpus.clone(),
+        labels: args.labels.labels(),
     };
     let datasets = DatasetPrinter::default();
     let dir = member_dir::open(&args.dir)?;
@@ -210,17 +223,6 @@ fn parse_key(text: &str) -> Result<(String, MemberChange), Failure> {
     Ok((member.to_owned(), MemberChange { key: Some(key), ..MemberChange::default() }))
 }
 
-/// Parses the `PATH[=WEIGHT]` of `--data`. An existing path such as `year=2024` is not split.
-fn parse_data(text: &str) -> (PathBuf, u32) {
-    if !Path::new(text).exists()
-        && let Some((path, weight)) = text.rsplit_once('=')
-        && let Ok(weight) = weight.parse()
-    {
-        return (path.into(), weight);
-    }
-    (text.into(), 1)
-}
-
 /// Shows a ballot, asks if it lowers the fault tolerance or has `risks`, and casts it.
 pub fn cast(
     ballot: Ballot,
@@ -240,9 +242,19 @@ pub fn cast(
 
 pub fn print_outcome(outcome: &VoteOutcome, out: &mut Stdout) -> Result<(), Failure> {
     let Some(proposal) = &outcome.open else { return out.line("accepted") };
+    print_next_vote(proposal, out)
+}
+
+fn print_next_vote(proposal: &OpenProposal, out: &mut Stdout) -> Result<(), Failure> {
     print_backers(proposal, out)?;
     let vote = command_line(["federation", "vote", &proposal.id]);
     next_commands(out, &[("the others vote with", vote)])
+}
+
+/// Prints a proposal that was cast without a review, and how the others vote for it.
+pub fn print_offer(proposal: &OpenProposal, out: &mut Stdout) -> Result<(), Failure> {
+    print_amendment(&proposal.id, &proposal.changes, None, out)?;
+    print_next_vote(proposal, out)
 }
 
 fn print_amendment(
@@ -272,6 +284,13 @@ fn print_agenda(dir: &NodeDir, out: &mut Stdout) -> Result<(), Failure> {
     for line in &agenda.settings {
         out.line(format_args!("  {line}"))?;
     }
+    // Without names, the settings list the datasets.
+    if agenda.corpora.iter().any(|corpus| corpus.entry.size.is_some()) {
+        out.line("corpora")?;
+        for line in corpora::lines(&agenda.corpora) {
+            out.line(format_args!("  {line}"))?;
+        }
+    }
     out.line(titled_lines("fault tolerance", &agenda.tolerance).join("\n"))?;
     let points: Vec<_> = agenda.restore_points.iter().map(u64::to_string).collect();
     let points = if points.is_empty() { "none".to_owned() } else { points.join(", ") };
@@ -297,11 +316,14 @@ fn agenda_json(agenda: &Agenda) -> serde_json::Value {
             "id": it.id, "changes": it.changes, "backers": it.backers, "votes": it.votes,
             "total_votes": it.total_votes,
             "lowers_tolerance": it.tolerance.as_ref().is_some_and(|change| change.is_worse),
+            "private_trust": it.tolerance.as_ref().map_or(&[][..], |change| &change.private_trust),
+            "corpus": it.corpus.as_ref().map(corpora::to_json),
         })
     };
     json!({
         "round": agenda.round,
         "settings": agenda.settings,
+        "corpora": Vec::from_iter(agenda.corpora.iter().map(corpora::to_json)),
         "tolerance": Vec::from_iter(agenda.tolerance.lines()),
         "restore_points": agenda.restore_points,
         "proposals": Vec::from_iter(agenda.proposals.iter().map(proposal)),
@@ -327,17 +349,5 @@ mod tests {
             let error = parse_grant(text).unwrap_err().to_string();
             assert!(error.starts_with(&format!("--grant {text}: expected")), "{error}");
         }
-    }
-
-    #[test]
-    fn a_weight_is_split_off_unless_it_is_part_of_the_name() {
-        assert_eq!(parse_data("missing"), ("missing".into(), 1));
-        assert_eq!(parse_data("missing=0"), ("missing".into(), 0));
-        assert_eq!(parse_data("language=en"), ("language=en".into(), 1));
-        let temp = tempfile::tempdir().unwrap();
-        let path = temp.path().join("year=2024");
-        std::fs::create_dir(&path).unwrap();
-        assert_eq!(parse_data(path.to_str().unwrap()), (path.clone(), 1));
-        assert_eq!(parse_data(&format!("{}=3", path.display())), (path, 3));
     }
 }

@@ -1,7 +1,6 @@
 //! What `neuroshard federation create --continue` tells the founder of a successor.
 
 use crate::cli::Failure;
-use crate::cli::next::command_line;
 use crate::cli::output::Stdout;
 use crate::job::federation::Predecessor;
 
@@ -19,22 +18,7 @@ pub fn print(predecessor: &Predecessor, out: &mut Stdout) -> Result<(), Failure>
     out.line(KEYS_AND_DIRECTORIES)
 }
 
-/// The amendments that restore the predecessor's mixture through the node in `dir`.
-pub fn mixture_commands(predecessor: &Predecessor, dir: &str) -> Vec<(&'static str, String)> {
-    let mixture = predecessor.mixture();
-    if mixture.len() < 2 {
-        return Vec::new();
-    }
-    let mut commands = Vec::new();
-    for (data, weight) in mixture {
-        let data = format!("{}={weight}", data.display());
-        let propose = ["federation", "propose", dir, "--data", &data];
-        commands.push(("restore the mixture", command_line(propose)));
-    }
-    commands
-}
-
 const KEYS_AND_DIRECTORIES: &str = "\
 keys        stay the same, and own their old funds. Every member stops its old node and trainer, and
             starts with a new directory, which inherits its key and its customers' credit. Your node
-            serves the weights and the dataset. Keep the old directories, with their chain";
+            serves the weights and the corpora. Keep the old directories, with their chain";

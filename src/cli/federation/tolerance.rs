@@ -52,6 +52,10 @@ pub fn change_lines(change: &ToleranceChange, when: &str) -> Vec<String> {
     if change.is_worse {
         lines.extend(titled_lines("that is WORSE than the present tolerance", &change.before));
     }
+    if !change.private_trust.is_empty() {
+        lines.push(format!("trust {when}"));
+        lines.extend(change.private_trust.iter().map(|line| format!("  {line}")));
+    }
     lines
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Each member has a directory, and runs a node and a trainer for it, in one process or in several.
 //!
-//! * [`NodeDir`] creates a member's key, reads its [status], invites others, proposes and votes.
+//! * [`NodeDir`] creates a member's key, reads its [status], invites others, offers corpora,
+//!   proposes and votes.
 //! * [`GenesisConfig`] founds a federation: it writes the genesis file that all members agree to.
 //!   With a [`Predecessor`], it continues one that has lost its quorum.
 //! * A [`Ballot`] says what an amendment does to the [`FaultTolerance`], before it is cast.
@@ -26,10 +27,11 @@ pub use neuroshard_data::{PrepareProgress, PrepareStage};
 pub use neuroshard_diloco::genesis::{GenesisMember, SlowestMember};
 pub use neuroshard_diloco::member::{MemberEnding, RoundReport, TrainerRole, TrainingEvent};
 pub use neuroshard_federation::{
-    Agenda, Archiving, Ballot, Changes, Dashboard, DatasetEvent, EpsilonLimit, FaultTolerance,
-    FederatedTrainer, Founder, GenesisConfig, IdleLimit, InvitationConfig, MemberEvent, NodeConfig,
-    NodeDir, NodeEntry, NodeEvent, NodeInfo, NodeNetwork, OpenProposal, Predecessor, Publishing,
-    ToleranceChange, ToleratedFaults, TrainerConfig, VoteOutcome, Withdrawal,
+    Agenda, Archiving, Ballot, Changes, CorpusLabels, Dashboard, DatasetEvent, EpsilonLimit,
+    FaultTolerance, FederatedTrainer, Founder, GenesisConfig, IdleLimit, InvitationConfig,
+    ListedCorpus, MemberEvent, NodeConfig, NodeDir, NodeEntry, NodeEvent, NodeInfo, NodeNetwork,
+    OfferConfig, OpenProposal, Predecessor, Publishing, ToleranceChange, ToleratedFaults,
+    TrainerConfig, VoteOutcome, Withdrawal,
 };
 pub use neuroshard_node::node::{AutoBack, BindAddress, PUBLIC_CODE, Readiness};
 pub use neuroshard_node::p2p::TrafficMeter;
@@ -37,8 +39,8 @@ pub use neuroshard_node::p2p::TrafficMeter;
 pub use neuroshard_pool::Task;
 pub use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 pub use neuroshard_protocol::{
-    ATOMS_PER_NEURO, Action, Amount, AuditFinding, BlobRef, DisputeId, Grant, MemberChange,
-    Offence, Seat, SpanId, WorkResult,
+    ATOMS_PER_NEURO, Action, Amount, AuditFinding, BlobRef, CorpusEntry, CorpusSize, CorpusWeight,
+    DisputeId, Grant, MemberChange, Offence, Seat, SpanId, Visibility, WorkResult,
 };
 pub use neuroshard_run::job::FederationError;
 #[doc(hidden)]

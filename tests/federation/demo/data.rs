@@ -164,7 +164,7 @@ fn a_later_member_fetches_the_given_model_when_a_rollback_restores_it() {
     ok(&[&["audit", &export, "--set=device.threads=1"], &inputs[..]].concat());
 }
 
-/// A successor has the old dataset and the model's files, and names the rest of the mixture.
+/// A successor has the old corpora and the model's files.
 fn continue_with_the_mixture(federation: &Federation) {
     let [file, dir, hf] = ["successor.toml", "successor", "its-hf"].map(|it| federation.file(it));
     let shown = ok(&[
@@ -178,7 +178,10 @@ fn continue_with_the_mixture(federation: &Federation) {
         "--dir",
         &dir,
     ]);
-    assert_eq!(shown.matches("restore the mixture").count(), 2, "{shown}");
+    // The old founder is no member of it.
+    for corpus in ["first of a former member: weight 1,", "second of m1: weight 3,"] {
+        assert!(shown.contains(corpus), "{shown}");
+    }
     let bundle = |path: &str| {
         let genesis = Genesis::parse(&fs::read_to_string(path).unwrap()).unwrap();
         genesis.federation.data_bundle.unwrap()
@@ -188,33 +191,30 @@ fn continue_with_the_mixture(federation: &Federation) {
     assert_eq!(fs::read(format!("{hf}/LICENSE")).unwrap(), b"terms");
 }
 
-/// The invitee proposes its text, the founder votes, and both train and audit on the mixture.
+/// The invitee, which has no vote, offers its text, the founder votes, and both train and audit on the mixture.
 fn contribute_text(federation: &Federation) {
     let [founder, invitee] = [0, 1].map(|index| federation.dir(index));
     let text = federation.write_text("second.txt", ["x ", "y ", "z "]);
     let propose = ["federation", "propose", &invitee, "--data"];
-    refused(&[&propose[..], &[&text]].concat(), "has no votes");
-    ok(&["federation", "propose", &founder, "--grant=m1.votes=1", "--yes"]);
-    federation.wait("the invitee has a vote", |this| {
-        this.shows(1, |status| status.own().is_some_and(|own| own.votes == 1))
-    });
     refused(&[&propose[..], &[&format!("{text}=0")]].concat(), "is not in the mixture");
     let third = federation.write_text("third.txt", ["u ", "v ", "w "]);
-    let older = ok(&["federation", "propose", &founder, "--data", &third]);
+    let older = ok(&[&propose[..], &[&third]].concat());
     let bundles = |index| federation.history(index).bundles().unwrap().len();
     let before = bundles(0);
     let proposed = ok(&[&propose[..], &[&format!("{text}=3")]].concat());
-    assert!(proposed.contains("3/4 of the data"), "{proposed}");
+    assert!(proposed.contains("75% of the public text"), "{proposed}");
     federation.wait_for_rounds(0, 4);
     assert_eq!(bundles(0), before, "it was fetched without a vote");
     let id = proposed.split_whitespace().last().unwrap();
+    federation
+        .wait("the offer has arrived", |_| ok(&["federation", "vote", &founder]).contains(id));
     assert!(ok(&["federation", "vote", &founder, id]).contains("accepted"));
     assert_eq!(bundles(0), before + 1);
 
-    // The older proposal lacks the text that has just been accepted.
-    let vote = ["federation", "vote", &invitee, older.split_whitespace().last().unwrap()];
-    federation.wait("the removal is listed", |_| ok(&vote[..3]).contains("remove the dataset"));
-    refused(&vote, "this amendment removes a dataset");
+    // The older proposal is still open, and would keep the text that has just been accepted.
+    let listed = ok(&["federation", "vote", &founder]);
+    assert!(listed.contains(older.split_whitespace().last().unwrap()), "{listed}");
+    assert!(listed.contains("20% of the public text") && !listed.contains("remove"), "{listed}");
 
     let history = federation.history(0);
     let first_mixed = || {

@@ -266,14 +266,13 @@ fn every_amendment_is_printed(federation: &mut Federation) {
     assert!(facts(&report, "read").iter().all(|it| it.contains("of the training")), "{report:#}");
     let amendments = facts(&report, "amendment").join("\n");
     let card = fs::read_to_string(federation.file("export/README.md")).unwrap();
-    for bundle in facts(&report, "bundle").iter().map(|fact| &fact[3..]) {
-        assert!(card.contains(bundle) && amendments.contains(&bundle[..32]), "{card}{amendments}");
-    }
+    let bundles = facts(&report, "bundle");
+    assert!(bundles.iter().all(|fact| card.contains(&fact[3..])), "{card}");
     for change in [
         &format!("key = {}", key.trim()),
         "roll back to round 2",
         "remove ",
-        "3/4 of the data",
+        &format!("add the corpus second of m0: weight 3, dataset {:.32}", &bundles[1][3..]),
         "grow the model to size 1",
         "change m0: shares = 2",
         "optim.lr = 0.002",

@@ -80,6 +80,12 @@ impl Genesis {
         rules.first_charter.corpus_entries(&rules)
     }
 
+    /// The bundles of the founding corpora, apart from that of the genesis dataset.
+    pub fn other_founding_bundles(&self) -> impl Iterator<Item = BlobRef> {
+        let bundles = self.corpora.iter().filter_map(|corpus| corpus.bundle);
+        bundles.filter(|bundle| Some(*bundle) != self.federation.data_bundle)
+    }
+
     pub(super) fn first_corpora(&self) -> Corpora {
         if self.corpora.is_empty() {
             return Corpora::default();

@@ -63,7 +63,7 @@ impl Genesis {
     /// Checks the dataset and the initial model.
     fn validate_inputs(&self) -> Result<(), ValidationErrors> {
         let mut errors = ValidationErrors::new();
-        let reason = "a genesis file has [[corpora]] instead; `federation create` writes them";
+        let reason = "name the corpora in the command, as in `federation create books=3 code=1`";
         errors.require(self.data.mixture.is_empty(), "data.mixture", reason);
         // Nodes fetch the model's bundles without checking them as datasets.
         let data = self.federation.data_bundle;

@@ -109,6 +109,7 @@ impl Chain {
     fn receipt(&self, author: usize, plan: &RoundPlan, size_bytes: u64) -> UpdateReceipt {
         let placeholder = self.ledger.rules().outer_state;
         let batches = self.member(author).grant.shares;
+        let is_public = !self.member(author).grant.is_private;
         UpdateReceipt {
             round: plan.round,
             span_start: self.span_start(author),
@@ -118,8 +119,8 @@ impl Chain {
             largest_size: 0,
             result: WorkResult {
                 update: BlobRef { hash: placeholder, size_bytes },
-                losses: vec![0; plan.steps as usize],
-                execution_key: Some(id(author)),
+                losses: vec![0; if is_public { plan.steps as usize } else { 0 }],
+                execution_key: is_public.then(|| id(author)),
                 epsilon_millionths: None,
             },
         }

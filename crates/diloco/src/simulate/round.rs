@@ -98,7 +98,12 @@ impl<'a> Simulation<'a> {
             }
             observe(&record);
             if is_last {
-                return Ok(SimulationOutcome { eval_loss: record.eval_loss, hash: self.hash() });
+                let private_bits_per_byte = self.setup.evaluate_private(&mut self.evaluator)?;
+                return Ok(SimulationOutcome {
+                    eval_loss: record.eval_loss,
+                    private_bits_per_byte,
+                    hash: self.hash(),
+                });
             }
         }
     }
@@ -162,6 +167,8 @@ impl<'a> Simulation<'a> {
         let member = self.chain.member(number);
         let data = ledger.rounds().data_share(plan.round, ledger.members(), member);
         let Some(data) = data else { unreachable!("founders have data in every round") };
+        let private = self.setup.private.as_ref().filter(|_| self.scenario.is_private(number));
+        let loader = private.unwrap_or(&self.setup.loader);
         let cluster = &mut self.clusters[number];
         cluster.assign(StepAssignment::new(plan, &data, data.batches), plan.schedule);
         if first == plan.round {
@@ -172,7 +179,7 @@ impl<'a> Simulation<'a> {
             if first < plan.round && step == self.settings.overlap_steps {
                 cluster.follow(&self.outer)?;
             }
-            loss += cluster.step(&self.setup.loader, StopReasons::NONE)?.loss;
+            loss += cluster.step(loader, StopReasons::NONE)?.loss;
         }
         Ok(loss / plan.steps as f64)
     }

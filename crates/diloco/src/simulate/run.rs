@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_data::{Batch, Dataset, Loader};
+use neuroshard_data::{Batch, Corpus, Dataset, Loader};
 use neuroshard_kernels::ops::{self, Kernels};
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{self, EvalOutcome, Plan, StopSignal, Trainer};
+use neuroshard_train::train::{self, EvalOutcome, Evaluation, Plan, StopSignal, Trainer};
 
 use super::attack::Attack;
 use super::round::Simulation;
@@ -31,6 +31,8 @@ pub struct Record {
 pub struct SimulationOutcome {
     /// The final loss on held-out data, if there is such data.
     pub eval_loss: Option<f64>,
+    /// The final bits per byte on the held-out part of the private members' text, if it has one.
+    pub private_bits_per_byte: Option<f64>,
     /// Hash of the outer weights and momentum.
     pub hash: Hash,
 }
@@ -69,6 +71,8 @@ pub fn final_weights(
 pub(super) struct InnerSetup {
     pub plan: Plan,
     pub loader: Loader,
+    /// That of the private members.
+    pub private: Option<Loader>,
     kernels: Arc<dyn Kernels>,
     mesh: Mesh,
 }
@@ -85,8 +89,14 @@ impl InnerSetup {
         let plan = genesis.plan(dataset.hash())?;
         let seq_len = plan.train.seq_len;
         let batch = plan.train.batch_sequences;
+        let mut private = None;
+        if let Some(dir) = &scenario.private_text {
+            let text = Corpus::open(dir)?;
+            text.expect_tokenizer_of(dataset.corpus())?;
+            private = Some(Loader::new(Arc::new(text.into()), plan.seed, seq_len, batch)?);
+        }
         let loader = Loader::new(dataset, plan.seed, seq_len, batch)?;
-        Ok(Self { kernels, mesh: Mesh::single(plan.parallel.shards), loader, plan })
+        Ok(Self { kernels, mesh: Mesh::single(plan.parallel.shards), loader, private, plan })
     }
 
     /// A trainer with the initial weights.
@@ -96,11 +106,29 @@ impl InnerSetup {
 
     /// The loss of a trainer's weights on held-out data, if there is such data.
     pub fn evaluate(&self, trainer: &mut Trainer) -> Result<Option<f64>, Error> {
+        let found = self.evaluate_on(&self.loader, &mut |batch| trainer.losses(batch))?;
+        Ok(found.map(|found| found.loss))
+    }
+
+    /// Their bits per byte on the held-out part of the private text, if there is one.
+    pub fn evaluate_private(&self, trainer: &mut Trainer) -> Result<Option<f64>, Error> {
+        let Some(loader) = &self.private else { return Ok(None) };
+        let mut text_bytes = 0;
+        let found = self.evaluate_on(loader, &mut |batch| {
+            text_bytes += loader.dataset().tokenizer().text_bytes(&batch.targets);
+            trainer.losses(batch)
+        })?;
+        Ok(found.and_then(|found| found.bits_per_byte(text_bytes)))
+    }
+
+    fn evaluate_on(
+        &self,
+        loader: &Loader,
+        losses: &mut dyn FnMut(&Batch) -> Result<Vec<f32>, train::Error>,
+    ) -> Result<Option<Evaluation>, Error> {
         let sequences = self.plan.train.eval_sequences;
-        let stop = StopSignal::new();
-        let mut losses = |batch: &Batch| trainer.losses(batch);
-        Ok(match train::evaluate(&self.loader, sequences, &self.mesh, &stop, &mut losses)? {
-            EvalOutcome::Done(found) => Some(found.loss),
+        Ok(match train::evaluate(loader, sequences, &self.mesh, &StopSignal::new(), losses)? {
+            EvalOutcome::Done(found) => Some(found),
             EvalOutcome::NoHeldout | EvalOutcome::Stopped(_) => None,
         })
     }

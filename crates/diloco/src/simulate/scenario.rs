@@ -1,5 +1,7 @@
 //! What a simulation trains: the job of a genesis file, and the members that attack or are late.
 
+use std::path::PathBuf;
+
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_base::naming::named;
 use neuroshard_base::validation::ValidationErrors;
@@ -16,6 +18,8 @@ pub struct Scenario {
     /// The settings that affect training. Its members are the simulated clusters.
     pub genesis: Genesis,
     pub faulty: Option<FaultyMembers>,
+    /// The dataset of the private members. Without it, they train on the public one.
+    pub private_text: Option<PathBuf>,
     /// Whether the federation has places for volunteers, so that its outer steps are coded. The
     /// places stay empty and take no data, so nothing else differs from a run without them.
     pub has_places: bool,
@@ -41,7 +45,8 @@ pub enum MemberFault {
 
 impl Scenario {
     /// The training that a valid `genesis` describes, with its founders or with `members` equal
-    /// ones. Either way, each member trains for as many steps as a founder.
+    /// ones. Either way, each member trains for as many steps as a founder. If it has several
+    /// corpora, `data.mixture` must name their datasets.
     ///
     /// # Errors
     /// [`Error::Scenario`] if the federation needs what a simulation lacks, or if `data.dir` is not
@@ -80,7 +85,7 @@ impl Scenario {
             members: members.map_or_else(|| trainers(genesis), equal_members),
             ..Genesis::default()
         };
-        Ok(Self { genesis, faulty: None, has_places: false, eval_every: 1 })
+        Ok(Self { genesis, faulty: None, private_text: None, has_places: false, eval_every: 1 })
     }
 
     /// The same scenario with these faulty members.
@@ -113,6 +118,11 @@ impl Scenario {
         }
         errors.into_result()?;
         Ok(Self { faulty: Some(faulty), ..self })
+    }
+
+    /// Whether a cluster's updates are those of a private member.
+    pub(super) fn is_private(&self, cluster: usize) -> bool {
+        self.genesis.members[cluster].private
     }
 
     /// The number of inner steps of every cluster, if all updates count.
@@ -183,6 +193,7 @@ fn trainers(genesis: &Genesis) -> Vec<GenesisMember> {
     let mut clusters = equal_members(founders.len());
     for (cluster, founder) in clusters.iter_mut().zip(founders) {
         cluster.shares = founder.shares;
+        cluster.private = founder.private;
         if has_votes {
             cluster.votes = founder.votes;
         }
@@ -206,16 +217,20 @@ fn check_supported(genesis: &Genesis) -> Result<(), ValidationErrors> {
         format!("a simulated model cannot grow; add {}", named("federation.max_growths").with("0")),
     );
     errors.require(
-        genesis.private_members().is_empty(),
-        "members.private",
-        "a simulation has no private data; create a genesis file without private members",
+        genesis.private_members().is_empty() || !genesis.privacy.is_on(),
+        "privacy",
+        "a simulation adds no noise; create a genesis file without [privacy]",
     );
     errors.into_result()
 }
 
 fn check_dataset(genesis: &Genesis) -> Result<(), Error> {
-    if genesis.federation.dataset.is_none() {
+    if genesis.federation.dataset.is_none() || !genesis.data.mixture.is_empty() {
         return Ok(());
+    }
+    if genesis.corpora.len() > 1 {
+        let reason = "their datasets are not here; name the genesis file in a member's directory";
+        return Err(ValidationErrors::single("corpora", reason).into());
     }
     let reason = match &genesis.data.dir {
         Some(dir) if genesis.is_dataset(&Manifest::load(dir)?) => return Ok(()),

@@ -3,6 +3,7 @@
 mod attacks;
 mod bits;
 mod caps;
+mod exemption;
 mod hostile;
 mod kappa;
 mod reference;

@@ -34,6 +34,8 @@ pub struct Run {
     pub size: usize,
     /// Whether the next rounds have coded steps.
     pub is_step_coded: bool,
+    /// Whether their first update is private and exempt, and f is above 0.
+    pub has_exemption: bool,
 }
 
 impl Run {
@@ -57,6 +59,7 @@ impl Run {
             expected,
             size: 0,
             is_step_coded: false,
+            has_exemption: false,
         }
     }
 
@@ -68,13 +71,7 @@ impl Run {
     /// Closes a round as an amendment does.
     pub fn close_empty(&mut self, grows: bool) {
         let plan = self.plan(self.rounds.len() as u64);
-        let closed = ClosedRound {
-            plan,
-            grows,
-            byzantine_weight: 0,
-            updates: Vec::new(),
-            exempts_private: false,
-        };
+        let closed = ClosedRound::empty(plan, grows);
         self.history.add_round(&closed, |_| None).unwrap();
         self.rounds.push(closed);
         if grows {
@@ -97,6 +94,12 @@ impl Run {
                 &mut noise,
             );
             let peer = PeerId::from_index(index);
+            let is_exempt = self.has_exemption && index == 0;
+            // The others then agree, so that the filter would drop it.
+            if self.has_exemption && !is_exempt {
+                let address = Address { seed: 99, purpose: Purpose::Test, step: round, index: 0 };
+                fill_normal(address, 1e-6, &mut noise);
+            }
             let mut values = noise.repeat(layout.elements() / noise.len() + 1);
             let bytes = codec::encode(
                 codec.as_ref(),
@@ -108,24 +111,25 @@ impl Run {
                 peer,
                 weight: 1 + index,
                 scale: UpdateScale(255 - 50 * index as u8),
-                is_exempt: false,
+                is_exempt,
                 bytes: bytes.unwrap().into(),
             }
         };
         let received: Vec<_> = (0..updates).map(update).collect();
         let plan = self.plan(round);
         let accepted = received.iter().map(|it| self.store(round, it)).collect();
+        let (byzantine_weight, exempts_private) = (self.has_exemption.into(), self.has_exemption);
         let closed = ClosedRound {
             plan,
             grows: false,
-            byzantine_weight: 0,
+            byzantine_weight,
             updates: accepted,
-            exempts_private: false,
+            exempts_private,
         };
         self.rounds.push(closed);
         self.rewrite(round as usize);
         let rule = Aggregator::new(&self.genesis.aggregate);
-        let limits = RoundLimits::default();
+        let limits = RoundLimits { byzantine_weight, ..RoundLimits::default() };
         let aggregated =
             aggregate_round(&rule, limits, &id, codec.as_ref(), layout, &received).unwrap();
         let settings = self.genesis.outer_settings().unwrap();
@@ -175,7 +179,7 @@ impl Run {
             result: WorkResult {
                 update,
                 losses: vec![],
-                execution_key: None,
+                execution_key: (!received.is_exempt).then_some(received.peer),
                 epsilon_millionths: None,
             },
         };
@@ -491,4 +495,20 @@ fn initial_weights_are_opened_against_their_bundle() {
     assert!(first.hash() == restored.hash() && first.slice().weights == restored.slice().weights);
     let random = OuterReader::new(&run.setup, &run.history, 0, 0).unwrap().open(0, 0..1).unwrap();
     assert_eq!(random.verify(&setup, 0, 0, setup.format().initial_state(), 0, 0..1), None);
+}
+
+#[test]
+fn a_stored_round_exempts_the_updates_that_its_record_names() {
+    let mut run = Run::new(64, |_| ());
+    run.has_exemption = true;
+    run.close_with(4);
+    let replayed = |run: &Run| run.history.load(&run.setup, 0..1).unwrap().slice().clone();
+    assert!(replayed(&run) == run.expected);
+    let filtered = Run::new(64, |_| ());
+    let closed = ClosedRound { exempts_private: false, ..run.rounds[0].clone() };
+    filtered
+        .history
+        .add_round(&closed, |hash| Some(run.temp.path().join(hash.to_string())))
+        .unwrap();
+    assert!(replayed(&filtered) != run.expected);
 }

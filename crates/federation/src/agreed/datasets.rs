@@ -6,15 +6,16 @@ use neuroshard_base::files::Readers;
 use neuroshard_data as data;
 use neuroshard_data::{Dataset, Loader, Manifest};
 use neuroshard_diloco::dispute::FraudProof;
-use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::genesis::{Genesis, GenesisCorpus};
 use neuroshard_diloco::history::{Bundle, History, SequenceOpening};
-use neuroshard_protocol::{BlobRef, DataSource};
+use neuroshard_protocol::{BlobRef, CorpusWeight};
 use neuroshard_run::job::{
     Error, Model, check_is_public, check_vocab, model_dirs, node_history, readers_of_inputs,
 };
 
 use super::initial_model::InitialModel;
 use super::job::FederatedJob;
+use crate::corpora::CorpusFacts;
 
 /// Checks that a trainer could use the operator's copy of the genesis dataset. Once the `node` has
 /// its own, a damaged or purged copy must not keep it from restarting: it may owe a dispute move.
@@ -55,7 +56,8 @@ fn shared_bundle(dir: &Path, manifest: &Manifest) -> Result<Bundle, Error> {
 }
 
 /// Commits a new `genesis` to the dataset of its `[data]`, which must suit the initial `model`.
-/// The founder's `node`, if given, gets a copy to serve. Its file gets the newest version.
+/// That becomes its one corpus, and the first founder's. The founder's `node`, if given, gets a copy
+/// to serve. Its file gets the newest version.
 pub fn set_dataset(
     genesis: &mut Genesis,
     model: Option<&InitialModel>,
@@ -92,6 +94,16 @@ pub fn set_dataset(
             Some(shared_bundle(corpus.dir(), corpus.manifest())?.id())
         }
     };
+    let CorpusFacts { name, size, license } = CorpusFacts::read(corpus.dir())?;
+    genesis.corpora = vec![GenesisCorpus {
+        name,
+        owner: Some(0),
+        weight: CorpusWeight::ONE,
+        tokens: size.tokens,
+        text_bytes: size.text_bytes,
+        license,
+        bundle: genesis.federation.data_bundle,
+    }];
     genesis.federation.credits.get_or_insert(true);
     genesis.use_newest_version();
     Ok(())
@@ -134,11 +146,11 @@ pub(super) fn check_tokens_are_provable(genesis: &Genesis, loader: &Loader) -> R
 pub fn check_mixture(
     genesis: &Genesis,
     history: &History,
-    sources: &[DataSource],
+    bundles: &[BlobRef],
 ) -> Result<(), Error> {
-    let dirs = sources.iter().map(|it| history.bundle_dir(it.bundle));
+    let dirs = bundles.iter().map(|bundle| history.bundle_dir(*bundle));
     let mut shards = 0;
-    let mut bytes: u64 = sources.iter().map(|it| it.bundle.size_bytes).sum();
+    let mut bytes: u64 = bundles.iter().map(|bundle| bundle.size_bytes).sum();
     let mut lists = Vec::new();
     for dir in dirs {
         let manifest = Manifest::load(&dir)?;

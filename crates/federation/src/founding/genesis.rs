@@ -8,7 +8,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_base::files::ScratchDir;
 use neuroshard_base::naming::named;
-use neuroshard_data::{Manifest, TextOptions};
+use neuroshard_data::TextOptions;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, SlowestMember};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_node::node;
@@ -20,12 +20,14 @@ use neuroshard_run::job::{
     MemberWeights, Request, node_history, prepare_stories, prepare_stories_for_model,
 };
 
-use super::fit::{skip_seen_text, warn_of_epochs};
+use super::corpora::{FoundingCorpus, set_corpora};
+use super::fit::warn_of_epochs;
 use super::predecessor::Predecessor;
 use super::target::{FederationTarget, ResolvedFederation, TextStore, check_model, epochs_of};
-use crate::agreed::{InitialModel, set_dataset};
+use crate::agreed::InitialModel;
 use crate::archiving::{ARCHIVE_MARKER, Archiving, AskArchiving};
-use crate::governance::{DatasetEvent, DatasetObserver, check_name};
+use crate::corpora::{CorpusLabels, DatasetEvent, DatasetObserver, RequestedCorpus};
+use crate::governance::check_name;
 use crate::node_dir::NodeDir;
 
 /// The members and settings of a new federation: the arguments of `neuroshard federation create`.
@@ -51,8 +53,14 @@ pub struct GenesisConfig {
     pub overrides: Vec<String>,
     /// The text to train on: a prepared dataset or, with a `founder`, anything that
     /// `neuroshard prepare` reads. Default: the built-in stories, which the founder gets, or else
-    /// `.datasets` beside the genesis file.
+    /// `.datasets` beside the genesis file. As for a run, `=WEIGHT` after each makes them corpora of
+    /// their own, which share one tokenizer and need a `founder`.
     pub data: Vec<PathBuf>,
+    /// The names and the licenses of those corpora.
+    pub labels: CorpusLabels,
+    /// The founders that own them, as `CORPUS=MEMBER`, or only `MEMBER` for all. Default: the
+    /// `founder`, or else the first member.
+    pub owners: Vec<String>,
     /// The subset and the split, if `data` is a dataset on the Hub.
     pub hub: HubSelection,
     /// How the raw files in `data` are read.
@@ -214,6 +222,29 @@ impl GenesisConfig {
         Ok(members)
     }
 
+    /// The corpora of `request`, or else those of the predecessor, with their datasets.
+    fn founding_corpora(
+        &self,
+        request: &Request,
+        members: &[GenesisMember],
+    ) -> Result<(Vec<FoundingCorpus>, Vec<PathBuf>), Error> {
+        let has_own = !request.data.is_empty() || request.settings.merged().has("data.dir");
+        let predecessor = self.predecessor.as_ref().filter(|_| !has_own);
+        let inherited = predecessor.map(|it| it.corpora(members)).transpose()?.unwrap_or_default();
+        let (mut corpora, dirs): (Vec<_>, Vec<_>) = inherited.into_iter().unzip();
+        // The owner of an inherited corpus may be gone, and the founder does not succeed it.
+        let mut default_owner = None;
+        if corpora.is_empty() {
+            corpora = RequestedCorpus::from_arguments(&request.data);
+            let own = self.founder.as_ref().map(|it| it.dir.signing_key()).transpose()?;
+            let index =
+                own.and_then(|own| members.iter().position(|it| it.key == own.public_key()));
+            default_owner = Some(index.unwrap_or(0) as u32);
+        }
+        RequestedCorpus::label(&mut corpora, &self.labels, &self.owners)?;
+        Ok((FoundingCorpus::resolve(corpora, members, default_owner)?, dirs))
+    }
+
     /// The genesis file with the dataset and the initial model, whose files the founder gets.
     fn build(
         &self,
@@ -236,8 +267,10 @@ impl GenesisConfig {
             defaults.push(inherited_settings(predecessor, &mut request)?);
         }
         let founding = Founding { slowest: self.slowest, ..Founding::default() };
+        let members = self.all_members()?;
+        let (corpora, inherited_dirs) = self.founding_corpora(&request, &members)?;
         let target = FederationTarget {
-            members: self.all_members()?,
+            members,
             defaults,
             // Like a resumed run, a successor has all its settings already.
             founding: inherited.is_none().then_some(founding),
@@ -245,10 +278,8 @@ impl GenesisConfig {
             store: TextStore::Node(node, observer),
             place: "the command line",
         };
-        let ResolvedFederation { mut genesis, from, text: _text } = target.resolve(&request)?;
-        if let Some(dir) = &genesis.data.dir {
-            warn_of_epochs(&genesis, Manifest::load(dir)?.tokens, epochs_of(&request));
-        }
+        let ResolvedFederation { mut genesis, from, text } = target.resolve(&request)?;
+        let dirs = text.as_ref().map_or(inherited_dirs, |text| text.dirs.clone());
         let named_model = from.map(|it| InitialModel::open(&it, request.member_weights));
         let named_model = named_model.transpose()?;
         if let Some(model) = &named_model {
@@ -264,8 +295,10 @@ impl GenesisConfig {
                 scratch.as_ref().map_or(path.to_owned(), |it| it.path().join(GENESIS_FILE));
             use_stories(&mut genesis, model, &beside)?;
         }
-        skip_seen_text(&mut genesis, model)?;
-        set_dataset(&mut genesis, model, node)?;
+        set_corpora(&mut genesis, &corpora, dirs, model, node)?;
+        if !needs_stories {
+            warn_of_epochs(&genesis, epochs_of(&request));
+        }
         genesis.validate()?;
         if let Some((model, node)) = model.zip(node) {
             model.add_to(&mut genesis, &node_history(node))?;

@@ -1,9 +1,10 @@
 //! Founds a federation, either from scratch or as the successor of one that has halted.
 //!
-//! `target` resolves a request into settings, and `genesis` writes the genesis file. `predecessor`
-//! reads the halted federation, and `inheritance` derives the funds and grants that carry over.
-//! `lasting_state` hands on a member's own files.
+//! `target` resolves a request into settings, and `genesis` writes the genesis file with its
+//! `corpora`. `predecessor` reads the halted federation, and `inheritance` derives the funds and
+//! grants that carry over. `lasting_state` hands on a member's own files.
 
+mod corpora;
 mod fit;
 mod genesis;
 mod inheritance;

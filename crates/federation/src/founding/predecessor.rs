@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
+use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::verify_blob;
 use neuroshard_model::optim;
@@ -19,6 +20,7 @@ use neuroshard_train::train::provenance::{InheritedConviction, Lineage};
 
 use super::inheritance::{balance_differences, grant_differences, largest_balances};
 use crate::agreed::InitialModel;
+use crate::corpora::RequestedCorpus;
 use crate::governance::{LedgerView, Names};
 use crate::node_dir::NodeDir;
 use crate::trainer::KeptLimit;
@@ -108,12 +110,40 @@ impl Predecessor {
         self.snapshot.map_or(0, |(round, _)| round)
     }
 
-    /// The directories and weights of the datasets in its mixture. A genesis file has only one
-    /// dataset, so the successor's members must propose the others again.
+    /// The directories and weights of the datasets in its mixture, which a successor inherits.
     pub fn mixture(&self) -> Vec<(PathBuf, u32)> {
         let history = node_history(self.dir.path());
         let sources = self.ledger.sources().into_iter();
         sources.map(|source| (history.bundle_dir(source.bundle), source.weight)).collect()
+    }
+
+    /// Its public corpora with their datasets. Each keeps its owner, if that is among `members`.
+    pub(super) fn corpora(
+        &self,
+        members: &[GenesisMember],
+    ) -> Result<Vec<(RequestedCorpus, PathBuf)>, Error> {
+        let history = node_history(self.dir.path());
+        let is_named = self.ledger.charter().corpora.named().is_some();
+        let mut corpora = Vec::new();
+        for entry in self.ledger.corpora() {
+            let Some(bundle) = entry.bundle else { continue };
+            let dir = match self
+                .dataset_dir()?
+                .filter(|_| Some(bundle) == self.genesis.federation.data_bundle)
+            {
+                Some(dir) => dir,
+                None => history.require_bundle(bundle).map(|()| history.bundle_dir(bundle))?,
+            };
+            let owner = self.ledger.members().get(entry.owner).map(|member| member.key);
+            let owner = owner.filter(|key| members.iter().any(|member| member.key == *key));
+            let mut corpus = RequestedCorpus::from_name(&entry.name);
+            corpus.weight = Some(entry.weight.get());
+            corpus.name = is_named.then_some(entry.name);
+            corpus.license = entry.license;
+            corpus.owner = owner.map(|key| key.to_string());
+            corpora.push((corpus, dir));
+        }
+        Ok(corpora)
     }
 
     /// The member with this name or key, with its last grant and its addresses in the genesis file.
@@ -253,11 +283,16 @@ impl Predecessor {
         Ok(InitialModel::from_snapshot(snapshot, self.dataset_dir()?.as_deref()))
     }
 
-    /// The genesis dataset or, if an amendment has dropped that, the one with the most weight.
+    /// The genesis dataset or, if an amendment has dropped that, the one with the most weight among
+    /// those with a chat template, or else among all.
     fn dataset_dir(&self) -> Result<Option<PathBuf>, Error> {
         let history = node_history(self.dir.path());
         let original = self.genesis.federation.data_bundle;
-        let rank = |source: &&DataSource| (Some(source.bundle) == original, source.weight);
+        let rank = |source: &&DataSource| {
+            let manifest = Manifest::load(&history.bundle_dir(source.bundle));
+            let has_template = manifest.is_ok_and(|it| it.tokenizer_settings.is_some());
+            (Some(source.bundle) == original, has_template, source.weight)
+        };
         match self.ledger.sources().iter().max_by_key(rank) {
             Some(source) if Some(source.bundle) != original => {
                 history.require_bundle(source.bundle)?;
@@ -279,6 +314,7 @@ impl Predecessor {
         let size = self.snapshot.map_or(0, |(_, point)| point.size);
         let mut next = self.genesis.clone();
         next.members.clear();
+        next.corpora.clear();
         next.model = self.genesis.model_at(size)?;
         next.data.dir = self.dataset_dir()?;
         next.economy = charter.economy;

@@ -5,18 +5,19 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::naming::{Name, named};
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_data::Manifest;
+use neuroshard_data::{Manifest, WeightedDir};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_model::Dims;
 use neuroshard_run::config::{Founding, GenesisText, Layer, NewGenesis, Settings};
 use neuroshard_run::job::{
     Error, Length, ParentModel, PreparationLevel, Request, Target, options_for_text,
-    prepare_cached, resolve, tokenizer_of,
+    prepare_corpora, resolve, tokenizer_of,
 };
 
+use super::corpora::{leading_dataset, mixture};
 use super::model_settings::ModelSettings;
 use crate::agreed::InitialModel;
-use crate::governance::{DatasetObserver, PreparedText};
+use crate::corpora::{DatasetObserver, PreparedText, RequestedCorpus};
 
 /// The members and the rules of a new federation.
 pub struct FederationTarget<'a> {
@@ -46,14 +47,14 @@ pub struct ResolvedFederation {
     pub genesis: Genesis,
     /// The model that it starts from, pinned if that is on the Hub.
     pub from: Option<PathBuf>,
-    /// Keeps the dataset, if that has been prepared for it.
+    /// The datasets of the corpora that its request names.
     pub text: Option<PreparedText>,
 }
 
 impl FederationTarget<'_> {
     /// Works out what federation `request` asks for. It reads no weights.
     pub fn resolve(self, request: &Request) -> Result<ResolvedFederation, Error> {
-        resolve(request, Resolution { target: self, text: None })
+        resolve(request, Resolution { target: self, text: None, mixture: Vec::new() })
     }
 }
 
@@ -75,6 +76,8 @@ pub fn preview_genesis(request: &Request) -> Result<Genesis, Error> {
 struct Resolution<'a> {
     target: FederationTarget<'a>,
     text: Option<PreparedText>,
+    /// Its datasets, if there are several.
+    mixture: Vec<WeightedDir>,
 }
 
 impl Target for Resolution<'_> {
@@ -98,9 +101,12 @@ impl Target for Resolution<'_> {
         request: &Request,
         parent: Option<&ParentModel>,
     ) -> Result<Request, Error> {
-        let text = request.locate_text()?;
-        if text.paths.is_empty() {
+        let texts = request.locate_texts()?;
+        if texts.is_empty() {
             return Ok(request.clone());
+        }
+        if let Some(length) = request.length {
+            length.check_datasets(texts.len())?;
         }
         let tokenizer = match (&request.from, self.target.inherited) {
             (Some(model), _) if request.has_raw_text() => {
@@ -111,21 +117,21 @@ impl Target for Resolution<'_> {
         // It also finds the invalid settings, before the text is tokenized.
         let Genesis { model, train, .. } = self.genesis(request, parent, None)?;
         let options = options_for_text(tokenizer, model.vocab, Some(train.seq_len));
-        let options = text.options(options);
-        let dir = match (self.target.store, request.prepared_dataset()) {
+        let dirs = match (self.target.store, request.prepared_dataset()) {
             (TextStore::Node(node, observer), _) => {
-                let prepared = PreparedText::new(&text.paths, node, &options, observer)?;
-                self.text.insert(prepared).dir.clone()
+                self.text.insert(PreparedText::new(&texts, node, options, observer)?).dirs.clone()
             }
-            (TextStore::Forecast, Some(dir)) => dir.to_owned(),
+            (TextStore::Forecast, Some(dir)) => vec![dir.to_owned()],
             (TextStore::Forecast, None) => {
                 let run = request.dir_for(PreparationLevel::Forecast { sequences: None })?;
-                prepare_cached(&text.paths, &options, &run)?
+                prepare_corpora(&texts, options, &run)?
             }
         };
-        let data = request.data.iter().map(|name| text.pin(name)).collect();
-        let mut prepared = Request { data, ..request.clone() };
-        prepared.settings.command.insert("data.dir", dir);
+        self.mixture = mixture(&RequestedCorpus::from_arguments(&request.data), &dirs)?;
+        let mut prepared = request.with_pinned_corpora(&texts);
+        if let Some(dir) = leading_dataset(&dirs)? {
+            prepared.settings.command.insert("data.dir", dir);
+        }
         Ok(prepared)
     }
 
@@ -144,7 +150,8 @@ impl Target for Resolution<'_> {
         if let Some(dir) = genesis.data.dir.clone().filter(|dir| !is_forecast || dir.exists()) {
             let manifest = &Manifest::load(&dir)?;
             let (is_fitted, epochs) = (!prepared.data.is_empty(), epochs_of(&prepared));
-            let text = GenesisText { dir: &dir, manifest, is_fitted, epochs };
+            let text =
+                GenesisText { dir: &dir, manifest, mixture: &self.mixture, is_fitted, epochs };
             genesis = self.genesis(&prepared, parent, Some(text))?;
             let cut = manifest.is_masked().then(|| manifest.cut_chats(genesis.train.seq_len));
             if let Some(problem) = cut.flatten() {

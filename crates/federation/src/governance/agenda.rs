@@ -2,11 +2,12 @@
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_protocol::{Amendment, DataChange, LearningRate, Ledger, Proposal, Seat};
+use neuroshard_protocol::{Amendment, Charter, DataChange, LearningRate, Ledger, Proposal, Seat};
 use neuroshard_run::job::{Error, FederationError, node_history};
 
 use super::names::Names;
 use super::tolerance::{FaultTolerance, ToleranceChange};
+use crate::corpora::ListedCorpus;
 use crate::node_dir::NodeDir;
 
 /// The open proposals, and the configuration in force.
@@ -16,6 +17,8 @@ pub struct Agenda {
     pub round: u64,
     /// The settings that can be amended, one line each, with all accepted changes.
     pub settings: Vec<String>,
+    /// The public corpora, and then the private ones.
+    pub corpora: Vec<ListedCorpus>,
     /// The faults that the federation survives now.
     pub tolerance: FaultTolerance,
     /// The rounds to which this node can roll back, oldest first.
@@ -31,6 +34,8 @@ pub struct OpenProposal {
     pub id: String,
     /// What it would change, one line each.
     pub changes: Vec<String>,
+    /// The corpus that it adds or changes, as that would then be.
+    pub corpus: Option<ListedCorpus>,
     /// Its effect on the fault tolerance, if it changes members or the Byzantine fraction.
     pub tolerance: Option<ToleranceChange>,
     /// The names of the members that back it.
@@ -99,6 +104,10 @@ impl<'a> LedgerView<'a> {
         // Members choose their names, so a name alone could be another's.
         let name = |id: &PeerId| format!("{} (key {:.16})", self.names.name(id), id.to_string());
         let mut lines = amendment.describe(&self.ledger, &name);
+        if let Some(corpus) = self.changed_corpus(amendment) {
+            let details = [corpus.facts()].into_iter().chain(corpus.tokenizer_fit());
+            lines.extend(details.chain(self.lookalikes(&corpus)).map(|line| format!("  {line}")));
+        }
         let DataChange::Mixture(next) = &amendment.data else { return lines };
         for source in self.ledger.sources() {
             if next.iter().all(|kept| kept.bundle != source.bundle) {
@@ -110,13 +119,52 @@ impl<'a> LedgerView<'a> {
         lines
     }
 
+    fn corpora(&self, charter: &Charter) -> Vec<ListedCorpus> {
+        let name = |seat| charter.members.get(seat).map(|member| self.names.name(&member.key));
+        ListedCorpus::list(&charter.corpus_entries(self.ledger.rules()), &name)
+    }
+
+    /// The corpus that `amendment` adds or changes, as that would then be.
+    fn changed_corpus(&self, amendment: &Amendment) -> Option<ListedCorpus> {
+        let bundle = match &amendment.data {
+            DataChange::None | DataChange::Mixture(_) => return None,
+            DataChange::Offer(corpus) => corpus.bundle,
+            DataChange::Weight { bundle, .. } | DataChange::Labels { bundle, .. } => *bundle,
+        };
+        let corpora = self.corpora(&self.ledger.charter_after(amendment).ok()?);
+        corpora.into_iter().find(|corpus| corpus.entry.bundle == Some(bundle))
+    }
+
+    /// Tells a voter if `corpus` could be mistaken for another member's, or be taken from it.
+    fn lookalikes(&self, corpus: &ListedCorpus) -> Vec<String> {
+        let ListedCorpus { entry, .. } = corpus;
+        let ledger = &self.ledger;
+        let mut notes = Vec::new();
+        for other in ledger.members().invited().filter(|it| it.seat != entry.owner) {
+            let name = self.names.name(&other.key);
+            let who = format!("{name} (key {:.16})", other.key.to_string());
+            let listed = ledger.charter().corpora.named().unwrap_or_default().iter();
+            let mut names = listed.filter(|it| it.owner == other.seat).map(|it| &it.name);
+            let is_alike = |name: &String| name.eq_ignore_ascii_case(&entry.name);
+            if is_alike(&name) || names.any(is_alike) {
+                notes.push(format!("despite its name, it does not come from {who}"));
+            }
+            let offers_it = |it: &Amendment| matches!(&it.data, DataChange::Offer(it) if it.owner == other.seat && Some(it.bundle) == entry.bundle);
+            if ledger.proposals().backed_by(other.seat).any(offers_it) {
+                notes
+                    .push(format!("{who} offers the same files; only one of the two can own them"));
+            }
+        }
+        notes
+    }
+
     /// The effect of an amendment on the fault tolerance. Fails if the amendment is invalid.
     pub fn tolerance_change(
         &self,
         amendment: &Amendment,
     ) -> Result<Option<ToleranceChange>, FederationError> {
         let name = |key: &PeerId| self.names.name(key);
-        ToleranceChange::of_amendment(&self.ledger, amendment, &name)
+        ToleranceChange::of_amendment(&self.genesis, &self.ledger, amendment, &name)
             .map_err(|error| FederationError::CannotAmend(error.into()))
     }
 
@@ -126,6 +174,7 @@ impl<'a> LedgerView<'a> {
         OpenProposal {
             id: proposal.amendment.short_id(),
             changes: self.describe(&proposal.amendment),
+            corpus: self.changed_corpus(&proposal.amendment),
             tolerance: self.tolerance_change(&proposal.amendment).ok().flatten(),
             backers: proposal.backers.iter().map(name).collect(),
             votes: proposal.votes(members),
@@ -144,12 +193,16 @@ impl<'a> LedgerView<'a> {
             audit_percent: Some(charter.audit_percent),
             volunteer_percent: (charter.members.total_places() > 0)
                 .then_some(charter.volunteer_percent),
-            data: DataChange::Mixture(ledger.sources()),
+            data: match charter.corpora.named() {
+                Some(_) => DataChange::None,
+                None => DataChange::Mixture(ledger.sources()),
+            },
             ..Amendment::default()
         };
         Agenda {
             round: ledger.open_round(),
             settings: current.describe(ledger, &|key| self.names.name(key)),
+            corpora: self.corpora(charter),
             tolerance: FaultTolerance::new(charter, &|member| self.names.name(&member.key)),
             restore_points: self.stored_restore_points(),
             proposals: ledger.proposals().iter().map(|it| self.summarize(it)).collect(),

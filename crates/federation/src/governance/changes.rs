@@ -7,12 +7,15 @@ use std::str::FromStr;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
+use neuroshard_data::TextOptions;
 use neuroshard_protocol::{
-    Amendment, ByzantineFraction, Economy, LearningRate, Ledger, MemberChange,
+    Amendment, ByzantineFraction, DataChange, Economy, LearningRate, Ledger, MemberChange,
 };
 use neuroshard_run::job::Error;
 
 use super::agenda::LedgerView;
+use super::offer::{OfferConfig, OfferedText, change_of_listed};
+use crate::corpora::CorpusLabels;
 
 /// What an amendment changes: the arguments of `neuroshard federation propose`. All parts take
 /// effect together. A member is given by its name, by its public key, or as `seat:N`.
@@ -32,9 +35,17 @@ pub struct Changes {
     pub grow: bool,
     /// Continues from the newest restore point at or before this round.
     pub rollback: Option<u64>,
-    /// A text or a prepared dataset, and its weight in the mixture; 0 removes it. All members can
-    /// then read it.
+    /// A text that this member offers, named as for a run, and its weight unless the name ends with
+    /// `=WEIGHT`. All members can then read it. If the federation has it already, this changes its
+    /// weight; 0 removes it.
     pub data: Option<(PathBuf, u32)>,
+    /// How the raw files of `data` are read.
+    pub text: TextOptions,
+    /// Instead of `data`, a corpus that the federation has: `[OWNER/]NAME=WEIGHT`, where 0 removes
+    /// it, or `[OWNER/]NAME` with new `labels`.
+    pub corpus: Option<String>,
+    /// The name and the license of `data` or `corpus`.
+    pub labels: CorpusLabels,
 }
 
 impl Changes {
@@ -53,7 +64,31 @@ impl Changes {
         self
     }
 
-    /// The amendment for all changes but the data.
+    /// The text that it offers, if any.
+    pub(super) fn locate_text(&self, ledger: &Ledger) -> Result<Option<OfferedText>, Error> {
+        let Some((path, weight)) = self.data.clone() else { return Ok(None) };
+        let (text, labels) = (self.text.clone(), self.labels.clone());
+        let config = OfferConfig { data: vec![path], text, labels, ..OfferConfig::default() };
+        OfferedText::locate(config, weight, ledger).map(Some)
+    }
+
+    /// What it does to a corpus that the federation has, by its name.
+    fn resolve_corpus(&self, view: &LedgerView<'_>) -> Result<DataChange, Error> {
+        let either = format!("{} or {}", named("data"), named("corpus"));
+        match (&self.data, &self.corpus) {
+            (Some(_), Some(_)) => Err(Error::invalid(&either, "a proposal has only one of them")),
+            (None, _) if self.text != TextOptions::default() => {
+                Err(Error::invalid(&named("data"), "name the raw files that the options are for"))
+            }
+            (None, Some(corpus)) => change_of_listed(view, corpus, &self.labels),
+            (None, None) if self.labels != CorpusLabels::default() => {
+                Err(Error::invalid(&either, "say which corpus gets the name or the license"))
+            }
+            _ => Ok(DataChange::None),
+        }
+    }
+
+    /// The amendment for all changes but [`Self::data`].
     pub(super) fn resolve(&self, view: &LedgerView<'_>) -> Result<Amendment, Error> {
         let ledger = &view.ledger;
         let seat = |name: &String| view.names.member(ledger, name).map(|member| member.seat);
@@ -62,6 +97,7 @@ impl Changes {
             reinstate: self.reinstate.iter().map(seat).collect::<Result<_, _>>()?,
             model_size: self.grow.then(|| next_size(ledger)).transpose()?,
             rollback: self.rollback.map(|round| restore_point(view, round)).transpose()?,
+            data: self.resolve_corpus(view)?,
             ..Amendment::default()
         };
         for setting in &self.settings {

@@ -23,17 +23,24 @@ pub struct InvitationConfig {
     pub votes: u32,
     /// Its shares, each of which is one batch per inner step. Default: 1.
     pub shares: u16,
+    /// Whether it trains on text of its own, which nobody can audit. Default: no.
+    pub is_private: bool,
 }
 
 impl Default for InvitationConfig {
     fn default() -> Self {
-        Self { hours: 48, only_for: None, votes: 0, shares: 1 }
+        Self { hours: 48, only_for: None, votes: 0, shares: 1, is_private: false }
     }
 }
 
 impl InvitationConfig {
     fn grant(&self) -> Grant {
-        Grant { votes: self.votes, shares: self.shares, ..Grant::TRAINER }
+        Grant {
+            votes: self.votes,
+            shares: self.shares,
+            is_private: self.is_private,
+            ..Grant::TRAINER
+        }
     }
 }
 
@@ -49,7 +56,7 @@ impl NodeDir {
         &self,
         config: &InvitationConfig,
     ) -> Result<Option<ToleranceChange>, Error> {
-        let LedgerView { ledger, names, .. } = LedgerView::open(self)?;
+        let LedgerView { genesis, ledger, names, .. } = LedgerView::open(self)?;
         let members = ledger.members();
         // Any key that no member has can stand in for the bearer of an invitation.
         let is_unused = |key: &PeerId| key.is_valid_key() && !members.contains_key(key);
@@ -64,7 +71,7 @@ impl NodeDir {
         let amendment = ledger.invitation(invitee, config.grant());
         let name =
             |key: &PeerId| if *key == invitee { "the invitee".into() } else { names.name(key) };
-        let change = ToleranceChange::of_amendment(&ledger, &amendment, &name);
+        let change = ToleranceChange::of_amendment(&genesis, &ledger, &amendment, &name);
         Ok(change.map_err(|error| FederationError::CannotAmend(error.into()))?)
     }
 

@@ -5,6 +5,8 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_page::count;
 use neuroshard_protocol::{Amendment, Charter, FaultMargin, Ledger, Member, RulesError, Seat};
 
+use crate::corpora::private_trust;
+
 /// How many members may fail, whichever they are.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultTolerance {
@@ -36,6 +38,9 @@ pub struct ToleranceChange {
     pub after: FaultTolerance,
     /// Whether some fault that the federation survives now would then halt or break it.
     pub is_worse: bool,
+    /// What the federation would then trust its private members with, one line each. Empty if it
+    /// would have none, or nothing changes about them.
+    pub private_trust: Vec<String>,
 }
 
 impl FaultTolerance {
@@ -85,6 +90,7 @@ impl ToleranceChange {
     /// The effect of `amendment`. `None` if it changes neither members nor the Byzantine fraction.
     /// Fails if it is invalid.
     pub(super) fn of_amendment(
+        genesis: &Genesis,
         ledger: &Ledger,
         amendment: &Amendment,
         name: &dyn Fn(&PeerId) -> String,
@@ -95,10 +101,18 @@ impl ToleranceChange {
             || before.byzantine_fraction != after.byzantine_fraction;
         // A replaced key has no name yet.
         let name = |member: &Member| name(&before.members.get(member.seat).unwrap_or(member).key);
+        let mut trust = private_trust(genesis, &after);
+        let private = |it: &Charter| {
+            Vec::from_iter(it.members.iter().filter(|it| it.grant.is_private).copied())
+        };
+        if trust == private_trust(genesis, before) && private(before) == private(&after) {
+            trust.clear();
+        }
         Ok(is_affected.then(|| Self {
             before: FaultTolerance::new(before, &name),
             after: FaultTolerance::new(&after, &name),
             is_worse: after.tolerance().is_worse_than(&before.tolerance()),
+            private_trust: trust,
         }))
     }
 }

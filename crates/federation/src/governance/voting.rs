@@ -10,16 +10,17 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
-    Amendment, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, DataChange, DataSource, Economy,
-    Ledger, Payload, Seat, Transaction,
+    Amendment, ByzantineFraction, Charter, DEFAULT_VOLUNTEER_PERCENT, DataChange, DataSource,
+    Economy, Ledger, Payload, RefusalReason, Seat, Transaction,
 };
 use neuroshard_run::job::{Error, FederationError, node_history};
 use neuroshard_train::train::StopSignal;
 
 use super::agenda::{LedgerView, OpenProposal};
 use super::changes::Changes;
-use super::contribution::{DatasetEvent, MixtureFiles};
+use super::downloads::Downloads;
 use super::tolerance::ToleranceChange;
+use crate::corpora::DatasetEvent;
 use crate::node_dir::{NodeDir, retry_while_busy};
 
 /// A vote for a valid amendment that is not cast yet, so that its effects can be reviewed.
@@ -72,7 +73,7 @@ pub enum Withdrawal {
 }
 
 /// Governance. A validator backs up to eight amendments, each until it is accepted, invalid or
-/// withdrawn. A member without votes can only ask to leave.
+/// withdrawn. A member without votes can only propose about its own corpora, and ask to leave.
 impl NodeDir {
     /// Drafts this member's vote for a new amendment. `observer` sees the preparation of a
     /// dataset, and `stop` ends the wait for the download of one.
@@ -87,18 +88,14 @@ impl NodeDir {
         observer: impl Fn(DatasetEvent<'_>) + Sync,
     ) -> Result<Ballot, Error> {
         self.open_for_writing()?;
-        let mut view = LedgerView::open(self)?;
+        let view = LedgerView::open(self)?;
         let mut amendment = changes.resolve(&view)?;
-        if let Some((text, weight)) = &changes.data {
-            let files = MixtureFiles { dir: self, stop, observer: &observer };
-            let before = view.ledger.sources();
-            amendment.data =
-                DataChange::Mixture(files.with_text(&before, text, *weight, view.own_seat()?)?);
-            // The preparation can take hours.
-            view = LedgerView::open(self)?;
-            if view.ledger.sources() != before {
-                return Err(FederationError::Superseded.into());
-            }
+        if let Some(text) = changes.locate_text(&view.ledger)? {
+            check_may_offer(&view, &amendment)?;
+            let downloads = Downloads { dir: self, stop, observer: &observer };
+            let (change, view) = text.to_change(&downloads)?;
+            amendment.data = change;
+            return Ballot::draft(&view, amendment);
         }
         Ballot::draft(&view, amendment)
     }
@@ -123,8 +120,10 @@ impl NodeDir {
             sleep(POLL_PERIOD);
             view = LedgerView::open(self)?;
         }
-        if let Some(DataChange::Mixture(sources)) = view.find(id).map(|it| &it.amendment.data) {
-            MixtureFiles { dir: self, stop, observer: &observer }.fetch_all(sources)?;
+        let amendment = view.find(id).map(|proposal| &proposal.amendment);
+        if let Some(amendment) = amendment.filter(|it| !it.data.bundles().is_empty()) {
+            check_may_back(&view, view.own_seat()?, amendment)?;
+            Downloads { dir: self, stop, observer: &observer }.verify(&amendment.data)?;
             // The others may have decided during the download.
             view = LedgerView::open(self)?;
         }
@@ -271,7 +270,7 @@ impl Ballot {
         Ok(())
     }
 
-    fn draft(view: &LedgerView<'_>, amendment: Amendment) -> Result<Self, Error> {
+    pub(super) fn draft(view: &LedgerView<'_>, amendment: Amendment) -> Result<Self, Error> {
         let tolerance = view.tolerance_change(&amendment)?;
         check_supported(&view.genesis, &amendment)?;
         check_may_back(view, view.own_seat()?, &amendment)?;
@@ -315,6 +314,11 @@ fn risks(ledger: &Ledger, amendment: &Amendment) -> Vec<&'static str> {
     let raises_cap = amendment.volunteer_percent > Some(DEFAULT_VOLUNTEER_PERCENT);
     // These two replace a whole value, so an older proposal can undo one that was accepted since.
     let changes_dataset = matches!(&amendment.data, DataChange::Mixture(next) if ledger.sources().iter().any(|source| !next.contains(source)));
+    let changes_weight = matches!(amendment.data, DataChange::Weight { .. });
+    let private_shares = |it: &Charter| it.members.shares_where(|member| member.grant.is_private);
+    let trusts_private = ledger
+        .charter_after(amendment)
+        .is_ok_and(|next| private_shares(&next) > private_shares(charter));
     let changes_economy = amendment.economy.is_some_and(|next| next != charter.economy);
     let risks = [
         (opens_places, "lets strangers train the model, who could plant a backdoor"),
@@ -324,6 +328,8 @@ fn risks(ledger: &Ledger, amendment: &Amendment) -> Vec<&'static str> {
         (lowers_audits, "lowers the audit rate"),
         (lowers_f, "tolerates fewer cheaters"),
         (changes_dataset, "removes a dataset or changes its weight or contributor"),
+        (changes_weight, "removes a corpus or changes its weight"),
+        (trusts_private, "trusts a private member, whose work nobody can audit"),
         (changes_economy, "changes rewards or fees"),
         (amendment.rollback.is_some(), "rolls the model back"),
     ];
@@ -353,6 +359,16 @@ fn check_may_back(view: &LedgerView<'_>, seat: Seat, amendment: &Amendment) -> R
     let key = view.dir.signing_key()?.public_key();
     let examined = view.ledger.examine(&key, &backing(view, amendment));
     Ok(examined.map_err(FederationError::CannotAmend)?)
+}
+
+/// Checks that this member could back a new text together with the `rest` of its proposal, before
+/// that text is prepared.
+fn check_may_offer(view: &LedgerView<'_>, rest: &Amendment) -> Result<(), Error> {
+    let has_votes = view.ledger.members().get(view.own_seat()?).is_some_and(|it| it.is_validator());
+    if has_votes || *rest == Amendment::default() {
+        return Ok(());
+    }
+    Err(FederationError::CannotAmend(RefusalReason::NoVotes).into())
 }
 
 /// Warns if a valid amendment would keep members from training.

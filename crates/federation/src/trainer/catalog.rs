@@ -31,6 +31,7 @@ use neuroshard_train::train::{
 
 use super::dispute_memory::dispute_memory_warning;
 use crate::agreed::FederatedJob;
+use crate::corpora::prepare_private_text;
 
 /// The jobs that these ranks can compute.
 pub struct JobCatalog<'a> {
@@ -92,9 +93,15 @@ impl<'a> JobCatalog<'a> {
         })
     }
 
-    /// The job on a private member's dataset `text`. Collective.
-    pub(super) fn open_private_text(&self, text: &Path) -> Result<FederatedJob, Error> {
-        let job = self.rank.agree(self.public.on_private_text(self.genesis, text))?;
+    /// The job on a private member's `text`, which is prepared in the trainer's `dir` if it is raw.
+    /// Collective.
+    pub(super) fn open_private_text(&self, text: &Path, dir: &Path) -> Result<FederatedJob, Error> {
+        let open = || {
+            let public = self.public.dataset.corpus().dir();
+            let dataset = prepare_private_text(self.genesis, text, public, &dir.join("private"))?;
+            self.public.on_private_text(self.genesis, &dataset)
+        };
+        let job = self.rank.agree(open())?;
         let is_checked = self.rank.is_rank_zero() && self.genesis.privacy.unit.is_some();
         self.rank.agree(is_checked.then(|| self.check_private_text(&job)).transpose())?;
         Ok(job)
@@ -105,7 +112,12 @@ impl<'a> JobCatalog<'a> {
         let text = PrivateText::open(&job.dataset, job.plan().privacy)?;
         let public = self.public.dataset.corpus().dir();
         let earlier = TrainingTexts::from_attachments(&model_files(self.genesis, &self.history)?)?;
-        if text.is_in_dataset(public)? || text.is_among(&earlier)? {
+        let mut is_read = text.is_in_dataset(public)? || text.is_among(&earlier)?;
+        for bundle in self.genesis.other_founding_bundles() {
+            self.history.require_bundle(bundle)?;
+            is_read |= text.is_in_dataset(&self.history.bundle_dir(bundle))?;
+        }
+        if is_read {
             let reason = "the federation's dataset, tokenizer or first model has read files of \
                           this text without noise; leave those out";
             return Err(Error::invalid(&named("private_text"), reason));

@@ -36,7 +36,7 @@ pub struct MemberRun {
     pub role: TrainerRole,
     /// The longest wait without anything to compute, after which the trainer exits.
     pub idle: Option<Duration>,
-    /// The directory of a private member's dataset.
+    /// A private member's text, raw or prepared.
     pub private_text: Option<PathBuf>,
     /// The limit that its owner has named for this start.
     pub max_epsilon: Option<EpsilonLimit>,
@@ -164,7 +164,13 @@ impl MemberRun {
         let files = self.genesis.federation.model_files.filter(|_| self.private_text.is_some());
         let weights = weights.or(files.filter(|id| !history.has_bundle(*id)));
         let is_given = self.config.given.contains("data.dir");
-        match missing_dataset(&self.genesis, history, &self.config.data).filter(|_| !is_given) {
+        // A private text is compared with them.
+        let mut others =
+            self.genesis.other_founding_bundles().filter(|_| self.private_text.is_some());
+        let other = others.find(|id| !history.has_bundle(*id));
+        let first =
+            missing_dataset(&self.genesis, history, &self.config.data).filter(|_| !is_given);
+        match first.or(other) {
             Some(id) => Some(format!("the dataset ({})", history.bundle_state(id))),
             None => weights.map(|id| match history.bundle_state(id) {
                 // A later member's node fetches a snapshot instead.
@@ -239,14 +245,14 @@ impl MemberRun {
             let missing =
                 Diagnostic::new(format!("{} is a private member", self.genesis.member_name(&peer)))
                     .with_remedy(format!(
-                        "pass its dataset with {}",
-                        named("private_text").with("DIR").in_command("federation start")
+                        "pass its text with {}",
+                        named("private_text").with("PATH").in_command("federation start")
                     ));
             return rank.agree(if grant.is_private { Err(Error::from(missing)) } else { Ok(()) });
         };
         let receipt = rank.agree(rank.is_rank_zero().then(|| spool.receipt()).transpose())?;
         let has_published = receipt.flatten().is_some_and(|it| it.result.execution_key.is_none());
-        let job = catalog.open_private_text(text)?;
+        let job = catalog.open_private_text(text, &self.config.run.dir)?;
         let enforce = || {
             let limit = KeptLimit::new(&self.dir);
             if catalog.renews_budget()? {

@@ -35,6 +35,8 @@ pub enum DataChange {
     Offer(PublicCorpus),
     /// Sets the weight of the corpus with these files. Zero removes it.
     Weight { bundle: BlobRef, weight: CorpusWeight },
+    /// Sets the name and the license of that corpus. Like an offer, this needs its owner.
+    Labels { bundle: BlobRef, name: String, license: Option<String> },
 }
 
 /// A dataset in the training mixture.
@@ -106,14 +108,18 @@ impl Corpora {
             }
             (Self::Named(corpora), &DataChange::Weight { bundle, weight }) => {
                 let mut next = corpora.clone();
-                let Some(corpus) = next.iter_mut().find(|corpus| corpus.bundle == bundle) else {
-                    return invalid("the federation has no such corpus");
-                };
-                corpus.weight = weight;
+                find_mut(&mut next, bundle)?.weight = weight;
                 next.retain(|corpus| corpus.weight > CorpusWeight::ZERO);
                 if next.is_empty() {
                     return invalid("the last public corpus cannot be removed; add another first");
                 }
+                Ok(Self::Named(next))
+            }
+            (Self::Named(corpora), DataChange::Labels { bundle, name, license }) => {
+                let mut next = corpora.clone();
+                let corpus = find_mut(&mut next, *bundle)?;
+                corpus.name.clone_from(name);
+                corpus.license.clone_from(license);
                 Ok(Self::Named(next))
             }
         }
@@ -175,7 +181,7 @@ impl DataChange {
     /// The datasets that it names, and that a voter must therefore have verified.
     pub fn bundles(&self) -> Vec<BlobRef> {
         match self {
-            Self::None | Self::Weight { .. } => Vec::new(),
+            Self::None | Self::Weight { .. } | Self::Labels { .. } => Vec::new(),
             Self::Mixture(sources) => sources.iter().map(|source| source.bundle).collect(),
             Self::Offer(corpus) => vec![corpus.bundle],
         }
@@ -186,7 +192,9 @@ impl DataChange {
         match self {
             Self::None | Self::Mixture(_) => None,
             Self::Offer(corpus) => Some(corpus.owner),
-            Self::Weight { bundle, .. } => corpora.find(*bundle).map(|corpus| corpus.owner),
+            Self::Weight { bundle, .. } | Self::Labels { bundle, .. } => {
+                corpora.find(*bundle).map(|corpus| corpus.owner)
+            }
         }
     }
 
@@ -196,6 +204,10 @@ impl DataChange {
         corpora: &Corpora,
         owner: &dyn Fn(&Seat) -> String,
     ) -> Vec<String> {
+        let corpus = |bundle: &BlobRef| match corpora.find(*bundle) {
+            Some(corpus) => format!("{} of {}", corpus.name, owner(&corpus.owner)),
+            None => format!("{:.32}", bundle.hash.to_string()),
+        };
         match self {
             Self::None => Vec::new(),
             Self::Mixture(sources) => {
@@ -206,18 +218,23 @@ impl DataChange {
                 };
                 sources.iter().map(line).collect()
             }
-            Self::Offer(PublicCorpus { name, owner: seat, weight, .. }) => {
-                vec![format!("add the corpus {name} of {}, with weight {weight}", owner(seat))]
+            Self::Offer(PublicCorpus { name, owner: seat, weight, bundle, .. }) => {
+                let (owner, hash) = (owner(seat), bundle.hash.to_string());
+                vec![format!(
+                    "add the corpus {name} of {owner}: weight {weight}, dataset {hash:.32}"
+                )]
+            }
+            Self::Weight { bundle, weight: CorpusWeight::ZERO } => {
+                vec![format!("remove the corpus {}", corpus(bundle))]
             }
             Self::Weight { bundle, weight } => {
-                let (corpus, old) = match corpora.find(*bundle) {
-                    Some(it) => (format!("{} of {}", it.name, owner(&it.owner)), it.weight),
-                    None => (format!("{:.32}", bundle.hash.to_string()), CorpusWeight::ZERO),
-                };
-                vec![match *weight {
-                    CorpusWeight::ZERO => format!("remove the corpus {corpus}"),
-                    _ => format!("change the weight of the corpus {corpus} from {old} to {weight}"),
-                }]
+                vec![format!("give the corpus {} the weight {weight}", corpus(bundle))]
+            }
+            Self::Labels { bundle, name, license } => {
+                let license = license
+                    .as_ref()
+                    .map_or("no license".into(), |it| format!("the license {it:?}"));
+                vec![format!("list the corpus {} as {name}, with {license}", corpus(bundle))]
             }
         }
     }
@@ -246,6 +263,14 @@ impl Charter {
         entries.extend(private.map(CorpusEntry::from_private_member));
         entries
     }
+}
+
+fn find_mut(
+    corpora: &mut [PublicCorpus],
+    bundle: BlobRef,
+) -> Result<&mut PublicCorpus, RulesError> {
+    let found = corpora.iter_mut().find(|corpus| corpus.bundle == bundle);
+    found.ok_or(RulesError::Invalid("the federation has no such corpus"))
 }
 
 fn require_count(datasets: usize) -> Result<(), RulesError> {

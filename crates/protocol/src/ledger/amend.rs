@@ -74,11 +74,13 @@ impl Ledger {
             || is_owner && *amendment == Amendment::from_data(amendment.data.clone())
     }
 
-    /// The owner of the corpus that `amendment` offers, if it does not back that. Nobody can be
-    /// named as the source of a text against its will.
+    /// The owner of the corpus that `amendment` offers or labels, if it does not back that. Nobody
+    /// can be named as the source of a text or of a license against its will.
     pub(super) fn missing_owner(&self, amendment: &Amendment) -> Option<Seat> {
-        let DataChange::Offer(corpus) = &amendment.data else { return None };
-        (!self.proposals.is_backed_by(amendment, corpus.owner)).then_some(corpus.owner)
+        let is_statement =
+            matches!(amendment.data, DataChange::Offer(_) | DataChange::Labels { .. });
+        let owner = amendment.data.owner(&self.charter.corpora).filter(|_| is_statement)?;
+        (!self.proposals.is_backed_by(amendment, owner)).then_some(owner)
     }
 
     /// Drops the proposals that can no longer take effect, and the backings of members that have

@@ -440,11 +440,11 @@ impl Ledger {
         self.charter.corpus_entries(&self.rules)
     }
 
-    /// The bundles of the genesis dataset, of the mixture, and of all known rounds.
+    /// The bundles of the founding corpora, of the mixture, and of all known rounds.
     pub fn datasets_in_use(&self) -> BTreeSet<BlobRef> {
         let planned = self.rounds.iter().flat_map(|(_, record)| &record.plan.sources);
-        let current = self.sources();
-        planned.chain(&current).chain(&self.rules.data).map(|source| source.bundle).collect()
+        let listed = [self.sources(), self.rules.first_charter.sources(&self.rules)].concat();
+        planned.chain(&listed).chain(&self.rules.data).map(|source| source.bundle).collect()
     }
 
     /// `sources`, or the genesis dataset if there is none.

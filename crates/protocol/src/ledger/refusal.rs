@@ -132,8 +132,8 @@ pub enum RefusalReason {
         "the member has no votes; it can only train, audit, offer its own corpora and ask to leave"
     )]
     NoVotes,
-    /// Only its owner can propose a corpus.
-    #[error("the owner of this corpus does not offer it")]
+    /// Only its owner can offer a corpus, or propose another name or license for it.
+    #[error("only the owner of a corpus can offer it, or propose its name and license")]
     NotOffered,
     /// A volunteer has no part in this kind of statement, neither as its signer nor as the accused.
     #[error("a volunteer can only announce that it trains, publish updates and ask to leave")]

@@ -52,8 +52,9 @@ pub use comparison::{ComparedScore, Comparison};
 pub use conversion::ParentModel;
 pub use data::{
     HubSelection, LocatedText, NamedReport, find_tokenizer, hub_dataset, is_stories,
-    likely_options, names, options_for_text, prepare, prepare_cached, prepare_stories,
-    prepare_stories_for_model, restore_stories, show_progress, split_weight, tokenizer_of,
+    likely_options, names, options_for_text, prepare, prepare_cached, prepare_corpora,
+    prepare_stories, prepare_stories_for_model, restore_stories, show_progress, split_weight,
+    tokenizer_of,
 };
 pub use device::{open_device, select_device, verify_device};
 pub use error::Error;

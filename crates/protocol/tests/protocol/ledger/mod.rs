@@ -1,6 +1,7 @@
 //! The ledger's rules, each at its boundary, in the order of their specification.
 //!
-//! * Configuration: [`members`], [`amendments`], [`rollbacks`], [`tolerance`] and local [`policy`].
+//! * Configuration: [`members`], [`amendments`], [`corpora`], [`rollbacks`], [`tolerance`] and
+//!   local [`policy`].
 //! * Training: [`blocks`], [`rounds`], [`late`] updates, [`volunteers`] and [`history`].
 //! * Audits and funds: [`audits`], [`pay`], [`payments`], and the incentives of [`agents`].
 //! * Fraud: [`disputes`], the [`game`] of a single one, and the [`penalty`].
@@ -11,6 +12,7 @@ mod agents;
 mod amendments;
 mod audits;
 mod blocks;
+mod corpora;
 mod credits;
 mod disputes;
 mod game;

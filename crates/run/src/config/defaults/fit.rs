@@ -29,10 +29,12 @@ impl Fit {
     }
 }
 
-/// The size of a new model for `dataset`, on the CPU of this machine.
-pub(crate) fn size_for(dataset: &Path) -> Dims {
+/// The size of a new model for `dataset`, or for its `mixture` if it has one, on the CPU of this
+/// machine.
+pub(crate) fn size_for(dataset: &Path, mixture: &[WeightedDir]) -> Dims {
     let mut config = RunConfig::default();
-    config.data.dir = Some(dataset.to_owned());
+    config.data.dir = mixture.is_empty().then(|| dataset.to_owned());
+    config.data.mixture = mixture.to_vec();
     let context = Context { fit: Some(Fit::here()), ..Context::default() };
     let mut run = Derivation::new(config, &context);
     run.derive_size();
@@ -183,7 +185,7 @@ impl Derivation<'_> {
 }
 
 /// The corpus that a `mixture` repeats first, as if it had all that the run reads until then.
-fn scarcest_corpus(mixture: &[WeightedDir]) -> Option<Manifest> {
+pub(crate) fn scarcest_corpus(mixture: &[WeightedDir]) -> Option<Manifest> {
     let total: u128 = mixture.iter().map(|it| u128::from(it.weight)).sum();
     let enlarge = |WeightedDir { dir, weight }: &WeightedDir| {
         let mut text = Manifest::load(dir).ok()?;

@@ -19,7 +19,7 @@ mod tests;
 pub use arithmetic::Devices;
 pub(super) use batch::{steps_for_tokens, token_budget};
 pub use fit::least_tokens;
-pub(crate) use fit::{FINE_TUNING_EPOCHS, Fit, MAX_EPOCHS, size_for};
+pub(crate) use fit::{FINE_TUNING_EPOCHS, Fit, MAX_EPOCHS, scarcest_corpus, size_for};
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::{Dataset, Manifest};
 use neuroshard_model as model;

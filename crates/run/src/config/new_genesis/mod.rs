@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_data::Manifest;
+use neuroshard_data::{Manifest, WeightedDir};
 use neuroshard_diloco::genesis::{Genesis, SlowestMember};
 use neuroshard_train::defaults::OuterLoop;
 use neuroshard_train::train;
 
 pub use super::defaults::TrainedModel;
-use super::defaults::{Context, Federation, derive, size_for};
+use super::defaults::{Context, Federation, derive, scarcest_corpus, size_for};
 use super::genesis::validated;
 use super::genesis_file::{GenesisFile, encoding_of};
 use super::{Error, Layer, RunConfig, Settings, keys, shape_of};
@@ -48,6 +48,8 @@ impl Default for Founding {
 pub struct GenesisText<'a> {
     pub dir: &'a Path,
     pub manifest: &'a Manifest,
+    /// All founding corpora, this one among them, if there are several.
+    pub mixture: &'a [WeightedDir],
     /// Whether the size and the budget are fitted to it, unless they are given.
     pub is_fitted: bool,
     /// How often all members together read it, if that is given.
@@ -78,7 +80,7 @@ impl NewGenesis {
     /// The complete and valid settings, for `text` if that has been prepared.
     pub fn derive(&self, text: Option<GenesisText<'_>>) -> Result<Genesis, Error> {
         let mut all = Self { layer: self.layer.clone().with_size_expanded(), ..*self };
-        let Some(GenesisText { dir, manifest, is_fitted, epochs }) = text else {
+        let Some(GenesisText { dir, manifest, mixture, is_fitted, epochs }) = text else {
             return all.load();
         };
         let mut inputs = Layer::new(all.layer.place());
@@ -92,10 +94,12 @@ impl NewGenesis {
             return Ok(usual);
         };
         if !all.layer.keys().iter().any(|key| keys::is_size(key)) {
-            all.layer.insert_table("model", &shape_of(&size_for(dir)))?;
+            all.layer.insert_table("model", &shape_of(&size_for(dir, mixture)))?;
         }
         if !budget::LENGTH_KEYS.iter().any(|key| all.layer.has(key)) {
-            let budget = budget::fit(&all.load()?, manifest, founding.model.is_some());
+            let scarcest = scarcest_corpus(mixture);
+            let text = scarcest.as_ref().unwrap_or(manifest);
+            let budget = budget::fit(&all.load()?, text, founding.model.is_some());
             all.add_defaults(budget);
         }
         all.load()

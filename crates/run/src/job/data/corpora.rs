@@ -8,6 +8,16 @@ use neuroshard_data::{Corpus, Manifest, Options, Preparation, Recipe, SharedToke
 use super::{LocatedText, cache};
 use crate::job::{Error, TOKENIZER_FILE};
 
+/// The dataset of each of `texts`, in the cache beside the directory `beside`. They share the
+/// tokenizer of `options` or of those that are prepared already, or else one learned from all.
+pub fn prepare_corpora(
+    texts: &[LocatedText],
+    options: Options,
+    beside: &Path,
+) -> Result<Vec<PathBuf>, Error> {
+    CorpusPreparer { options, earlier: &[], beside }.prepare(texts)
+}
+
 /// Where and how corpora are prepared.
 pub(crate) struct CorpusPreparer<'a> {
     /// Their tokenizer is the parent's, if there is one.

@@ -25,6 +25,7 @@ use neuroshard_data::{
 use neuroshard_formats::checkpoint;
 
 pub use self::cache::{prepare_cached, show_progress};
+pub use self::corpora::prepare_corpora;
 pub use self::hub::HubSelection;
 pub use self::locate::LocatedText;
 pub(super) use self::name::split_at_number;

@@ -29,6 +29,7 @@ impl Request {
         level: PreparationLevel,
     ) -> Result<Self, Error> {
         let corpora = self.corpora()?;
+        self.check_mixture(&corpora)?;
         let texts = self.locate_corpora(&corpora)?;
         let mut request = self.with_pinned_corpora(&texts).with_evaluation_texts(level)?;
         if corpora.is_empty() {
@@ -47,11 +48,11 @@ impl Request {
     pub(in crate::job) fn with_located_text(&self, level: PreparationLevel) -> Result<Self, Error> {
         self.text_options()?;
         let corpora = self.corpora()?;
+        self.check_mixture(&corpora)?;
         if level.downloads() || !self.names_hub_dataset(&corpora)? {
             let texts = self.locate_corpora(&corpora)?;
             return self.with_pinned_corpora(&texts).with_evaluation_texts(level);
         }
-        self.check_mixture(&corpora)?;
         let mut request = self.clone();
         for (index, corpus) in corpora.iter().enumerate() {
             let Some(text) = HubText::find(&corpus.names, &self.hub)? else { continue };
@@ -63,15 +64,11 @@ impl Request {
         request.with_evaluation_texts(level)
     }
 
-    /// Finds `data` for a federation, checks its format, and downloads what it needs from the Hub.
-    pub fn locate_text(&self) -> Result<LocatedText, Error> {
+    /// Finds the corpora in `data` for a federation, checks their formats, and downloads what they
+    /// need from the Hub.
+    pub fn locate_texts(&self) -> Result<Vec<LocatedText>, Error> {
         let corpora = if self.data.is_empty() { Vec::new() } else { self.corpora()? };
-        if corpora.first().is_some_and(|it| it.names != self.data) {
-            let reason = "a federation begins with one corpus; leave out the weights";
-            return Err(Error::invalid("DATA", reason));
-        }
-        let found = self.locate_corpora(&corpora)?.pop();
-        Ok(found.unwrap_or_else(|| LocatedText::from_paths(Vec::new(), &self.text)))
+        self.locate_corpora(&corpora)
     }
 
     /// Those in `data`, or else those in the settings if any of them has to be tokenized.
@@ -134,7 +131,6 @@ impl Request {
 
     /// Finds `corpora`, checks their formats, and downloads what they need from the Hub.
     fn locate_corpora(&self, corpora: &[NamedCorpus]) -> Result<Vec<LocatedText>, Error> {
-        self.check_mixture(corpora)?;
         if self.eval.is_empty() && corpora.iter().all(|it| it.prepared_dir().is_some()) {
             check_text_options(&self.text, corpora.first().and_then(NamedCorpus::prepared_dir))?;
         }
@@ -175,7 +171,7 @@ impl Request {
     }
 
     /// This request with the commits that its corpora were found at, as `texts`.
-    fn with_pinned_corpora(&self, texts: &[LocatedText]) -> Self {
+    pub fn with_pinned_corpora(&self, texts: &[LocatedText]) -> Self {
         let mut request = self.clone();
         for (argument, text) in request.data.iter_mut().zip(texts) {
             *argument = text.pin(argument);
