@@ -140,7 +140,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let role = role(&invitation);
     args.check_flags(&role)?;
     let dir = args.dir.as_ref().map_or_else(|| invitation.default_dir(MEMBER_DIR), NodeDir::new);
-    out.line(format_args!("You join as {}.\n{}\n", role.name, role.trust))?;
+    let offered =
+        offer.as_ref().map_or("", |_| "\n* All members can read the text that you offer.");
+    out.line(format_args!("You join as {}.\n{}{offered}\n", role.name, role.trust))?;
     match invitation {
         AnyInvitation::Member(text) => {
             join_member(args, NodeEntry::Invitation(text), &dir, offer, out)
@@ -352,7 +354,7 @@ impl Args {
             let mut public =
                 self.data.iter().filter_map(|it| split_weight(it).0.canonicalize().ok());
             if public.any(|public| public.starts_with(&private) || private.starts_with(&public)) {
-                return Err("DATA has files of --private-text, and every member could read them; leave those out".into());
+                return Err(PRIVATE_DATA.into());
             }
         }
         let offer = OfferConfig { data: self.data.clone(), hub, text, labels };
@@ -365,8 +367,7 @@ impl Args {
         let key = dir.signing_key()?.public_key();
         let is_private = dir.ledger()?.members().by_key(&key).is_some_and(|it| it.grant.is_private);
         if is_private && self.private_text.is_none() {
-            return Err("you have joined as a private member, and every member could read DATA, so nothing was \
-                        offered. Name your secret text with --private-text; `neuroshard federation propose --data` publishes one".into());
+            return Err(MAYBE_PRIVATE_DATA.into());
         }
         Ok(())
     }
@@ -454,6 +455,11 @@ fn size(text: &str) -> Result<u64, &'static str> {
 
 const EXPOSED_SECRET: &str = "pass a file with the invitation, or `-` for standard input, because \
     `ps` shows arguments to every user. If others use this machine, ask for a new one";
+const PRIVATE_DATA: &str =
+    "DATA has files of --private-text, and every member could read them; leave those out";
+const MAYBE_PRIVATE_DATA: &str = "you have joined as a private member, and every member could read \
+    DATA, so nothing was offered. Name your secret text with --private-text; `neuroshard \
+    federation propose --data` publishes one";
 const MEMBERS: &str = "Members and founders";
 const LIMITS: &str = "Volunteers and pools";
 /// How long a founder tries to reach another.

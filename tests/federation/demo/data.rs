@@ -191,7 +191,7 @@ fn continue_with_the_mixture(federation: &Federation) {
     assert_eq!(fs::read(format!("{hf}/LICENSE")).unwrap(), b"terms");
 }
 
-/// The invitee, which has no vote, offers its text, the founder votes, and both train and audit on the mixture.
+/// The invitee offers its text without a vote, the founder accepts, and both train and audit on it.
 fn contribute_text(federation: &Federation) {
     let [founder, invitee] = [0, 1].map(|index| federation.dir(index));
     let text = federation.write_text("second.txt", ["x ", "y ", "z "]);

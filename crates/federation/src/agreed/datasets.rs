@@ -56,8 +56,8 @@ fn shared_bundle(dir: &Path, manifest: &Manifest) -> Result<Bundle, Error> {
 }
 
 /// Commits a new `genesis` to the dataset of its `[data]`, which must suit the initial `model`.
-/// That becomes its one corpus, and the first founder's. The founder's `node`, if given, gets a copy
-/// to serve. Its file gets the newest version.
+/// That becomes its one corpus, and the first founder's. The founder's `node`, if given, gets a
+/// copy to serve. Its file gets the newest version.
 pub fn set_dataset(
     genesis: &mut Genesis,
     model: Option<&InitialModel>,

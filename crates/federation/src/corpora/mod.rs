@@ -1,8 +1,8 @@
 //! The corpora of a federation, as its members name, prepare and see them.
 //!
-//! `request` reads what a command says about each corpus, and `prepared` tokenizes it. `facts` takes
-//! its default name, size and license from its files, and `listing` describes it to the members.
-//! `trust` says what they accept with a private one.
+//! `request` reads what a command says about each corpus, and `prepared` tokenizes it. `facts`
+//! takes its default name, size and license from its files, and `listing` describes it to the
+//! members. `trust` says what they accept with a private one.
 
 mod facts;
 mod listing;

@@ -17,19 +17,22 @@ pub fn private_trust(genesis: &Genesis, charter: &Charter) -> Vec<String> {
         format!("private members have {private} of {all} shares, and nobody can audit their work"),
         "you trust them not to slow the training, bias the model or plant a backdoor".to_owned(),
     ];
-    let discounted =
-        "an update that disagrees with the others is filtered out, so different text may not count";
+    let is_plain_mean = genesis.aggregate.rule == Rule::Mean;
     if fraction == ByzantineFraction::ZERO {
-        lines.push("every update is trusted (f = 0), so they could also ruin the model".into());
+        lines.push(format!("every update is trusted (f = 0), so {MAY_RUIN}"));
     } else if !charter.tolerates_private_members() {
-        lines.push(format!("that is MORE than the {tolerated:.0}% that may cheat, so they could also ruin the model"));
-        lines.extend((genesis.aggregate.rule != Rule::Mean).then(|| discounted.to_owned()));
+        lines.push(format!("that is MORE than the {tolerated:.0}% that may cheat, so {MAY_RUIN}"));
+        lines.extend((!is_plain_mean).then(|| FILTERED.to_owned()));
     } else {
         lines.push(format!("count them among the {tolerated:.0}% that may cheat"));
-        lines.push(match genesis.aggregate.exempts_private() || genesis.aggregate.rule == Rule::Mean {
-            true => "their updates count even if they oppose the others; only their size and drift are limited",
-            false => discounted,
-        }.to_owned());
+        let is_exempt = is_plain_mean || genesis.aggregate.exempts_private();
+        lines.push(if is_exempt { EXEMPT } else { FILTERED }.to_owned());
     }
     lines
 }
+
+const MAY_RUIN: &str = "they could also ruin the model";
+const EXEMPT: &str =
+    "their updates count even if they oppose the others; only size and drift are limited";
+const FILTERED: &str =
+    "an update that disagrees with the others is filtered out, so different text may not count";

@@ -71,7 +71,7 @@ pub(super) fn mixture(
 }
 
 /// Commits a new `genesis` to its `corpora`, whose datasets are `dirs`, or else the one of its
-/// `[data]`. They must suit the initial `model`. The founder's `node`, if given, gets them to serve.
+/// `[data]`. They must suit the initial `model`. The founder's `node`, if given, gets copies.
 pub(super) fn set_corpora(
     genesis: &mut Genesis,
     corpora: &[FoundingCorpus],

@@ -34,7 +34,7 @@ pub(super) fn warn_of_epochs(genesis: &Genesis, asked: Option<f64>) {
     }
 }
 
-/// Turns evaluations off if the `model` may have been trained on what a dataset in `dirs` holds out.
+/// Turns evaluations off if the `model` may have been trained on what one of `dirs` holds out.
 pub(super) fn skip_seen_text(
     genesis: &mut Genesis,
     dirs: &[PathBuf],

@@ -53,8 +53,8 @@ pub struct GenesisConfig {
     pub overrides: Vec<String>,
     /// The text to train on: a prepared dataset or, with a `founder`, anything that
     /// `neuroshard prepare` reads. Default: the built-in stories, which the founder gets, or else
-    /// `.datasets` beside the genesis file. As for a run, `=WEIGHT` after each makes them corpora of
-    /// their own, which share one tokenizer and need a `founder`.
+    /// `.datasets` beside the genesis file. As for a run, `=WEIGHT` after each makes them corpora
+    /// of their own, which share one tokenizer and need a `founder`.
     pub data: Vec<PathBuf>,
     /// The names and the licenses of those corpora.
     pub labels: CorpusLabels,

@@ -149,7 +149,10 @@ impl<'a> LedgerView<'a> {
             if is_alike(&name) || names.any(is_alike) {
                 notes.push(format!("despite its name, it does not come from {who}"));
             }
-            let offers_it = |it: &Amendment| matches!(&it.data, DataChange::Offer(it) if it.owner == other.seat && Some(it.bundle) == entry.bundle);
+            let offers_it = |amendment: &Amendment| {
+                amendment.data.owner(&ledger.charter().corpora) == Some(other.seat)
+                    && amendment.data.bundles() == entry.bundle.as_slice()
+            };
             if ledger.proposals().backed_by(other.seat).any(offers_it) {
                 notes
                     .push(format!("{who} offers the same files; only one of the two can own them"));

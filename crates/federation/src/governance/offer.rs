@@ -22,7 +22,7 @@ use crate::corpora::{
 };
 use crate::node_dir::NodeDir;
 
-/// The corpora that a member brings: the arguments of `neuroshard join`. Every member can read them.
+/// The corpora that a member brings: the arguments of `neuroshard join`. All can read them.
 #[derive(Clone, Debug, Default)]
 pub struct OfferConfig {
     /// As for a run: files, directories, prepared datasets or datasets on the Hub. With `=WEIGHT`
@@ -152,8 +152,10 @@ impl OfferedText {
             return Err(unnamed_corpora());
         }
         if !ledger.members().get(view.own_seat()?).is_some_and(|own| own.is_validator()) {
-            return Err(Diagnostic::new("the member has no votes, and this federation's genesis file has no [[corpora]], so it cannot propose data")
-                .with_remedy("ask for a vote, or offer the text in a successor").into());
+            let problem = "the member has no votes, and this federation's genesis file has no \
+                           [[corpora]], so it cannot propose data";
+            let remedy = "ask for a vote, or offer the text in a successor";
+            return Err(Diagnostic::new(problem).with_remedy(remedy).into());
         }
         Ok(())
     }

@@ -313,7 +313,10 @@ fn risks(ledger: &Ledger, amendment: &Amendment) -> Vec<&'static str> {
         .is_ok_and(|next| next.members.total_places() > charter.members.total_places());
     let raises_cap = amendment.volunteer_percent > Some(DEFAULT_VOLUNTEER_PERCENT);
     // These two replace a whole value, so an older proposal can undo one that was accepted since.
-    let changes_dataset = matches!(&amendment.data, DataChange::Mixture(next) if ledger.sources().iter().any(|source| !next.contains(source)));
+    let changes_dataset = match &amendment.data {
+        DataChange::Mixture(next) => ledger.sources().iter().any(|source| !next.contains(source)),
+        _ => false,
+    };
     let changes_weight = matches!(amendment.data, DataChange::Weight { .. });
     let private_shares = |it: &Charter| it.members.shares_where(|member| member.grant.is_private);
     let trusts_private = ledger

@@ -36,7 +36,7 @@ pub struct TrainerConfig {
     pub role: TrainerRole,
     /// When a trainer without work ends, to free its machines. An auditor job never waits.
     pub idle: IdleLimit,
-    /// A private member's text: a file, a directory or a prepared dataset. It stays on this machine.
+    /// A private member's text: a file, a directory or a prepared dataset. Nobody else gets it.
     pub private_text: Option<PathBuf>,
     /// What the federation may spend on that text. The member's directory keeps it. Default: the
     /// one that is kept, or else an epsilon of 8.
