@@ -99,6 +99,24 @@ impl NodeDir {
         Ok(first.map(|update| update.round))
     }
 
+    /// Refuses the restore point before `round` if it would bring back a cheater's work, and warns
+    /// if it keeps some that the model has anyway.
+    pub(super) fn check_restore_point(&self, round: u64) -> Result<(), Error> {
+        let losses = self.status()?.losses;
+        let Some(point) = losses.restore_point(round) else { return Ok(()) };
+        let Some(taint) = point.taint else { return Ok(()) };
+        let clean = losses.restore_points.iter().filter(|it| it.taint.is_none() && !it.is_undone);
+        let clean = clean.map(|it| it.round).max().unwrap_or(0);
+        let problem = format!("the restore point of round {round} {taint}");
+        let remedy = format!("the newest one without such work is that of round {clean}");
+        if point.is_refused() {
+            let problem = format!("{problem}, which an earlier rollback has removed");
+            return Err(Diagnostic::new(problem).with_remedy(remedy).into());
+        }
+        tracing::warn!("{problem}; {remedy}");
+        Ok(())
+    }
+
     /// Lets a key that was copied from `old` vote from the first block of the federation
     /// `successor`. A copied key otherwise abstains, because it may have votes that it does not
     /// remember. So this works once for each successor, and `old` keeps the record of that.
@@ -181,6 +199,8 @@ impl NodeDir {
             propose: command_line(["federation", "propose", &dir]),
             invite: command_line(["federation", "invite", &dir]),
             chat: command_line(["chat", &dir]),
+            volunteer: command_line(["join", "--dir", &dir]),
+            balance: command_line(["ledger", "show", &dir]),
             pause: command_line(["federation", "pause", &dir]),
             resume: command_line(["federation", "resume", &dir]),
         }
@@ -202,11 +222,6 @@ pub(super) fn retry_while_busy<T>(
     )
     .with_remedy("try again")
     .into())
-}
-
-/// A federation's name after the label `federation`, which the default name would only repeat.
-pub fn shown_name(name: &str) -> &str {
-    if name == "federation" { "unnamed" } else { name }
 }
 
 const MAX_SUBMIT_TRIES: usize = 100;

@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 
+use serde::{Deserialize, Serialize};
+
 /// One line of a status.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Fact {
@@ -20,7 +22,8 @@ pub struct Fact {
 }
 
 /// Whether something needs the operator's attention.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Severity {
     /// No attention is needed.
     #[default]

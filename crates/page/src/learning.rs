@@ -12,6 +12,15 @@ impl Answer {
     /// The name of the series, such as "held-out loss", appears in the answer. A value that is not
     /// finite counts as divergence, so leave out losses that are merely unknown.
     pub fn learning(loss: &Series) -> Self {
+        Self::from_losses(loss, Start::Untrained)
+    }
+
+    /// The same for losses that begin with a trained model, such as those since a rollback.
+    pub fn still_learning(loss: &Series) -> Self {
+        Self::from_losses(loss, Start::Trained)
+    }
+
+    fn from_losses(loss: &Series, origin: Start) -> Self {
         let name = if loss.name.is_empty() { "loss" } else { &loss.name };
         let values: Vec<f64> = loss.points.iter().map(|point| point.y).collect();
         let finite: Vec<f64> = values.iter().copied().filter(|it| it.is_finite()).collect();
@@ -23,13 +32,20 @@ impl Answer {
         match finite[..] {
             [] => too_early(format!("No {name} has been measured yet.")),
             [only] => too_early(format!("The first {name} is {}.", format_loss(only))),
-            _ => judge(name, &finite),
+            _ => judge(name, &finite, origin),
         }
     }
 }
 
+/// The model of the first loss. That of a trained one may fall too slowly to show.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    Untrained,
+    Trained,
+}
+
 /// Judges two or more finite losses.
-fn judge(name: &str, losses: &[f64]) -> Answer {
+fn judge(name: &str, losses: &[f64], origin: Start) -> Answer {
     let window = (losses.len() / WINDOWS).max(1);
     // The newest window comes first.
     let medians: Vec<f64> = losses.rchunks_exact(window).map(median).collect();
@@ -54,7 +70,10 @@ fn judge(name: &str, losses: &[f64]) -> Answer {
         if losses.len() < WINDOWS {
             return too_early(detail);
         }
-        return answer(format!("Hardly: loss {now}"), detail, Severity::Warning);
+        return match origin {
+            Start::Untrained => answer(format!("Hardly: loss {now}"), detail, Severity::Warning),
+            Start::Trained => answer(format!("It is level at {now}"), detail, Severity::Waiting),
+        };
     }
     if losses.len() >= WINDOWS && halfway - recent < FLAT * halfway.abs() {
         let detail = format!("The {name} fell from {first}, and has stopped falling.");

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::{Chart, Fact, Picture, Severity};
 
 /// The contents of a page. All strings are plain text, which the renderer escapes and bounds.
@@ -71,7 +73,7 @@ pub struct FraudBanner {
 }
 
 /// One of the questions on the first screen.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Answer {
     /// Such as "Is it learning?"
     pub question: String,

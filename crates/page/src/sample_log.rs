@@ -5,7 +5,7 @@ use std::path::Path;
 use neuroshard_base::files;
 use serde_json::{Value, json};
 
-use crate::Sample;
+use crate::{Sample, count};
 
 /// The file in a run's or a member's directory that holds its first and its latest sample.
 #[derive(Clone, Copy, Debug)]
@@ -44,6 +44,22 @@ impl SampleLog {
             Some(Sample { label, text: truncated(entry["text"].as_str()?) })
         };
         entries.iter().take(2).filter_map(parse).collect()
+    }
+}
+
+impl Sample {
+    /// What a federation's model has written after so many `rounds`.
+    pub fn after_rounds(rounds: u64, text: String) -> Self {
+        let label = match rounds {
+            0 => "At the start".to_owned(),
+            _ => format!("After {}", count(rounds, "round")),
+        };
+        Self { label, text }
+    }
+
+    /// The rounds of a sample from [`Self::after_rounds`].
+    pub fn rounds(&self) -> u64 {
+        self.label.split(' ').nth(1).and_then(|number| number.parse().ok()).unwrap_or(0)
     }
 }
 

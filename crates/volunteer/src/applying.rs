@@ -20,7 +20,7 @@ use neuroshard_train::train::StopSignal;
 use super::costs::Checks;
 use super::limits::about;
 use super::presence::POLL_PERIOD;
-use super::{Backoff, Costs, Volunteer, VolunteerEvent};
+use super::{Activity, Backoff, Costs, Volunteer, VolunteerEvent};
 
 /// A host's run at one size of its model.
 pub(super) struct Run {
@@ -88,7 +88,7 @@ impl Volunteer<'_> {
         let genesis = received_genesis(&welcome, federation, None).map_err(unusable)?;
         let costs = Costs::new(&genesis, &welcome, reply).map_err(unusable)?;
         self.prepare_directory(federation)?;
-        self.presence.set_run(&costs.name);
+        self.presence.set_run(&costs.name, costs.kind);
         self.presence.set_balance(reply.balance);
         let known = self.run.take().filter(|run| run.is_that_of(reply));
         if let Some(known) = known {
@@ -179,7 +179,10 @@ impl Volunteer<'_> {
         if reply.balance.0 > 0 {
             text += &format!("; balance {} NEURO", node::round_amount(reply.balance));
         }
-        self.presence.show_waiting(text);
+        self.presence.show(&match reply.progress {
+            LineProgress::FailedCheck => Activity::Blocked(text),
+            _ => Activity::Waiting(text),
+        });
     }
 
     /// Returns whether this machine can work now. If not, it leaves the line, and first waits until
@@ -193,7 +196,10 @@ impl Volunteer<'_> {
             let is_trial = run.failed.iter().flatten().any(|it| ["exact", "speed"].contains(it));
             let interval = if is_trial { UNFIT_INTERVAL } else { RECHECK_INTERVAL };
             let again = about(interval);
-            self.presence.show_waiting(format!("{why}; checking again in {again}"));
+            let text = format!("{why}; checking again in {again}");
+            let is_unfit = run.failed.as_ref().is_some_and(|failed| !failed.is_empty());
+            let activity = if is_unfit { Activity::Blocked(text) } else { Activity::Waiting(text) };
+            self.presence.show(&activity);
             if !self.presence.wait(interval) || begun.elapsed() >= UNFIT_INTERVAL {
                 return Ok(false);
             }

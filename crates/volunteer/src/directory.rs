@@ -42,6 +42,12 @@ pub struct VolunteerDir {
 pub struct LastReport {
     /// What it does or waits for.
     pub activity: String,
+    /// Whether that needs its owner or its host.
+    #[serde(default)]
+    pub is_blocked: bool,
+    /// Whether it has the public code.
+    #[serde(default)]
+    pub is_paid_by_lot: bool,
     /// The error with which it has ended.
     pub failure: Option<String>,
     /// The name of the federation, once the host has answered.

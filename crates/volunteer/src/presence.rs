@@ -12,10 +12,10 @@ use neuroshard_base::units::format_si;
 use neuroshard_federation::node::DASHBOARD_ADDRESS;
 use neuroshard_federation::sleep;
 use neuroshard_node::node::{Readiness, round_amount, unix_time};
-use neuroshard_protocol::Amount;
+use neuroshard_protocol::{Amount, CodeKind};
 use neuroshard_run::job::Error;
 use neuroshard_train::train::StopSignal;
-use neuroshard_view::dashboard::{VolunteerPageServer, VolunteerView};
+use neuroshard_view::dashboard::{VolunteerPageServer, VolunteerState, VolunteerView};
 
 use super::directory::{LastReport, VolunteerDir};
 use super::limits::{Limiter, about};
@@ -41,6 +41,8 @@ pub enum VolunteerEvent<'a> {
 pub enum Activity {
     /// It has no place, or cannot train, for this reason.
     Waiting(String),
+    /// The same, and only its owner or its host can change that.
+    Blocked(String),
     Downloading {
         bytes: u64,
         total_bytes: u64,
@@ -76,7 +78,8 @@ pub(super) struct Presence<'a> {
 impl<'a> Presence<'a> {
     pub fn new(config: &'a VolunteerConfig, stop: &'a StopSignal, observer: Observer<'a>) -> Self {
         let dir = &config.dir;
-        let LastReport { run, balance, month_bytes, .. } = dir.status().unwrap_or_default();
+        let LastReport { run, balance, month_bytes, is_paid_by_lot, .. } =
+            dir.status().unwrap_or_default();
         let mut presence = Self {
             dir,
             stop,
@@ -84,7 +87,7 @@ impl<'a> Presence<'a> {
             limiter: Limiter::new(&config.limits, &dir.traffic_file(), month_bytes),
             page: None,
             view: VolunteerView { commands: dir.node().start_commands(), ..Default::default() },
-            status: LastReport { run, balance, ..LastReport::default() },
+            status: LastReport { run, balance, is_paid_by_lot, ..LastReport::default() },
             written: None,
             download: None,
         };
@@ -109,15 +112,15 @@ impl<'a> Presence<'a> {
 
     fn update_page(&mut self) {
         let Some(page) = &self.page else { return };
-        let view = &mut self.view;
         // Looking for the model lists directories, so it stops once there is one for this run.
-        view.has_model = (view.has_model && view.run == self.status.run) || self.dir.has_model();
-        view.activity.clone_from(&self.status.activity);
-        view.run.clone_from(&self.status.run);
-        view.balance = self.status.balance.map(|(amount, _)| amount);
-        view.month_bytes = Some(self.limiter.month_bytes());
-        view.is_paused = self.dir.is_paused();
-        page.show(view.clone());
+        let had_model = self.view.has_model && self.view.run == self.status.run;
+        self.view = VolunteerView {
+            month_bytes: self.limiter.month_bytes(),
+            has_model: had_model || self.dir.has_model(),
+            commands: std::mem::take(&mut self.view.commands),
+            ..self.dir.running_view(self.status.clone())
+        };
+        page.show(self.view.clone());
     }
 
     pub fn report(&self, event: VolunteerEvent<'_>) {
@@ -128,7 +131,8 @@ impl<'a> Presence<'a> {
         self.report(VolunteerEvent::Notice(text));
     }
 
-    pub fn set_run(&mut self, name: &str) {
+    pub fn set_run(&mut self, name: &str, kind: CodeKind) {
+        self.status.is_paid_by_lot = kind == CodeKind::Public;
         self.status.run = Some(name.to_owned());
     }
 
@@ -142,6 +146,7 @@ impl<'a> Presence<'a> {
             self.download = None;
         }
         self.status.activity = activity.to_string();
+        self.status.is_blocked = matches!(activity, Activity::Blocked(_));
         self.status.month_bytes = self.limiter.month_bytes();
         self.update_page();
         // A disk should be able to rest while only the age of the balance changes.
@@ -239,10 +244,52 @@ impl<'a> Presence<'a> {
     }
 }
 
+impl VolunteerDir {
+    /// What its files say about this volunteer, as its page shows it. This costs no traffic.
+    pub fn view(&self) -> VolunteerView {
+        let report = self.status().unwrap_or_default();
+        let failure = report.failure.clone();
+        let commands = self.node().start_commands();
+        let view =
+            VolunteerView { has_model: self.has_model(), commands, ..self.running_view(report) };
+        match failure {
+            _ if self.is_running() => view,
+            Some(activity) => VolunteerView { state: VolunteerState::Failed, activity, ..view },
+            None => {
+                let activity = "not running".to_owned();
+                VolunteerView { state: VolunteerState::Stopped, activity, ..view }
+            }
+        }
+    }
+
+    /// The view of a volunteer that runs, without its model and its commands.
+    fn running_view(&self, report: LastReport) -> VolunteerView {
+        let LastReport { activity, run, balance, is_paid_by_lot, month_bytes, .. } = report;
+        let state = match report.is_blocked {
+            _ if self.is_paused() => VolunteerState::Paused,
+            true => VolunteerState::Blocked,
+            false => VolunteerState::Running,
+        };
+        VolunteerView {
+            state,
+            activity,
+            run,
+            balance,
+            is_paid_by_lot,
+            month_bytes,
+            ..Default::default()
+        }
+    }
+}
+
 impl Event for Activity {
     fn notice(&self) -> Notice {
         // A status line may have no room for the end of a reason, which often has the remedy.
-        let level = if matches!(self, Self::Waiting(_)) { Level::Info } else { Level::Routine };
+        let level = if matches!(self, Self::Waiting(_) | Self::Blocked(_)) {
+            Level::Info
+        } else {
+            Level::Routine
+        };
         Notice::new(level, self)
     }
 }
@@ -250,7 +297,7 @@ impl Event for Activity {
 impl fmt::Display for Activity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Waiting(why) => f.write_str(why),
+            Self::Waiting(why) | Self::Blocked(why) => f.write_str(why),
             Self::Downloading { bytes, total_bytes, time_left } => {
                 let [bytes, total] = [bytes, total_bytes].map(|it| format_si(*it as f64, "B"));
                 write!(f, "downloading: {bytes} of {total}")?;

@@ -11,8 +11,8 @@ use neuroshard_node::node;
 use neuroshard_node::node::JoinError;
 use neuroshard_run::job::{Error, FederationError};
 
-use super::Volunteer;
 use super::limits::about;
+use super::{Activity, Volunteer};
 
 /// A pause that doubles with every attempt.
 #[derive(Default)]
@@ -37,7 +37,8 @@ impl Volunteer<'_> {
     /// Waits until the next attempt is due, or returns `error` if none could succeed.
     pub(super) fn recover(&mut self, error: Error) -> Result<(), Error> {
         let why = explain(&error);
-        let pause = match remedy(&error) {
+        let remedy = remedy(&error);
+        let pause = match remedy {
             Remedy::GiveUp => return Err(error),
             Remedy::WaitForOwner if self.is_new => return Err(error),
             Remedy::StartOver => {
@@ -51,7 +52,11 @@ impl Volunteer<'_> {
                 self.failures.next(MAX_DOWNLOAD_PAUSE)
             }
         };
-        self.presence.show_waiting(format!("{why}; retrying in {}", about(pause)));
+        let text = format!("{why}; retrying in {}", about(pause));
+        self.presence.show(&match remedy {
+            Remedy::WaitForOwner => Activity::Blocked(text),
+            _ => Activity::Waiting(text),
+        });
         self.presence.wait(pause);
         Ok(())
     }

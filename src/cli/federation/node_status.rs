@@ -7,7 +7,7 @@ use neuroshard_protocol::Validator;
 
 use crate::cli::terminal::ScreenLine;
 use crate::job::federation::NodeDir;
-use crate::job::federation::status::{NodeStatus, Severity};
+use crate::job::federation::status::{Answer, NodeStatus, Severity};
 
 /// The status that the node in `dir` has written, as of the Unix time `now`. Anybody may have made
 /// that file, so nothing of it is printed but as a [`ScreenLine`].
@@ -15,14 +15,23 @@ pub fn lines(status: &NodeStatus, dir: &NodeDir, now: u64) -> Vec<ScreenLine> {
     let validators = status.members.iter().filter(|member| member.votes > 0);
     let validators = validators.map(|it| Validator { id: it.id, votes: it.votes.into() });
     let mut lines = vec![
-        format!("{}: {}", status.federation_name, status.model),
+        format!("{}: {}", status.title(), status.model),
         format!("member: {} ({})", status.name(&status.member), status.member),
         format!("validators' fingerprint: {}", validator_fingerprint(&Vec::from_iter(validators))),
     ];
     if let Some(page) = status.page.filter(|_| status.is_alive(now)) {
         lines.push(format!("dashboard: http://{page}"));
     }
-    for topic in status.topics(&dir.start_commands(), now) {
+    let commands = dir.start_commands();
+    let judgment = status.judgment(&commands, now);
+    lines.extend([String::new(), judgment.summary.clone()]);
+    for answer in judgment.answers() {
+        let mark = if answer.severity >= Severity::Warning { '!' } else { ' ' };
+        let Answer { question, verdict, detail, command, .. } = answer;
+        lines.push(format!("{mark} {question:QUESTION_COLUMNS$}  {verdict}. {detail}"));
+        lines.extend(command.map(|command| format!("  {:QUESTION_COLUMNS$}  {command}", "")));
+    }
+    for topic in status.topics(&commands, now) {
         let Some(width) = topic.facts.iter().map(|it| it.name.chars().count()).max() else {
             continue;
         };
@@ -43,6 +52,7 @@ pub fn lines(status: &NodeStatus, dir: &NodeDir, now: u64) -> Vec<ScreenLine> {
     lines.into_iter().map(ScreenLine::Text).collect()
 }
 
+const QUESTION_COLUMNS: usize = 19;
 const MAX_NAME_COLUMNS: usize = 80;
 const SHOWN_ROUNDS: usize = 10;
 

@@ -6,7 +6,7 @@ use neuroshard_audit::InvitationSummary;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::units::format_duration;
 use neuroshard_diloco::history::History;
-use neuroshard_page::{Page, RoundCell, Severity};
+use neuroshard_page::{Page, RoundCell};
 use neuroshard_pool::network::{LeaderStatus, Removal};
 use neuroshard_run::job::{list_directory, read_genesis};
 use neuroshard_view::dashboard::FederationRecord;
@@ -56,18 +56,11 @@ pub fn page(dir: &Path, kind: PathKind) -> Result<Option<Page>, Failure> {
 }
 
 fn member_page(dir: &Path) -> Result<Page, Failure> {
-    let commands = NodeDir::new(dir).start_commands();
-    let mut page = FederationRecord::read(dir)?.member_page(&commands, unix_time());
-    // A node's files do not say whether its volunteer is waiting for a place, or has ended.
-    if let Some(volunteer) = VolunteerDir::open(dir).filter(|it| !it.is_running())
-        && let Some(duty) = page.answers.last_mut()
-    {
-        duty.verdict = "Start it again, if you like".into();
-        duty.detail = "This volunteer is not running.".into();
-        duty.severity = Severity::Waiting;
-        duty.command = Some(super::volunteer::start_command(&volunteer));
-    }
-    Ok(page)
+    let record = FederationRecord::read(dir)?;
+    Ok(match VolunteerDir::open(dir) {
+        Some(volunteer) => record.volunteer_page(&volunteer.view(), unix_time()),
+        None => record.member_page(&NodeDir::new(dir).start_commands(), unix_time()),
+    })
 }
 
 /// The page of the first of those honest members that have seen the most of a demo.
@@ -100,7 +93,7 @@ pub fn member_summary(dir: &Path) -> Result<String, Failure> {
     let loss = trained.map_or(String::new(), |(loss, round)| {
         format!(", training loss {loss:.4} in round {round}")
     });
-    let name = status.federation_name.replace('\n', " ");
+    let name = status.title().replace('\n', " ");
     Ok(format!("a member of {name}: {health}, round {}{loss}", status.round))
 }
 
@@ -113,6 +106,7 @@ fn member_view(dir: &Path) -> Result<StatusView, Failure> {
     let health = status.health(now);
     let mut json = serde_json::to_value(&status)?;
     json["health"] = serde_json::to_value(health)?;
+    json["judgment"] = serde_json::to_value(status.judgment(&node.start_commands(), now))?;
     json["pool_leader"] = json!(pool.as_ref().map(|pool| &pool.json));
     let view = StatusView::new(json, move |out| {
         out.show(&node_status::lines(&status, &node, now))?;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::event::Notice;
 use neuroshard_base::units::{format_duration, format_si};
-use neuroshard_node::node::{NodeStatus, round_amount};
+use neuroshard_node::node::{NodeStatus, Severity, round_amount};
 use neuroshard_protocol::CodeKind;
 use neuroshard_volunteer::{Activity, Costs, Service, VolunteerDir, VolunteerEvent};
 use serde_json::json;
@@ -80,7 +80,7 @@ impl Printer {
             return;
         }
         let parts = match activity {
-            Activity::Waiting(why) => vec![StatusPart::new(0, why)],
+            Activity::Waiting(why) | Activity::Blocked(why) => vec![StatusPart::new(0, why)],
             Activity::Downloading { bytes, total_bytes, time_left } => {
                 let mut parts = StatusPart::bytes("downloading", *bytes, *total_bytes);
                 parts.extend(time_left.map(|left| StatusPart::time_left(2, left.as_secs_f64())));
@@ -230,7 +230,9 @@ pub fn view(dir: &VolunteerDir) -> Result<StatusView, Failure> {
     let service = Service::new(dir.path()).filter(Service::is_installed);
     let service = service.map(|service| service.file().display().to_string());
     let page = status.page.filter(|_| is_running).map(|page| format!("http://{page}"));
+    let duty = dir.view().duty(NodeStatus::read(dir.path()).as_ref(), unix_time());
     let json = json!({
+        "duty": duty,
         "volunteer": true, "running": is_running, "paused": dir.is_paused(), "activity": activity,
         "key": key, "federation_name": status.run, "page": page, "limits": limits,
         "service": service, "month_bytes": status.month_bytes,
@@ -244,6 +246,7 @@ pub fn view(dir: &VolunteerDir) -> Result<StatusView, Failure> {
     let traffic = format!("{} in its latest month", format_si(status.month_bytes as f64, "B"));
     let rows = [
         ("volunteer", Some(activity)),
+        ("to do", (duty.severity >= Severity::Warning).then_some(duty.verdict)),
         ("run", status.run.map(|name| shown_name(&name).to_owned())),
         ("key", key.map(|key| key.to_string())),
         ("balance", balance),

@@ -81,13 +81,14 @@ pub mod status {
     };
     pub use neuroshard_node::node::{
         ArchiveStatus, AuditsStatus, AwaitedPart, ChecksStatus, CodeStatus, ConvictionStatus,
-        EventRecord, Fact, FederationEvent, FundsStatus, HeldoutLoss, HostStatus, KeptProof,
-        LocalEvent, LossDivergence, LossStatus, LostFile, MarginStatus, MemberStatus, NodeHealth,
-        NodePhase, NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution, OwnWork,
-        ProposalStatus, RestorePointStatus, RoundStatus, RoundWait, Severity, Standing,
-        StartCommands, StateChange, StateSubject, ToleranceStatus, Topic, VolunteerEntry,
+        EventRecord, Fact, FederationEvent, FundsStatus, HeldoutLoss, HostStatus, Judgment,
+        KeptProof, LocalEvent, LossDivergence, LossStatus, LostFile, MarginStatus, MemberStatus,
+        NodeHealth, NodePhase, NodeProcess, NodeStatus, OpenAudit, OpenDispute, OwnContribution,
+        OwnWork, ProposalStatus, RestorePointStatus, RoundStatus, RoundWait, Severity, Standing,
+        StartCommands, StateChange, StateSubject, Taint, ToleranceStatus, Topic, VolunteerEntry,
         WorkTotals, unix_time,
     };
+    pub use neuroshard_page::Answer;
     pub use neuroshard_protocol::VolunteerTotals;
     pub use neuroshard_protocol::participant::{CheckCounts, CheckOutcome};
 }

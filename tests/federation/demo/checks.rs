@@ -94,7 +94,7 @@ fn a_host_pays_correct_updates_once_and_dismisses_a_cheater_despite_restarts() {
     let cells = Vec::from_iter(rows[2..].iter().flat_map(|row| &row.cells));
     assert!(rows.len() <= 5 && record.frauds().is_empty(), "{rows:?}");
     assert!(cells.contains(&&RoundCell::Replayed) && cells.contains(&&RoundCell::ProvenFalse));
-    assert!(record.trust().detail.contains("no fraud proof"));
+    assert!(record.status.judgment(&Default::default(), 0).trust.detail.contains("no fraud proof"));
 
     let totals = ledger.volunteer_totals();
     assert!(0 < totals.public_updates && totals.public_updates < totals.updates);

@@ -275,6 +275,7 @@ impl Ballot {
         check_supported(&view.genesis, &amendment)?;
         check_may_back(view, view.own_seat()?, &amendment)?;
         warn_of_stalls(view, &amendment);
+        amendment.rollback.map_or(Ok(()), |round| view.dir.check_restore_point(round))?;
         Ok(Self {
             changes: view.describe(&amendment),
             tolerance,

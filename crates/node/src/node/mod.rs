@@ -67,15 +67,17 @@ pub use status::events::states::{StateChange, StateSubject};
 pub use status::events::{FederationEvent, Report, describe_narrowing, describe_rounds};
 pub use status::health::{NodeHealth, NodeProcess};
 pub use status::hosting::{CodeStatus, HostStatus};
-pub use status::losses::{LossDivergence, LossStatus, RestorePointStatus};
+pub use status::judgment::{Judgment, shown_name};
+pub use status::losses::{LossDivergence, LossStatus, RestorePointStatus, Taint};
 pub use status::members::{FundsStatus, MarginStatus, MemberStatus, Standing, ToleranceStatus};
 pub use status::overview::{EVENTS, Fact, Severity, StartCommands, Topic, list, round_amount};
+pub use status::proposals::ProposalStatus;
 pub use status::replayed::percent;
 pub use status::rollback::FraudStatus;
 pub use status::server::{LatestStatus, StatusServer};
 pub use status::storage::{ArchiveStatus, LostFile};
 pub use status::work::{RowOwner, WORK_FILE, WorkHistory, WorkRow, WorkTotals};
 pub use status::{
-    AwaitedPart, NodePhase, NodeStatus, OwnContribution, OwnWork, ProposalStatus, RoundStatus,
-    RoundWait, describe_batches, short_id, unix_time,
+    AwaitedPart, NodePhase, NodeStatus, OwnContribution, OwnWork, RoundStatus, RoundWait,
+    describe_batches, short_id, unix_time,
 };

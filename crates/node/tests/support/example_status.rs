@@ -24,6 +24,7 @@ pub(super) fn example() -> NodeStatus {
         process: NodeProcess::default(),
         member: id(1),
         seat: Seat(1),
+        has_volunteered: false,
         page: None,
         port: 4919,
         phase: NodePhase::Training,

@@ -147,8 +147,10 @@ impl<'a> Curves<'a> {
         let Some(index) = self.lines.iter().position(|line| !line.is_empty()) else { return out };
         let line = &self.lines[index];
         let right = self.lines.iter().filter_map(|line| Some(line.last()?.x)).fold(0.0, f64::max);
+        // A curve that begins near its end, like a late member's, has no room for both.
+        let has_room = line.len() == 1 || self.x_percent(right) - self.x_percent(line[0].x) >= 20.0;
         let labels = [
-            (line.first(), line[0].x, "class=\"first\" dx=\"4\" dy=\"-7\""),
+            (line.first().filter(|_| has_room), line[0].x, "class=\"first\" dx=\"4\" dy=\"-7\""),
             (line[1..].last(), right, "class=\"last\" dx=\"8\" dy=\"5\""),
         ];
         for (point, x, attributes) in labels {
@@ -255,6 +257,18 @@ mod tests {
         let svg = draw((0..1_000_000).map(|step| if step == 654_321 { 9.0 } else { 1.0 }));
         assert!(svg.len() < 20_000, "{}", svg.len());
         assert_eq!(svg.matches(" 4.0L").count(), 1, "{svg}");
+    }
+
+    #[test]
+    fn a_curve_that_begins_near_its_end_has_one_label() {
+        let labels = |first: f64| {
+            let points = [[first, 3.0], [100.0, 2.0]].into_iter().collect();
+            let chart =
+                Chart { series: vec![Series { name: "a".into(), points }], ..Chart::default() };
+            let svg = Curves::new(&chart, Extent::linear(0.0, 100.0)).unwrap().label_ends();
+            svg.matches("<text").count()
+        };
+        assert_eq!([labels(0.0), labels(95.0)], [2, 1]);
     }
 
     #[test]

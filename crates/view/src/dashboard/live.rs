@@ -66,9 +66,15 @@ impl LivePage {
             PageSource::Member(latest, commands) => {
                 let status = latest.borrow().clone()?;
                 let record = follow(&mut self.record, &self.dir, NodeStatus::clone(&status));
-                let if_stale = Fact::new("node", "The node is not responding.")
-                    .detail("If it has stopped, start it again.")
-                    .fix_with(&commands.node);
+                let if_stale = match status.stops_at {
+                    Some(_) => Fact::new("node", "The demo has ended, or is restarting this node.")
+                        .detail("Its terminal names the file with its last page."),
+                    None if status.is_settled() => Fact::new("node", "This member has stopped.")
+                        .detail("The run is complete, so it need not run again."),
+                    None => Fact::new("node", "The node is not responding.")
+                        .detail("If it has stopped, start it again.")
+                        .fix_with(&commands.node),
+                };
                 Some(Page { refresh: refresh(if_stale), ..record.operator_page(commands, now) })
             }
             PageSource::Volunteer(view) => {
@@ -78,7 +84,8 @@ impl LivePage {
                     None => self.record = None,
                 }
                 let if_stale = Fact::new("volunteer", "The volunteer is not responding.")
-                    .detail("If it has stopped, run `neuroshard join` again.");
+                    .detail("If it has stopped, start it again.")
+                    .fix_with(&view.commands.volunteer);
                 Some(Page { refresh: refresh(if_stale), ..view.page(self.record.as_ref(), now) })
             }
         }

@@ -2,71 +2,51 @@
 
 use neuroshard_base::units::format_duration;
 use neuroshard_node::node::{
-    EVENTS, Fact, MemberStatus, NodeStatus, RoundWait, RowOwner, Standing, StartCommands, Topic,
-    round_amount,
+    EVENTS, Fact, MemberStatus, NodeStatus, RowOwner, StartCommands, Topic, round_amount,
 };
 use neuroshard_page::{Page, PageBlock, PageProgress, PageSection, Table, count};
 
 use super::FederationRecord;
-use super::duties::{duties, duty, has_demo_ended};
 use super::volunteer::VolunteerView;
 
 impl FederationRecord {
-    /// The page for the node's owner at Unix time `now`, to be saved as one file. For a volunteer,
-    /// it is the volunteer's page.
+    /// The page for the operator of an invited member at Unix time `now`, to be saved as one file.
     pub fn member_page(&self, commands: &StartCommands, now: u64) -> Page {
-        let page = match self.is_volunteer() {
-            true => VolunteerView::from_status(&self.status, commands, now).page(Some(self), now),
-            false => self.operator_page(commands, now),
-        };
-        Page { frauds: self.self_contained_frauds(), time: self.status.time, ..page }
+        self.saved(self.operator_page(commands, now))
     }
 
-    /// One sentence for a newcomer about what the federation is doing at Unix time `now`.
-    pub fn summary(&self, now: u64) -> String {
-        let status = &self.status;
-        let size = status.model.split(',').next().unwrap_or_default();
-        let model = format!("a language model with {size}");
-        if status.wait == RoundWait::Nothing || has_demo_ended(status) {
-            return format!(
-                "The members have trained {model}, in {}.",
-                count(status.round, "round")
-            );
-        }
-        let active = status.members.iter().filter(|it| it.standing == Standing::Active);
-        let volunteers = active.clone().filter(|member| member.is_volunteer).count() as u64;
-        let members = active.count() as u64 - volunteers;
-        let mut who = count(members, "member");
-        if volunteers > 0 {
-            who.push_str(&format!(" and {}", count(volunteers, "volunteer")));
-        }
-        match (members + volunteers, status.is_alive(now)) {
-            (1, true) => format!("{who} is training {model}."),
-            (_, true) => format!("{who} are training {model} together."),
-            (1, false) => format!("{who} was training {model} when this node last ran."),
-            (_, false) => format!("{who} were training {model} when this node last ran."),
-        }
+    /// The same for the owner of a `volunteer`.
+    pub fn volunteer_page(&self, volunteer: &VolunteerView, now: u64) -> Page {
+        self.saved(volunteer.page(Some(self), now))
+    }
+
+    fn saved(&self, page: Page) -> Page {
+        Page { frauds: self.self_contained_frauds(), time: self.status.time, ..page }
     }
 
     /// The page of an invited member, with links to the proofs.
     pub(super) fn operator_page(&self, commands: &StartCommands, now: u64) -> Page {
         let status = &self.status;
-        let duties = duties(status, commands, now);
-        let notices = duties.iter().filter(|_| duties.len() > 1).map(|duty| Fact {
+        let judgment = status.judgment(commands, now);
+        let others = judgment.duties.iter().skip(1).map(|duty| Fact {
             severity: duty.severity,
             command: duty.command.clone(),
-            ..Fact::new("to do", duty.verdict.trim_start_matches("Yes: ")).detail(&duty.detail)
+            ..Fact::new("also", duty.verdict.trim_start_matches("Yes: ")).detail(&duty.detail)
         });
         let disputed = status.audits.open.iter().filter(|audit| !audit.disputes.is_empty());
+        let mut answers = judgment.answers();
+        if let Some(duty) = answers.last_mut().filter(|_| judgment.duties.len() > 1) {
+            duty.detail += &format!(" See {} more below.", judgment.duties.len() - 1);
+        }
         Page {
-            summary: self.summary(now),
+            summary: judgment.summary.clone(),
             reader: format!("You are {}.", self.own_name()),
-            answers: vec![self.learning(), self.trust(), duty(status, commands, now)],
+            answers,
             picture: Some(self.picture_for(Some(RowOwner::Member(status.seat)), now)),
             sections: vec![
                 fact_section("In dispute", disputed.map(|it| status.open_audit(it)).collect()),
+                fact_section("What needs your attention", others.collect()),
                 PageSection::for_missing_samples(&self.samples(), commands.chat.clone()),
-                fact_section("What needs your attention", notices.collect()),
             ],
             details: self.details(commands, now),
             ..self.common_page(now)
@@ -77,10 +57,10 @@ impl FederationRecord {
     pub(super) fn common_page(&self, now: u64) -> Page {
         let status = &self.status;
         Page {
-            title: status.federation_name.clone(),
+            title: status.title(),
             time: status.time,
             frauds: self.frauds(),
-            progress: (!has_demo_ended(status)).then(|| progress(status, now)),
+            progress: (!status.has_demo_ended()).then(|| progress(status, now)),
             loss: self.loss_chart(),
             samples: self.samples(),
             ..Page::default()
@@ -107,16 +87,8 @@ impl FederationRecord {
         sections
     }
 
-    /// Whether this is a volunteer's node, even if it has no place now.
-    pub(super) fn is_volunteer(&self) -> bool {
-        match self.status.own() {
-            Some(own) => own.is_volunteer,
-            None => self.work.row(RowOwner::Member(self.status.seat)).is_none(),
-        }
-    }
-
     /// This member's name, even if it has been removed.
-    pub(super) fn own_name(&self) -> String {
+    fn own_name(&self) -> String {
         let row = self.work.row(RowOwner::Member(self.status.seat));
         row.map_or_else(|| self.status.name(&self.status.member), |row| row.name.clone())
     }

@@ -3,11 +3,11 @@
 //! The server cannot harm the node: it sees only copies of the status and the logs on disk, and
 //! `http` bounds the requests. `routes` rejects DNS rebinding.
 //!
-//! * `record`: what a page is made from. `picture`, `frauds`, `trust`, `duties`: its parts.
+//! * `record`: what a page is made from. `picture`, `frauds`, `statement`: its parts. Its
+//!   answers are the status's own judgment.
 //! * `member`, `volunteer`: the two pages. `live`: how often they are rendered.
 //! * `metrics`: the status for Prometheus.
 
-mod duties;
 #[cfg(test)]
 #[path = "../../../node/tests/support/example_status.rs"]
 mod example;
@@ -20,7 +20,6 @@ mod record;
 mod routes;
 #[cfg(test)]
 mod tests;
-mod trust;
 mod volunteer;
 
 use std::io;
@@ -38,7 +37,7 @@ pub use record::FederationRecord;
 use routes::Site;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
-pub use volunteer::VolunteerView;
+pub use volunteer::{VolunteerState, VolunteerView};
 
 /// A node's dashboard server.
 pub struct PageServer {

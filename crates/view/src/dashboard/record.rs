@@ -7,10 +7,10 @@ use neuroshard_base::files;
 use neuroshard_base::json_lines::LineCursor;
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, RunDir};
 use neuroshard_node::node::{
-    Curves, Error, HELDOUT_LOSS, LEARNING_RATE, NodeStatus, SOURCE_LOSS, Severity, THROUGHPUT,
-    TRAINING_LOSS, WORK_FILE, WorkHistory,
+    Curves, Error, HELDOUT_LOSS, LEARNING_RATE, NodeStatus, SOURCE_LOSS, THROUGHPUT, TRAINING_LOSS,
+    WORK_FILE, WorkHistory,
 };
-use neuroshard_page::{Answer, Axis, Chart, Sample, SampleLog, Scale, Series, count, format_loss};
+use neuroshard_page::{Axis, Chart, Sample, SampleLog, Scale, Series};
 
 /// What a node has recorded about its federation, whether it is running or not.
 ///
@@ -92,34 +92,15 @@ impl FederationRecord {
         self.status.heldout.clone_from(&self.curves.heldout);
     }
 
-    /// What the model wrote at the start, and what it writes now.
+    /// What the model wrote at the start and what it writes now, unless a rollback has undone that.
     pub fn samples(&self) -> Vec<Sample> {
-        self.samples.clone()
-    }
-
-    /// Answers "Is it learning?"
-    pub fn learning(&self) -> Answer {
-        // The training loss is the same on all members, and is the one that a terminal shows.
-        let [training, heldout] = self.losses();
-        let mut answer = Answer::learning(&training);
-        if let Some(last) = heldout.points.last() {
-            // But it is only the members' claim, so bad news about the other one comes first.
-            let measured = Answer::learning(&heldout);
-            if training.points.is_empty() || measured.severity >= Severity::Warning {
-                answer = measured;
-            }
-            let loss = format_loss(last.y);
-            let rounds = count(last.x as u64, "round");
-            answer.detail.push_str(&format!(" The held-out loss was {loss} after {rounds}."));
-        }
-        // The node also notices a loss that is not finite, which the curves leave out.
-        let Some(divergence) = &self.status.losses.divergence else { return answer };
-        Answer {
-            verdict: "No: it has diverged".into(),
-            detail: super::duties::sentence(&divergence.evidence),
-            severity: Severity::Critical,
-            ..answer
-        }
+        let history = self.status.model_history();
+        // The log may be ahead of the status.
+        let is_current = |it: &&Sample| {
+            it.rounds() >= self.status.round
+                || history.descends_from(self.status.round, it.rounds())
+        };
+        self.samples.iter().filter(is_current).cloned().collect()
     }
 
     /// The loss curves, by closed rounds.

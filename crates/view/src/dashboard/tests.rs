@@ -7,12 +7,11 @@ use std::time::Instant;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::dispute::{DisputedPart, TraceLevel};
 use neuroshard_node::node::{
-    ConvictionStatus, KeptProof, MemberStatus, NodePhase, NodeStatus, PROOFS, ProposalStatus,
-    RestorePointStatus, RoundWait, Severity, Standing, WORK_FILE, WorkTotals,
+    ConvictionStatus, Judgment, KeptProof, NodeStatus, PROOFS, Severity, Standing, WORK_FILE,
+    WorkTotals,
 };
-use neuroshard_page::{PageLink, RoundCell};
+use neuroshard_page::{PageLink, RoundCell, Sample, SampleLog};
 use neuroshard_protocol::{Amount, Offence, Seat};
-use neuroshard_train::train::provenance::ConvictedWork;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -67,7 +66,10 @@ fn directory() -> TempDir {
         proof: None,
     };
     let work = WorkTotals { tokens: 1000, replayed_tokens: 259, ..WorkTotals::default() };
-    NodeStatus { convictions: vec![conviction], work, ..example() }.write(dir.path()).unwrap();
+    let rounds_in_model = vec![Range { start: 0, end: 3 }];
+    NodeStatus { convictions: vec![conviction], work, rounds_in_model, ..example() }
+        .write(dir.path())
+        .unwrap();
     fs::create_dir(dir.path().join(PROOFS)).unwrap();
     fs::write(dir.path().join(format!("{PROOFS}/{proof_hash}.proof")), PROOF).unwrap();
     let header = json!({"kind": "header", "version": 1, "federation": example().federation});
@@ -98,7 +100,7 @@ fn a_saved_page_has_the_removed_cheater_and_its_proof() {
     assert!(
         matches!(&fraud.proof, Some(PageLink::Embedded { bytes, .. }) if bytes == PROOF.as_bytes())
     );
-    assert_eq!(page.answers[1].verdict, "25% replayed");
+    assert_eq!(page.answers[1].verdict, "No: it has false work");
     assert!(page.answers[1].detail.contains("stays in the model"));
     let [anna, erin] = &page.picture.unwrap().rows[..] else { panic!() };
     assert!(anna.is_own && anna.cells == [RoundCell::Used, RoundCell::Absent]);
@@ -109,31 +111,27 @@ fn a_saved_page_has_the_removed_cheater_and_its_proof() {
     record.refresh().unwrap();
     assert_eq!(record.picture().rows[0].cells.len(), 3);
     // The parts for other readers tell nothing about this machine or its peers.
-    let parts =
-        format!("{:?}", (record.picture(), record.frauds(), record.trust(), record.summary(NOW)));
+    let Judgment { summary, learning, trust, .. } = record.status.judgment(&commands(), NOW);
+    let parts = format!("{:?}", (record.picture(), record.frauds(), summary, learning, trust));
     for secret in [dir.path().to_str().unwrap(), "10.0.0.", "is_own: true"] {
         assert!(!parts.contains(secret), "{parts}");
     }
 }
 
 #[test]
-fn trust_is_not_green_with_false_or_unaudited_work_and_admits_what_it_has_missed() {
+fn a_page_shows_the_judgment_of_its_status_and_no_sample_of_a_discarded_model() {
     let dir = directory();
+    for rounds in [0, 2] {
+        SampleLog::record(dir.path(), Sample::after_rounds(rounds, "text".into())).unwrap();
+    }
     let mut record = FederationRecord::read(dir.path()).unwrap();
-    assert_eq!(record.trust().severity, Severity::Warning);
-    append(dir.path(), &[json!({"kind": "down_weighted", "row": 0, "round": 1})]);
-    record.refresh().unwrap();
-    record.status.members.iter_mut().for_each(|member| member.is_unaudited = false);
-    assert_eq!(record.trust().severity, Severity::Good);
-
-    record.status.members[0].is_unaudited = true;
-    let trust = record.trust();
-    assert!(trust.severity == Severity::Waiting && trust.detail.contains("Nobody can audit"));
-    record.status.work.missed_rounds = 2;
-    assert_eq!(record.trust().verdict, "25% or more replayed");
-    record.status.work.replayed_tokens = 0;
-    assert!(!record.trust().detail.contains("No work has been"), "{:?}", record.trust());
-    assert!(record.summary(NOW + 3600).contains("when this node last ran"));
+    let judgment = record.status.judgment(&commands(), NOW);
+    let page = record.member_page(&commands(), NOW);
+    assert_eq!((&page.summary, page.answers), (&judgment.summary, judgment.answers()));
+    assert_eq!(page.samples.len(), 2);
+    record.status.round = 5;
+    record.status.rounds_in_model = vec![0..0, 4..5];
+    assert_eq!(record.samples(), [Sample::after_rounds(0, "text".into())]);
 }
 
 #[test]
@@ -164,76 +162,19 @@ fn only_a_fraud_proof_is_called_cheating() {
         assert!(fraud.headline.ends_with(", and is suspended.") && fraud.proof.is_none());
         let words = [fraud.headline, fraud.detail, record.picture().rows[0].state.clone()].concat();
         assert!(!words.contains("cheat") && !words.contains("fraud"), "{words}");
-        let has_false_update = record.trust().detail.contains("1 update was proven false");
+        let trust = record.status.judgment(&commands(), NOW).trust;
+        let has_false_update = trust.detail.contains("1 update was proven false");
         assert_eq!(has_false_update, offence == Offence::Conceded);
     }
-}
-
-#[test]
-fn the_most_severe_duty_is_shown_with_its_command() {
-    let duty = |status: &NodeStatus| {
-        let answer = duties::duty(status, &commands(), NOW);
-        (answer.verdict, answer.command.unwrap_or_default())
-    };
-    let expect = |verdict: &str, command: &str| (verdict.to_owned(), command.to_owned());
-    let mut status = example();
-    assert_eq!(duty(&status), expect("No", ""));
-    status.tolerance.consensus.essential = vec![PeerId::from_index(2)];
-    assert_eq!(duty(&status), expect("No, but there is no spare", "invite"));
-    let id = "abc".into();
-    let changes = "remove david".into();
-    let backers = Vec::new();
-    status.proposals.push(ProposalStatus { id, changes, backers, votes: 1, total_votes: 4 });
-    assert_eq!(duty(&status), expect("Yes: proposal awaits your vote", "vote abc"));
-    status.has_trainer = false;
-    status.audits.due_moves = 1;
-    assert_eq!(duty(&status), expect("Yes: trainer needed for a dispute", "start trainer"));
-    status.phase = NodePhase::Stopped;
-    assert_eq!(duty(&status), expect("Yes: stopped", "start node"));
-    assert_eq!(duties::duty(&status, &commands(), NOW).severity, Severity::Critical);
-    let finished = NodeStatus { phase: NodePhase::Stopped, wait: RoundWait::Nothing, ..example() };
-    assert_eq!(duty(&finished), expect("No", "chat now"));
-    status.stops_at = Some(NOW);
-    assert_eq!(duty(&status), expect("No", "chat now"));
-}
-
-#[test]
-fn a_rollback_is_offered_while_the_weights_have_work_that_is_in_doubt() {
-    let mut status = FederationRecord::read(directory().path()).unwrap().status;
-    let MemberStatus { id: author, seat, .. } = status.members[3];
-    status.convictions[0].seat = seat;
-    let point = |round| RestorePointStatus { round, training_loss: None, heldout_loss: None };
-    status.losses.restore_points = [6, 12, 18].map(point).into();
-    status.rounds_in_model = vec![0..8, 10..20];
-    let mut offer = |offence: Offence, standing, rounds_in_model: [Range<u64>; 2]| {
-        let is_proven_false = offence.proves_update_false();
-        let rounds_in_model = rounds_in_model.into();
-        status.convicted_work =
-            vec![ConvictedWork { author, round: 14, is_proven_false, rounds_in_model }];
-        status.convictions[0].offence = offence;
-        status.convictions[0].round = 14;
-        status.members[3].standing = standing;
-        duties::duty(&status, &commands(), NOW).command.unwrap_or_default()
-    };
-    let rollback = "propose --rollback 6";
-    assert_eq!(offer(Offence::FalseTraining, Standing::Removed, [7..8, 10..15]), rollback);
-    // An audit is only a sample, so undoing the false round does not clear the earlier ones.
-    assert_eq!(offer(Offence::FalseTraining, Standing::Removed, [7..8, 10..12]), rollback);
-    // A cheater can stall instead of facing a proof.
-    assert_eq!(offer(Offence::TimedOut, Standing::Suspended, [7..8, 10..15]), rollback);
-    // The members have decided to trust one whom they have reinstated.
-    assert_eq!(offer(Offence::TimedOut, Standing::Active, [7..8, 10..15]), "");
-    assert_eq!(offer(Offence::Conceded, Standing::Active, [7..8, 10..12]), "");
-    let only_the_false_round = "propose --rollback 12";
-    assert_eq!(offer(Offence::Conceded, Standing::Active, [7..8, 10..15]), only_the_false_round);
-    assert_eq!(offer(Offence::DoubleVote, Standing::Removed, [7..8, 10..15]), "");
 }
 
 #[test]
 fn a_volunteer_has_a_page_before_and_between_its_places() {
     let view = VolunteerView {
         activity: "number 2 in line".into(),
-        is_paused: true,
+        state: VolunteerState::Paused,
+        balance: Some((Amount(0), NOW)),
+        is_paid_by_lot: true,
         has_model: true,
         commands: commands(),
         ..VolunteerView::default()
@@ -249,7 +190,14 @@ fn a_volunteer_has_a_page_before_and_between_its_places() {
     }
     let page = view.page(Some(&record), later);
     assert!(page.summary.contains("when it last had a place"));
+    assert!(page.answers.iter().all(|answer| answer.severity > Severity::Good));
+    assert!(page.render().contains("0 NEURO, which may be out of date"));
+    assert!(page.render().contains("by lot"));
     assert!(page.picture.unwrap().rows[0].state.is_empty());
+
+    let activity = "the host has revoked this volunteer's address; ask it for a new one".into();
+    let duty = VolunteerView { state: VolunteerState::Blocked, activity, ..view }.duty(None, later);
+    assert!(duty.severity == Severity::Warning && duty.detail.contains("ask it for a new one"));
 }
 
 #[test]

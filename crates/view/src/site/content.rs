@@ -9,7 +9,7 @@ use neuroshard_base::shell::quote;
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_federation::SiteSettings;
 use neuroshard_node::node::{
-    NodePhase, NodeStatus, RoundWait, VolunteerEntry, WorkTotals, unix_time,
+    NodePhase, NodeStatus, RoundWait, StartCommands, VolunteerEntry, WorkTotals, unix_time,
 };
 use neuroshard_page::{
     Answer, Fact, Page, PageBlock, PageLink, PageProgress, PageSection, Refresh, Severity, Table,
@@ -34,16 +34,18 @@ impl PublicPage<'_> {
     pub fn page(&self) -> Page {
         let record = self.record;
         let status = &record.status;
+        // Its duties are for the operator.
+        let judgment = status.judgment(&StartCommands::default(), status.time);
         let samples = record.samples();
         let missing_samples = PageSection::for_missing_samples(&samples, CHAT.to_owned());
         Page {
-            title: status.federation_name.clone(),
-            summary: self.summary(),
+            title: status.title(),
+            summary: self.summary(&judgment.summary),
             reader: String::new(),
             time: status.time,
             refresh: refresh(status),
             frauds: record.frauds(),
-            answers: vec![record.learning(), record.trust(), self.join_answer()],
+            answers: vec![judgment.learning, judgment.trust, self.join_answer()],
             progress: Some(progress(status)),
             loss: record.loss_chart(),
             picture: Some(record.picture()),
@@ -60,18 +62,14 @@ impl PublicPage<'_> {
         }
     }
 
-    fn summary(&self) -> String {
+    fn summary(&self, training: &str) -> String {
         let status = &self.record.status;
         let state = match status.phase {
             _ if is_over(status) => "",
             NodePhase::Stopped => "The host's node has stopped, so there may be no news here.",
-            NodePhase::TooFewMembers => "The run is paused, because too few members are online.",
             _ => "",
         };
-        [self.settings.purpose.trim(), &self.record.summary(status.time), state]
-            .join(" ")
-            .trim()
-            .to_owned()
+        [self.settings.purpose.trim(), training, state].join(" ").trim().to_owned()
     }
 
     fn join_answer(&self) -> Answer {

@@ -16,7 +16,7 @@ use neuroshard_base::units::format_bytes;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_federation::{make_public, retain};
-use neuroshard_node::node::{NodeStatus, RoundWait};
+use neuroshard_node::node::{NodeStatus, RoundWait, shown_name};
 use neuroshard_protocol::ModelHistory;
 use neuroshard_run::job::{AgreedModel, Error, ModelWork, last_clean_snapshot, newest_mixture};
 use neuroshard_train::train::StopSignal;
@@ -146,8 +146,11 @@ impl WeightsExport {
         let draft = self.dir.join(DRAFT);
         let manifest = model.site_manifest(self.summarize_chain(stop))?;
         model.export_for_site(&draft, manifest, stop)?;
-        let page =
-            weights_page(&self.genesis.federation.name, self.rounds.end, &list_files(&draft)?);
+        let page = weights_page(
+            shown_name(&self.genesis.federation.name),
+            self.rounds.end,
+            &list_files(&draft)?,
+        );
         files::write_new(&draft.join(PAGE_FILE), &[page.render().as_bytes()])?;
         make_public(&draft)?;
         let name = format!("{PREFIX}{}{suffix}", self.rounds.end);

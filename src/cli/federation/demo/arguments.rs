@@ -19,6 +19,7 @@ use neuroshard_train::parallel::{self, RankMemory, RankPosition};
 
 use crate::cli::Failure;
 use crate::cli::next::command_line;
+use crate::cli::settings::key_of;
 use crate::cli::values::positive;
 use crate::job::federation::NodeDir;
 use crate::job::{JobConfig, prepare_stories};
@@ -68,7 +69,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE", help_heading = "Advanced")]
     config: Option<PathBuf>,
     /// Set a value, such as outer.inner_steps=50. Can be repeated. model.size replaces the demo
-    /// model and its learning rate.
+    /// model and its learning rate, and device.threads is for each member's trainer.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE", help_heading = "Advanced")]
     pub overrides: Vec<String>,
     /// Leave the work of a removed cheater in the model.
@@ -188,6 +189,15 @@ impl Args {
         Ok(honest.chain(attacks.into_iter().map(Some)).collect())
     }
 
+    /// The `--set` values that are for each member's trainer, and not for the genesis file.
+    pub fn device_settings(&self) -> impl Iterator<Item = &String> {
+        self.overrides.iter().filter(|setting| is_for_device(setting))
+    }
+
+    fn shared_settings(&self) -> Vec<String> {
+        self.overrides.iter().filter(|setting| !is_for_device(setting)).cloned().collect()
+    }
+
     /// The command that resumes in `dir` with the same options.
     pub fn command(&self, dir: &Path) -> String {
         let mut words = vec!["demo".to_owned(), "--dir".into(), dir.display().to_string()];
@@ -198,6 +208,7 @@ impl Args {
         if let Some(minutes) = self.minutes {
             words.extend(["--minutes".to_owned(), minutes.to_string()]);
         }
+        words.extend(self.device_settings().map(|setting| format!("--set={setting}")));
         words.extend(self.no_rollback.then(|| "--no-rollback".to_owned()));
         words.extend(self.volunteers.map(|count| format!("--volunteers={count}")));
         for PrivateText { name, dir } in &self.private_text {
@@ -262,7 +273,7 @@ impl Args {
             return Err(other_files(dir));
         }
         let found = genesis.members.len();
-        let conflict = if self.config.is_some() || !self.overrides.is_empty() {
+        let conflict = if self.config.is_some() || !self.shared_settings().is_empty() {
             "whose settings are fixed".to_owned()
         } else if self.grow && genesis.max_growths() == 0 {
             "whose model never grows (--grow)".to_owned()
@@ -276,7 +287,7 @@ impl Args {
 
     /// The settings of a new federation: the user's, over the defaults that suit them.
     fn settings(&self, members: Vec<GenesisMember>) -> Result<Genesis, Failure> {
-        let (file, overrides) = (self.config.clone(), self.overrides.clone());
+        let (file, overrides) = (self.config.clone(), self.shared_settings());
         let request = Request::new(&JobConfig { file, overrides, ..JobConfig::default() })?;
         let given = &request.settings.command;
         let has_size = given.has("model.size") || given.has("model.preset");
@@ -336,6 +347,10 @@ fn check_memory(genesis: &Genesis) -> Result<(), Failure> {
     }
 }
 
+fn is_for_device(setting: &str) -> bool {
+    key_of(setting).starts_with("device.")
+}
+
 fn other_files(dir: &Path) -> Failure {
     let dir = dir.display();
     format!("{dir} has files, but no federation of `demo`; name a new or an empty --dir").into()
@@ -392,6 +407,13 @@ mod tests {
         for flag in ["--cheat=none", "--volunteers=1"] {
             assert_eq!(attacks(2, &[flag]), ["-", "-"], "{flag}");
         }
+    }
+
+    #[test]
+    fn settings_of_the_device_go_to_the_trainers() {
+        let args = parse(&["--set=device.threads=2", "--set=outer.inner_steps=5"]);
+        assert_eq!(args.shared_settings(), ["outer.inner_steps=5"]);
+        assert!(args.command("a".as_ref()).ends_with("device.threads=2"));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use neuroshard_diloco::genesis::GenesisMember;
 use neuroshard_node::node::{NodePhase, NodeStatus};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cli::events::report;
+use super::view::report;
 use crate::cli::{Failure, STOPPED};
 
 /// A member of the federation. Dropping it ends its processes.

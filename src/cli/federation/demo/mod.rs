@@ -27,10 +27,9 @@ use neuroshard_train::train::StopSignal;
 use operators::Operators;
 use outcome::Outcome;
 use schedule::{DemoSchedule, PATIENCE};
-use view::DemoView;
+use view::{DemoView, report};
 use volunteers::Volunteers;
 
-use crate::cli::events::report;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::job::MemberWeights;
@@ -108,6 +107,7 @@ fn start_member(
     trainer.extend(attack.map(|attack| format!("--cheat={}", attack.name())));
     // All members share this host, and the demo's model is too small for a GPU's tensor cores.
     trainer.push("--set=device.kind=cpu".to_owned());
+    trainer.extend(args.device_settings().map(|setting| format!("--set={setting}")));
     LocalMember::start(member, dir, &node, &trainer)
 }
 

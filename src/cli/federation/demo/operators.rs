@@ -13,8 +13,8 @@ use neuroshard_protocol::Offence;
 use neuroshard_train::train::StopSignal;
 
 use super::member::LocalMember;
+use super::view::report;
 use crate::cli::Failure;
-use crate::cli::events::report;
 use crate::cli::federation::narrator::join_names;
 use crate::job::federation::{Ballot, Changes, NodeDir};
 

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::event::Event;
 use neuroshard_base::files;
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::genesis::Genesis;
@@ -16,7 +17,7 @@ use neuroshard_run::job::{AgreedModel, is_stories};
 use crate::cli::Failure;
 use crate::cli::federation::narrator::{Listener, Narrator, join_names};
 use crate::cli::output::Stdout;
-use crate::cli::terminal::{ScreenLine, StatusLine, StatusPart, count};
+use crate::cli::terminal::{ScreenLine, StatusLine, StatusPart};
 use crate::job::StopSignal;
 
 /// The events and the status line of a demo.
@@ -73,17 +74,18 @@ impl DemoView {
     }
 }
 
+/// Adds an event of the demo itself to its story. A closed pipe must not stop the members.
+pub fn report(event: &impl Event) {
+    _ = Stdout::new().show(&ScreenLine::from_notice(&event.notice()));
+}
+
 fn narrator_after(past: &NodeStatus) -> Narrator {
-    Narrator::new(past, Listener::Onlooker)
+    Narrator::new(past, Listener::Audience)
 }
 
 /// What the model writes now.
 pub fn sample(model: &AgreedModel) -> Result<Sample, Failure> {
-    let label = match model.rounds() {
-        0 => "At the start".to_owned(),
-        rounds => format!("After {}", count(rounds, "round")),
-    };
-    Ok(Sample { label, text: sample_model(model)? })
+    Ok(Sample::after_rounds(model.rounds(), sample_model(model)?))
 }
 
 /// Gives each fraud proof a copy in the demo's directory, with a name that is short enough to type.

@@ -15,8 +15,8 @@ use serde::Serialize;
 
 use super::member::{LocalMember, Process};
 use super::operators::vote;
+use super::view::report;
 use crate::cli::Failure;
-use crate::cli::events::report;
 use crate::cli::terminal::ScreenLine;
 use crate::job::federation::{Changes, MemberChange, NodeDir, PUBLIC_CODE};
 

@@ -28,8 +28,10 @@ pub enum Listener {
     Node,
     /// The same, if only the trainer or an auditor job does.
     Trainer,
-    /// Somebody who does not operate the node: the demo's user, or a volunteer.
+    /// Somebody who does not operate the node, such as a volunteer's owner.
     Onlooker,
+    /// The demo's user, who gets the same story on a terminal and in a pipe.
+    Audience,
 }
 
 /// Follows a node's status. The statuses may come from different nodes of one federation.

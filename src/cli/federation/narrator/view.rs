@@ -1,5 +1,5 @@
 //! Prints a node's events. A log has all of them. A terminal leaves out the routine ones, sums up
-//! those that recur, and shows a dispute as one story.
+//! those that recur, and shows a dispute as one story. The demo tells that story in a pipe too.
 
 use std::collections::BTreeSet;
 use std::mem::{Discriminant, discriminant};
@@ -11,6 +11,7 @@ use neuroshard_node::node::{FederationEvent, LocalEvent, StateSubject, unix_time
 use super::{Listener, join_names};
 use crate::cli::events;
 use crate::cli::next::command_line;
+use crate::cli::output::Stdout;
 use crate::cli::terminal::{self, ScreenLine, Tone};
 
 /// Remembers what is on the screen.
@@ -51,7 +52,7 @@ impl EventView {
         if !self.is_of_interest(event) {
             return;
         }
-        if !terminal::is_live() {
+        if !terminal::is_live() && self.listener != Listener::Audience {
             return events::report(&notice(event));
         }
         let now = unix_time();
@@ -61,7 +62,7 @@ impl EventView {
             let time = chrono::Local::now().format("%b %-d, %H:%M");
             lines.insert(0, ScreenLine::Event(Tone::Faint, time.to_string()));
         }
-        terminal::show(&lines);
+        _ = Stdout::new().show(&lines);
     }
 
     fn is_of_interest(&self, event: &FederationEvent) -> bool {
@@ -71,7 +72,7 @@ impl EventView {
             Listener::Node => true,
             // This process is that trainer, or starts it when it is needed.
             Listener::Member | Listener::Trainer => !is_about(StateSubject::Trainer),
-            Listener::Onlooker => {
+            Listener::Onlooker | Listener::Audience => {
                 is_about(StateSubject::Node) && local.notice().level >= Level::Warning
             }
         }

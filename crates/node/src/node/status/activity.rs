@@ -38,6 +38,7 @@ impl NodeStatus {
         let state = |value: &str| Fact::new(&member.name, value);
         let is_needed = self.wait != RoundWait::Nothing || self.audit_duty(member).is_some();
         let absence = if is_needed { Severity::Critical } else { Severity::Waiting };
+        let is_validator = self.own().is_some_and(|own| own.votes > 0);
         let link = match &member.route {
             _ if member.id == self.member => return state("this member"),
             Some(_) if member.is_silent => {
@@ -49,12 +50,16 @@ impl NodeStatus {
                 state("incompatible").with_severity(Severity::Critical)
             }
             None if self.is_offline(member) => state("offline").with_severity(absence),
+            // A validator stays connected to the members that run.
+            None if self.has_lost(member) && !member.is_training && is_validator => {
+                state("offline").with_severity(Severity::Waiting)
+            }
             None => state("no direct connection"),
         };
         link.detail(member.last_error.as_deref().unwrap_or_default())
     }
 
-    fn activity(&self, member: &MemberStatus) -> Fact {
+    pub(super) fn activity(&self, member: &MemberStatus) -> Fact {
         let state = |value: &str| Fact::new(&member.name, value);
         let is_over = self.wait == RoundWait::Nothing;
         let is_own = member.id == self.member;
@@ -150,6 +155,14 @@ impl NodeStatus {
             (_, true) => list(busy.into_iter()),
             _ => format!("{}; not training: {}", list(busy.into_iter()), list(absent.into_iter())),
         }
+    }
+
+    /// Whether an invited member was connected since this node started, and no longer is.
+    pub(super) fn has_lost(&self, member: &MemberStatus) -> bool {
+        member.route.is_none()
+            && member.received_bytes > 0
+            && !member.is_volunteer
+            && member.id != self.member
     }
 
     /// Whether a validator is offline. Two nodes without open ports never connect, and messages

@@ -112,10 +112,12 @@ impl ChecksStatus {
         facts.push(Fact::new("updates in lots", self.updates_in_lots).detail(lots));
         let owed = Fact::new("owed", format!("{} NEURO", round_amount(self.owed)));
         facts.push(match self.owed > self.balance {
-            true => owed.with_severity(Severity::Warning).detail(format!(
-                "the account of the node's key has only {}, so payments wait for more",
-                round_amount(self.balance)
-            )),
+            true => Fact::new("owed", format!("{} cannot be paid yet", owed.value))
+                .with_severity(Severity::Warning)
+                .detail(format!(
+                    "the account of the node's key has only {}, so payments wait for more",
+                    round_amount(self.balance)
+                )),
             false => owed,
         });
         facts.extend(self.record.iter().take(SHOWN_VOLUNTEERS).map(VolunteerEntry::fact));
@@ -138,10 +140,9 @@ impl VolunteerEntry {
         let [paid, owed] = [self.paid, self.owed].map(round_amount);
         let fact = Fact::new(&self.name, work);
         if self.is_barred && self.tokens.is_some() {
-            let remedy = format!(
-                "dismissed until you invite it again; paid {paid} NEURO, and {owed} withheld"
-            );
-            return fact.detail(remedy).with_severity(Severity::Warning);
+            let detail = format!("{}; paid {paid} NEURO, and {owed} withheld", fact.value);
+            let fact = Fact::new(&self.name, "dismissed until you invite it again");
+            return fact.detail(detail).with_severity(Severity::Waiting);
         }
         fact.detail(format!("paid {paid} NEURO, owed {owed}"))
     }

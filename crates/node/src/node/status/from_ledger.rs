@@ -2,10 +2,10 @@
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::participant::{Inventory, UpdateKey};
-use neuroshard_protocol::{ByzantineFraction, ClosedRound, Ledger, Member, MissingPart, Seat};
+use neuroshard_protocol::{ByzantineFraction, ClosedRound, Ledger, Member, MissingPart};
 
 use super::members::is_training;
-use super::{AwaitedPart, ProposalStatus, RoundStatus, RoundWait};
+use super::{AwaitedPart, RoundStatus, RoundWait};
 
 impl RoundWait {
     /// What the ledger's open round waits for.
@@ -29,22 +29,6 @@ impl RoundWait {
                 lacks_trainers: !fraction.is_quorum(expected, all),
             }
         }
-    }
-}
-
-impl ProposalStatus {
-    /// The open proposals. `name` gives the names of members.
-    pub(super) fn all(ledger: &Ledger, name: &dyn Fn(&PeerId) -> String) -> Vec<Self> {
-        let members = ledger.members();
-        let key = |seat: &Seat| Some(members.get(*seat)?.key);
-        let proposals = ledger.proposals().iter().map(|proposal| Self {
-            id: proposal.amendment.short_id(),
-            changes: proposal.amendment.describe(ledger, name).join(", "),
-            backers: proposal.backers.iter().filter_map(key).collect(),
-            votes: proposal.votes(members),
-            total_votes: members.total_votes(),
-        });
-        proposals.collect()
     }
 }
 
@@ -124,7 +108,8 @@ pub(super) fn counted_tokens(ledger: &Ledger) -> u64 {
 mod tests {
     use neuroshard_base::crypto::Hash;
     use neuroshard_protocol::{
-        AcceptedUpdate, BlobRef, DataShare, RoundPlan, SchedulePosition, UpdateReceipt, WorkResult,
+        AcceptedUpdate, BlobRef, DataShare, RoundPlan, SchedulePosition, Seat, UpdateReceipt,
+        WorkResult,
     };
 
     use super::*;

@@ -1,8 +1,9 @@
 //! Detects divergence from the loss curves, and lists the restore points with their losses.
 
 use std::collections::VecDeque;
+use std::fmt;
 
-use neuroshard_page::Point;
+use neuroshard_page::{Answer, Point, Series, Severity};
 use serde::{Deserialize, Serialize};
 
 use super::RoundStatus;
@@ -13,6 +14,9 @@ use super::curves::{Curves, HELDOUT_LOSS, TRAINING_LOSS};
 pub struct LossStatus {
     /// The round after the last rollback or change of the data. Earlier losses are not comparable.
     pub since: u64,
+    /// What the curves since then say. Earlier releases have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trend: Option<Answer>,
     pub divergence: Option<LossDivergence>,
     /// Oldest first.
     pub restore_points: Vec<RestorePointStatus>,
@@ -28,7 +32,7 @@ pub struct LossDivergence {
 }
 
 /// A snapshot to which an amendment can roll back.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RestorePointStatus {
     /// It has the weights before this round.
     pub round: u64,
@@ -36,6 +40,31 @@ pub struct RestorePointStatus {
     pub training_loss: Option<f64>,
     /// Known if this member's trainer has evaluated exactly these weights.
     pub heldout_loss: Option<f64>,
+    /// The work of a convicted member that it has, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub taint: Option<Taint>,
+    /// Whether a rollback has undone some of its rounds.
+    #[serde(default)]
+    pub is_undone: bool,
+}
+
+/// What a convicted member has left in some weights.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Taint {
+    /// An update that was proven false or conceded.
+    FalseUpdate,
+    /// Other updates. Audits are a sample, so these may be false too.
+    DoubtedWork,
+}
+
+impl fmt::Display for Taint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::FalseUpdate => "has an update that was proven false",
+            Self::DoubtedWork => "has work of a convicted member",
+        })
+    }
 }
 
 impl LossStatus {
@@ -59,10 +88,35 @@ impl LossStatus {
                     .or_else(|| known?.training_loss)
                     .or_else(|| trained(round.checked_sub(1)?)),
                 heldout_loss: known.and_then(|it| it.heldout_loss).or(evaluated.map(|it| it.y)),
+                ..known.copied().unwrap_or_default()
             }
         });
         self.restore_points = points.collect();
         self.divergence = self.find_divergence(rounds, curves, (vocab as f64).ln());
+        self.trend = Some(self.judge(curves));
+    }
+
+    /// The restore point before `round`, if there is one.
+    pub fn restore_point(&self, round: u64) -> Option<&RestorePointStatus> {
+        self.restore_points.iter().find(|point| point.round == round)
+    }
+
+    fn judge(&self, curves: &Curves) -> Answer {
+        // A round's training loss is logged at the step after it.
+        let losses = [("training loss", TRAINING_LOSS, 1), ("held-out loss", HELDOUT_LOSS, 0)];
+        let [training, heldout] = losses.map(|(name, tag, offset)| {
+            let first = self.since.saturating_add(offset) as f64;
+            let points = curve(curves, tag).iter().filter(|point| point.x >= first);
+            let series = Series { name: name.into(), points: points.copied().collect() };
+            match series.points.first() {
+                Some(first) if first.x > 1.0 => (Answer::still_learning(&series), true),
+                first => (Answer::learning(&series), first.is_some()),
+            }
+        });
+        // The training loss is the same on all members, and is the one that a terminal shows. But
+        // it is only the members' claim, so bad news about the other one comes first.
+        let is_measured = heldout.1 && (!training.1 || heldout.0.severity >= Severity::Warning);
+        if is_measured { heldout.0 } else { training.0 }
     }
 
     /// `uniform` is the loss of guessing.
@@ -108,7 +162,8 @@ impl LossStatus {
 
     /// The round of the restore point with the lowest loss, if that is below `limit`.
     pub(super) fn best_point(&self, limit: f64) -> Option<u64> {
-        let candidates = self.restore_points.iter().filter_map(|point| {
+        let allowed = self.restore_points.iter().filter(|point| !point.is_refused());
+        let candidates = allowed.filter_map(|point| {
             let loss = point.training_loss.or(point.heldout_loss)?;
             (loss.max(point.heldout_loss.unwrap_or(loss)) < limit).then_some((point.round, loss))
         });
@@ -117,11 +172,22 @@ impl LossStatus {
 }
 
 impl RestorePointStatus {
-    /// Its losses in words.
+    /// Whether a rollback to it would bring back a cheater's work, so that this member backs none.
+    pub fn is_refused(&self) -> bool {
+        self.is_undone && self.taint.is_some()
+    }
+
+    /// Its losses in words, and what is wrong with it.
     pub fn describe_losses(&self) -> String {
         let training = self.training_loss.map_or("unknown".into(), |loss| format!("{loss:.4}"));
         let heldout = self.heldout_loss.map(|loss| format!(", held-out {loss:.4}"));
-        format!("loss {training}{}", heldout.unwrap_or_default())
+        let taint = self.taint.map(|taint| format!("; it {taint}"));
+        let refusal = if self.is_refused() { ", and must not be restored" } else { "" };
+        format!(
+            "loss {training}{}{}{refusal}",
+            heldout.unwrap_or_default(),
+            taint.unwrap_or_default()
+        )
     }
 }
 

@@ -11,11 +11,13 @@ mod example;
 mod from_ledger;
 pub(super) mod health;
 pub(super) mod hosting;
+pub(super) mod judgment;
 pub(super) mod losses;
 pub(super) mod members;
 mod migration;
 pub(super) mod overview;
 mod pool;
+pub(super) mod proposals;
 pub(crate) mod replayed;
 pub(super) mod reporter;
 pub(super) mod rollback;
@@ -53,6 +55,7 @@ use neuroshard_base::metrics::StepRecord;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::{Seat, VolunteerTotals};
 use neuroshard_train::train::provenance::ConvictedWork;
+use proposals::ProposalStatus;
 use rollback::FraudStatus;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -77,6 +80,9 @@ pub struct NodeStatus {
     pub member: PeerId,
     /// This member's seat, which outlasts its key.
     pub seat: Seat,
+    /// Whether it has joined as a volunteer, which stays true when it loses its place.
+    #[serde(default)]
+    pub has_volunteered: bool,
     pub page: Option<SocketAddr>,
     /// The UDP port that other members connect to.
     pub port: u16,
@@ -206,20 +212,6 @@ pub enum RoundWait {
     History,
     /// The run is over.
     Nothing,
-}
-
-/// An amendment that is open for votes.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct ProposalStatus {
-    /// The ID to pass to `federation vote`.
-    pub id: String,
-    /// A description of its changes.
-    pub changes: String,
-    /// The members that back it.
-    pub backers: Vec<PeerId>,
-    /// Their votes. More than two thirds of `total_votes` accept it.
-    pub votes: u64,
-    pub total_votes: u64,
 }
 
 /// What a node is doing.

@@ -10,7 +10,7 @@ use super::activity::DOWN_WEIGHTED;
 use super::stalls::FRACTION;
 use crate::node::{
     FederationEvent, FundsStatus, HostStatus, MarginStatus, MemberStatus, NodePhase, NodeStatus,
-    OpenAudit, ProposalStatus, RoundStatus, RoundWait, Standing,
+    OpenAudit, RoundStatus, RoundWait, Standing,
 };
 use crate::p2p::SMALL_BLOB_BYTES;
 
@@ -43,6 +43,10 @@ pub struct StartCommands {
     pub invite: String,
     /// Chats with the model.
     pub chat: String,
+    /// Starts a volunteer again.
+    pub volunteer: String,
+    /// Asks for the balance.
+    pub balance: String,
     /// Pauses a volunteer.
     pub pause: String,
     /// Resumes a volunteer.
@@ -76,32 +80,23 @@ impl NodeStatus {
     }
 
     /// The node's state, then its trainer, and then what awaits a decision of its operator.
-    #[doc(hidden)]
-    pub fn node_facts(&self, commands: &StartCommands, now: u64) -> Vec<Fact> {
+    pub(super) fn node_facts(&self, commands: &StartCommands, now: u64) -> Vec<Fact> {
         let mut facts = vec![self.state(commands, now)];
         if self.is_alive(now) {
             facts.push(self.trainer(commands));
         }
-        facts.extend(self.rollback_notice(commands));
-        facts.extend(self.proposals.iter().map(|it| self.proposal(it, commands)));
-        facts.extend(self.challenge_notice(commands).filter(|_| !self.has_trainer));
+        facts.extend(self.proposals.iter().map(|it| self.proposal(it, commands, now)));
+        facts.extend(self.rollback_notice(commands, now));
+        // An auditor job would exit at once. Once a challenge comes, the trainer's fact says so.
+        let challenges = self.challenge_notice(commands).filter(|_| !self.has_trainer);
+        facts.extend(challenges.map(|fact| Fact { command: None, ..fact }));
         facts.extend(self.fault_notice());
         facts.extend(self.archive_notice());
-        facts
-    }
-
-    pub(super) fn proposal(&self, proposal: &ProposalStatus, commands: &StartCommands) -> Fact {
-        let ProposalStatus { id, changes, backers, votes, total_votes } = proposal;
-        let names = list(backers.iter().map(|id| self.name(id)));
-        let detail = format!(
-            "{changes}; backed by {names}: {votes} of {total_votes} votes; needs over two thirds"
-        );
-        let fact =
-            |value| Fact::new("proposal", value).detail(&detail).with_severity(Severity::Waiting);
-        match self.own().is_some_and(|own| own.votes > 0 && !backers.contains(&own.id)) {
-            true => fact("awaits your vote").fix_with(&format!("{} {id}", commands.vote)),
-            false => fact("is open"),
+        // A volunteer starts its node and its trainer by itself.
+        if self.is_volunteer() {
+            facts.iter_mut().for_each(|fact| fact.command = None);
         }
+        facts
     }
 
     /// A member's state with its grant.
@@ -330,7 +325,7 @@ impl NodeStatus {
         if let Some(own) = self.own() {
             facts.push(Fact::new("grant", own.describe_grant()).detail(own.seat.to_string()));
             // A volunteer is checked by its host, whose rate the ledger does not know.
-            if own.shares > 0 && !own.is_volunteer {
+            if own.shares > 0 && !own.is_volunteer && !own.is_private {
                 let rate = Fact::new("audit rate", format!("{:.0}%", 100.0 * own.audit_rate));
                 facts.push(rate.detail("the chance that its next span is replayed"));
             }
@@ -377,7 +372,7 @@ impl NodeStatus {
 
     #[doc(hidden)]
     pub fn is_volunteer(&self) -> bool {
-        self.own().is_some_and(|own| own.is_volunteer)
+        self.own().map_or(self.has_volunteered, |own| own.is_volunteer)
     }
 
     pub(super) fn reward_topic(&self) -> Topic {

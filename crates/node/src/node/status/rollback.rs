@@ -3,11 +3,11 @@
 use neuroshard_base::event::{Event, Notice};
 use neuroshard_page::count;
 use neuroshard_protocol::participant::BackedRollbacks;
-use neuroshard_protocol::{FalseUpdate, ModelHistory, Offence};
+use neuroshard_protocol::{FalseUpdate, ModelHistory, Offence, Seat};
 use neuroshard_train::train::provenance::ConvictedWork;
 use serde::{Deserialize, Serialize};
 
-use crate::node::{ConvictionStatus, Fact, NodeStatus, Severity, Standing, StartCommands};
+use crate::node::{ConvictionStatus, Fact, NodeStatus, Severity, Standing, StartCommands, Taint};
 
 /// What a node knows of false updates, and does about them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,8 +64,7 @@ impl NodeStatus {
 
     /// Removing a cheater leaves its work in the model. The nodes undo only a recent false span by
     /// themselves.
-    #[doc(hidden)]
-    pub fn rollback_notice(&self, commands: &StartCommands) -> Option<Fact> {
+    pub(super) fn rollback_notice(&self, commands: &StartCommands, now: u64) -> Option<Fact> {
         let mut sentences = Vec::new();
         let mut first = u64::MAX;
         for (conviction, work) in self.convictions.iter().zip(&self.convicted_work) {
@@ -83,10 +82,11 @@ impl NodeStatus {
                  thirds of the votes"
             ));
             let fact = Fact::new("rollback", "is being voted on").detail(sentences.join(". "));
-            return Some(fact.with_severity(Severity::Warning));
+            return Some(fact.with_severity(Severity::Waiting));
         }
         // A restore point that an earlier rollback has undone could bring back false work.
-        let points = self.losses.restore_points.iter().map(|point| point.round);
+        let points = self.losses.restore_points.iter().filter(|point| !point.is_undone);
+        let points = points.map(|point| point.round);
         let is_in_model =
             |point: &u64| self.rounds_in_model.iter().any(|it| (it.start..=it.end).contains(point));
         let point = points.filter(is_in_model).filter(|point| *point <= first).max().unwrap_or(0);
@@ -98,24 +98,54 @@ impl NodeStatus {
         if self.convicted_work.iter().any(ConvictedWork::has_false_update) {
             sentences.push("Without one, the model fails its audit".to_owned());
         }
-        let fact = Fact::new("decide", "on a rollback").detail(sentences.join(". "));
-        let command = format!("{} --rollback {point}", commands.propose);
-        Some(fact.with_severity(Severity::Warning).fix_with(&command))
+        let fact = match self.proposed_rollback(point) {
+            Some(_) => Fact::new("rollback", "is being voted on").with_severity(Severity::Waiting),
+            None => Fact::new("decide", "on a rollback").with_severity(Severity::Warning),
+        };
+        Some(self.offer_rollback(fact.detail(sentences.join(". ")), point, commands, now))
     }
 
     /// The oldest round in the model on which a conviction casts doubt. Audits are a sample, so
     /// that is all of the member's work, unless the others have reinstated it.
-    fn first_doubtful_round(
+    pub(super) fn first_doubtful_round(
         &self,
         conviction: &ConvictionStatus,
         work: &ConvictedWork,
     ) -> Option<u64> {
-        // A cheater can let its time run out instead of facing a proof.
-        let is_about_work = work.is_proven_false || conviction.offence == Offence::TimedOut;
-        if is_about_work && self.standing(conviction.seat) != Standing::Active {
+        if self.doubts_all_work(conviction) {
             return work.first_round();
         }
         work.has_false_update().then_some(work.round)
+    }
+
+    /// Whether a conviction casts doubt on all work of its member.
+    fn doubts_all_work(&self, conviction: &ConvictionStatus) -> bool {
+        // A cheater can let its time run out instead of facing a proof.
+        let is_about_work =
+            conviction.proves_round_false() || conviction.offence == Offence::TimedOut;
+        is_about_work && self.standing(conviction.seat) != Standing::Active
+    }
+
+    /// Marks the restore points with work of a cheater. `has_work` tells whether the weights before
+    /// a round have work of a member, and `has_more` whether they have more of it than the model.
+    pub(super) fn mark_restore_points(
+        &mut self,
+        has_work: impl Fn(Seat, u64) -> bool,
+        has_more: impl Fn(Seat, u64) -> bool,
+    ) {
+        let history = self.model_history();
+        let mut points = std::mem::take(&mut self.losses.restore_points);
+        for point in &mut points {
+            let round = point.round;
+            let mut doubted = self.convictions.iter().filter(|it| self.doubts_all_work(it));
+            point.taint = match history.false_work(round).is_empty() {
+                true => doubted.any(|it| has_work(it.seat, round)).then_some(Taint::DoubtedWork),
+                false => Some(Taint::FalseUpdate),
+            };
+            point.is_undone = !history.descends_from(self.round, round)
+                || self.convictions.iter().any(|it| has_more(it.seat, round));
+        }
+        self.losses.restore_points = points;
     }
 
     /// How many of the model's rounds a rollback to `round` undoes.

@@ -32,6 +32,15 @@ impl NodeStatus {
             return state.detail(causes.join("; "));
         }
         let absent = validators.filter(|member| member.route.is_none());
+        // Neither a firewall nor a change of the validators explains a connection that has worked.
+        if absent.clone().next().is_some() && absent.clone().all(|it| self.has_lost(it)) {
+            let names = list(absent.map(|member| member.name.clone()));
+            causes.push(format!(
+                "that connection has worked before, so wait, or ask {names} to start again; the run \
+                 then goes on by itself"
+            ));
+            return state.detail(causes.join("; "));
+        }
         let absent_votes: u64 = absent.map(|member| u64::from(member.votes)).sum();
         let all = self.members.iter().map(|member| u64::from(member.votes)).sum();
         if absent_votes == 0 {
@@ -95,8 +104,16 @@ impl NodeStatus {
     fn offer_to_end_round(&self, state: Fact, why: &str, commands: &StartCommands) -> Fact {
         // An amendment must change something, and this adds a single batch.
         let tokens = self.total_tokens.saturating_add(1);
-        let amend = format!("{} --set federation.tokens={tokens}", commands.propose);
-        state.detail(format!("{why}; {UPDATE_LOST}")).fix_with(&amend)
+        let state = state.detail(format!("{why}; {UPDATE_LOST}"));
+        if !self.proposals.is_empty() {
+            return state;
+        }
+        self.offer_proposal(
+            state,
+            &format!("--set federation.tokens={tokens}"),
+            commands,
+            self.time,
+        )
     }
 
     /// At which end an upload is stuck. Only a validator that has the update clears its author.

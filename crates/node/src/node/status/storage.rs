@@ -39,7 +39,7 @@ impl NodeStatus {
         );
         let Some(round) = rollback else { return Some(state.detail(detail)) };
         let detail = format!("{detail}. Otherwise a rollback to round {round} goes on without it");
-        Some(state.detail(detail).fix_with(&format!("{} --rollback {round}", commands.propose)))
+        Some(self.offer_rollback(state.detail(detail), *round, commands, self.time))
     }
 
     /// A node never deletes its archive by itself, and stops at a full disk.

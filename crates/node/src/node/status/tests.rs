@@ -186,9 +186,10 @@ fn a_member_without_a_trainer_learns_that_it_can_still_be_challenged() {
     status.audits.answer_seconds = Some(90);
     let notice = fact(&status, "challenges");
     assert!(notice.detail.contains("within 1 min 30 s"), "{notice:?}");
-    assert_eq!(notice.command.unwrap(), "start pool");
+    assert_eq!(notice.command, None, "no job has anything to answer yet");
+    assert_eq!(status.challenge_notice(&commands()).unwrap().command.unwrap(), "start pool");
     status.pool = None;
-    assert_eq!(fact(&status, "challenges").command.unwrap(), "start auditor");
+    assert_eq!(status.challenge_notice(&commands()).unwrap().command.unwrap(), "start auditor");
 }
 
 #[test]
@@ -231,23 +232,11 @@ fn a_node_without_a_third_of_its_validators_asks_for_an_invitation() {
     let mut status = NodeStatus { phase: NodePhase::TooFewMembers, ..example() };
     assert!(!fact(&status, "phase").detail.contains("invitation"));
     for member in &mut status.members {
-        member.route = None;
+        (member.route, member.received_bytes) = (None, 0);
     }
     assert!(fact(&status, "phase").detail.contains("it needs a new invitation"));
     status.has_untrusted_ledger = true;
     assert_eq!(fact(&status, "phase").command.unwrap(), "join FILE");
-}
-
-#[test]
-fn only_validators_are_asked_to_vote() {
-    let mut status = example();
-    let backers = vec![PeerId::from_index(4)];
-    let changes = "admit eve".into();
-    status.proposals =
-        vec![ProposalStatus { id: "7".into(), changes, backers, votes: 1, total_votes: 4 }];
-    assert_eq!(fact(&status, "proposal").command.unwrap(), "vote 7");
-    status.members[0].votes = 0;
-    assert_eq!(fact(&status, "proposal").command, None);
 }
 
 #[test]

@@ -19,9 +19,10 @@ impl NodeStatus {
         let fact = critical("diverged");
         Some(match rollback {
             _ if self.phase != NodePhase::Training => fact.detail(evidence),
-            Some(round) => fact
-                .detail(format!("{evidence}; {ROLL_BACK}"))
-                .fix_with(&format!("{} --rollback {round}", commands.propose)),
+            Some(round) => {
+                let fact = fact.detail(format!("{evidence}; {ROLL_BACK}"));
+                self.offer_rollback(fact, round, commands, self.time)
+            }
             None => fact.detail(format!("{evidence}; {NO_RESTORE_POINT}")),
         })
     }
@@ -68,7 +69,8 @@ impl NodeStatus {
         // The weights are known only with the outer step, which waits for the next snapshot.
         let stepped = trained.clone().filter(|done| done.outer_state.is_some());
         if let Some(rounds) = mostly(stepped, |done| done.down_weighted.contains(&self.member)) {
-            let detail = format!("in {rounds}: they count, but hardly move the model; {SUSPECTS}");
+            let cause = if self.own()?.is_private { PRIVATE_LIMITS } else { SUSPECTS };
+            let detail = format!("in {rounds}: they count, but hardly move the model; {cause}");
             return Some(critical("updates down-weighted").detail(detail));
         }
         let rounds = mostly(trained, |done| !done.counted.contains(&self.member))?;
@@ -79,8 +81,11 @@ impl NodeStatus {
 
     pub(super) fn restore_topic(&self) -> Topic {
         let points = self.losses.restore_points.iter().rev();
-        let facts =
-            points.map(|it| Fact::new(format!("before round {}", it.round), it.describe_losses()));
+        let facts = points.map(|point| {
+            let severity = if point.taint.is_some() { Severity::Warning } else { Severity::Good };
+            let name = format!("before round {}", point.round);
+            Fact::new(name, point.describe_losses()).with_severity(severity)
+        });
         Topic { title: "Restore points", facts: facts.collect() }
     }
 }
@@ -108,6 +113,8 @@ const ROLL_BACK: &str = "roll back while that restore point is kept, and remove 
 const NO_RESTORE_POINT: &str = "no restore point is known to be better: propose a lower optim.lr, \
     or found a new federation";
 const SUSPECTS: &str = "test the trainer's machines, and check its release and any private text";
+const PRIVATE_LIMITS: &str = "a private text that differs from the others can cause that, so it \
+    need not be a fault";
 const SLOW_VOLUNTEER: &str = "it will lose its place unless it gets more compute or bandwidth";
 const SLOW_MEMBER: &str = "check that the trainer does not hang, and give it more compute or \
     bandwidth, or ask the validators for fewer shares";

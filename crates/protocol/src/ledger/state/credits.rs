@@ -86,6 +86,11 @@ impl Credits {
         self.is_settled
     }
 
+    /// The round after the last rollback, or 0.
+    pub fn since(&self) -> u64 {
+        self.since
+    }
+
     /// Adds new members, and follows replaced keys.
     pub(crate) fn follow(&mut self, members: &Members) {
         for member in members.invited() {

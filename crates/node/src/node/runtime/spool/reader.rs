@@ -18,7 +18,7 @@ use neuroshard_diloco::genesis::UpdateFormat;
 use neuroshard_diloco::spool::{
     PoolStatus, RoundSample, Spool, SpooledUpdate, TrainerIncident, TrainerMonitor, UpdateWork,
 };
-use neuroshard_page::{Sample, SampleLog, count};
+use neuroshard_page::{Sample, SampleLog};
 use neuroshard_protocol::participant::{CheckResult, Inventory, UpdateKey};
 use neuroshard_protocol::{
     Action, BlobRef, DisputeId, Ledger, Move, SpanId, Testimony, UpdateReceipt,
@@ -161,11 +161,7 @@ impl SpoolReader {
         let Some(new) = self.spool.sample().filter(|it| Some(it) != self.sample.as_ref()) else {
             return;
         };
-        let label = match new.rounds {
-            0 => "At the start".to_owned(),
-            rounds => format!("After {}", count(rounds, "round")),
-        };
-        let sample = Sample { label, text: new.text.clone() };
+        let sample = Sample::after_rounds(new.rounds, new.text.clone());
         files::optional(&self.dir.join(SampleLog::FILE), || SampleLog::record(&self.dir, sample));
         self.sample = Some(new);
     }

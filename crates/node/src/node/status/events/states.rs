@@ -88,7 +88,7 @@ impl StateWatch {
             facts.insert(StateSubject::Member(member.id), fact);
         }
         for proposal in &status.proposals {
-            let fact = status.proposal(proposal, commands);
+            let fact = status.proposal(proposal, commands, now);
             facts.insert(StateSubject::Proposal(proposal.id.clone()), fact);
         }
         self.subjects.retain(|subject, _| facts.contains_key(subject));

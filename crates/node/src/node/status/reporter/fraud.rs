@@ -1,8 +1,9 @@
 //! Keeps what the node knows of false updates, and does about them, in its status.
 
 use neuroshard_protocol::participant::BackedRollbacks;
+use neuroshard_protocol::{Ledger, Seat};
 
-use super::{FraudStatus, NodeView, Reporter};
+use super::{FraudStatus, NodeStatus, NodeView, Reporter};
 
 impl Reporter {
     /// The rollbacks that the node has backed by itself, also before a restart.
@@ -18,6 +19,19 @@ impl Reporter {
             self.written_at = None;
         }
         has_changed
+    }
+
+    /// The ledger's totals also tell of the rounds that this node has missed.
+    pub(super) fn mark_restore_points(&mut self, status: &mut NodeStatus, ledger: &Ledger) {
+        let trained = |seat: Seat, round| {
+            let totals = ledger.credits().and_then(|credits| credits.before_round(round));
+            totals.and_then(|it| it.members.get(&seat)).map_or(0, |it| it.trained_tokens)
+        };
+        status.mark_restore_points(
+            |seat, round| trained(seat, round) > 0 || self.work.has_work(seat, round),
+            |seat, round| trained(seat, round) > trained(seat, ledger.open_round()),
+        );
+        self.losses.restore_points.clone_from(&status.losses.restore_points);
     }
 
     pub(super) fn fraud_status(&mut self, view: &NodeView) -> FraudStatus {

@@ -48,6 +48,7 @@ pub(crate) struct Reporter {
     federation: Hash,
     member: PeerId,
     seat: Seat,
+    is_volunteer: bool,
     names: BTreeMap<PeerId, String>,
     /// The names that this host has given to volunteers.
     given_names: BTreeMap<PeerId, String>,
@@ -153,6 +154,7 @@ impl Reporter {
             federation,
             member: own.key,
             seat: own.seat,
+            is_volunteer: own.is_volunteer(),
             names: convicted.into_iter().chain(names).collect(),
             given_names: BTreeMap::new(),
             genesis: genesis.clone(),
@@ -262,6 +264,7 @@ impl Reporter {
         }
         self.written_at = Some(Instant::now());
         let mut status = self.status(view, end);
+        self.mark_restore_points(&mut status, view.replica.ledger());
         self.report_waiting(end.is_some());
         for change in self.states.follow(&status, &self.commands) {
             self.events.add(LocalEvent::State(change).into());
@@ -300,6 +303,7 @@ impl Reporter {
             process: self.process.clone(),
             member: self.member,
             seat: self.seat,
+            has_volunteered: self.is_volunteer,
             page: self.page.filter(|_| phase != NodePhase::Stopped),
             port: view.network.port(),
             phase,
@@ -354,6 +358,8 @@ impl Reporter {
 
     fn follow_losses(&mut self, ledger: &Ledger) -> LossStatus {
         let points = [0].into_iter().chain(ledger.restore_points().keys().copied());
+        // This node may have missed the block of a rollback.
+        self.losses.since = self.losses.since.max(ledger.credits().map_or(0, |it| it.since()));
         let vocab = self.sizes.first().map_or(usize::MAX, |dims| dims.vocab);
         self.losses.update(points, &self.rounds.closed, &self.curves.curves, vocab);
         self.losses.clone()

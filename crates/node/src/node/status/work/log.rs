@@ -299,6 +299,11 @@ impl WorkLog {
         self.history.convicted_work(&self.rounds_in_model(ledger))
     }
 
+    /// Whether this node has seen work of a member go into the weights before round `end`.
+    pub fn has_work(&self, seat: Seat, end: u64) -> bool {
+        self.history.has_work(seat, &rounds_in_model(&self.history.rollbacks, end))
+    }
+
     /// Gives each invited member a row, and keeps its name for when it has left.
     pub fn follow_members(&mut self, members: &[MemberStatus]) {
         for member in members.iter().filter(|member| !member.is_volunteer) {

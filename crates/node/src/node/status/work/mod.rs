@@ -325,13 +325,12 @@ impl WorkHistory {
         is_new
     }
 
-    /// Whether an update that is known to be false was neither down-weighted nor rolled back.
-    pub fn has_false_update_in_model(&self) -> bool {
-        let mut marks = self.rows.iter().flat_map(|row| (row.first_round..).zip(&row.marks));
+    /// Whether one of these `rounds` has counted an update of the member on `seat`.
+    fn has_work(&self, seat: Seat, rounds: &[Range<u64>]) -> bool {
+        let row = self.row(RowOwner::Member(seat));
+        let mut marks = row.into_iter().flat_map(|row| (row.first_round..).zip(&row.marks));
         marks.any(|(round, mark)| {
-            mark.has(Mark::FALSE)
-                && !mark.has(Mark::DOWN_WEIGHTED)
-                && !self.rollbacks.iter().any(|undone| undone.contains(&round))
+            mark.has(Mark::COUNTED) && rounds.iter().any(|it| it.contains(&round))
         })
     }
 

@@ -148,10 +148,8 @@ fn only_a_proof_or_a_concession_makes_a_round_false() {
         run.log.add_outer_step(&run.ledger, round, &step);
     }
     assert_eq!(run.picture(), ["uuuu", "uuuX", "u-Xd"]);
-    // The other false update was down-weighted.
-    assert!(run.log.history.has_false_update_in_model());
     run.note(LedgerEvent::RolledBack { cancelled: 4, to: 3 });
-    assert!(!run.log.history.has_false_update_in_model());
+    assert_eq!([0, 1].map(|end| run.log.has_work(Seat(2), end)), [false, true]);
     let left = run.log.history.convicted_work(&rounds_in_model(&run.log.history.rollbacks, 5));
     let has_false_update = Vec::from_iter(left.iter().map(|work| work.has_false_update()));
     assert_eq!(has_false_update, [false, false, false, false, true], "even if down-weighted");
