@@ -23,6 +23,7 @@ const EXEMPT: &[(&str, &str, &str)] = &[
     ("/node_dir.rs", "", "the whole commands for that status"),
     ("/kind.rs", "", "the whole command that suits a path, for a status"),
     ("/report/", "", "a page offers whole commands"),
+    ("/site/", "neuroshard train TEXT", "a whole command, as on the model card"),
     ("/site/", "--help", "a page explains the command above it"),
     ("/error.rs", "`ledger ... --sign`", "a whole command, without a function of the API"),
     ("/error.rs", "neuroshard train DATA", "a whole command"),

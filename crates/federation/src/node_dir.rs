@@ -13,7 +13,7 @@ use neuroshard_node::node::{NodeStatus, StartCommands};
 use neuroshard_protocol::{Ledger, Payload, Transaction};
 use neuroshard_run::job::{
     AgreedModel, Error, FederationError, GENESIS_FILE, MemberWeights, ModelWork, command_line,
-    genesis_in,
+    genesis_in, node_history,
 };
 
 /// The directory of a member's node: its key, its copy of the chain, and the spool of its trainer.
@@ -199,6 +199,8 @@ impl NodeDir {
             propose: command_line(["federation", "propose", &dir]),
             invite: command_line(["federation", "invite", &dir]),
             chat: command_line(["chat", &dir]),
+            adapt: command_line(["train", "--from", &dir]),
+            history: node_history(Path::new(&dir)).dir().display().to_string(),
             volunteer: command_line(["join", "--dir", &dir]),
             balance: command_line(["ledger", "show", &dir]),
             pause: command_line(["federation", "pause", &dir]),

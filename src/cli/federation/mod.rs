@@ -24,6 +24,7 @@ mod serve;
 mod simulate;
 mod speedup;
 pub mod start;
+mod statement;
 pub mod status;
 mod steer;
 mod succession;

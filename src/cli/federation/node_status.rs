@@ -5,6 +5,7 @@ pub(super) use neuroshard_federation::shown_name;
 use neuroshard_node::node::validator_fingerprint;
 use neuroshard_protocol::Validator;
 
+use super::statement::OwnStatement;
 use crate::cli::terminal::ScreenLine;
 use crate::job::federation::NodeDir;
 use crate::job::federation::status::{Answer, NodeStatus, Severity};
@@ -22,7 +23,8 @@ pub fn lines(status: &NodeStatus, dir: &NodeDir, now: u64) -> Vec<ScreenLine> {
     if let Some(page) = status.page.filter(|_| status.is_alive(now)) {
         lines.push(format!("dashboard: http://{page}"));
     }
-    let commands = dir.start_commands();
+    let own = OwnStatement::read(status, dir);
+    let commands = own.commands.clone();
     let judgment = status.judgment(&commands, now);
     lines.extend([String::new(), judgment.summary.clone()]);
     for answer in judgment.answers() {
@@ -49,6 +51,7 @@ pub fn lines(status: &NodeStatus, dir: &NodeDir, now: u64) -> Vec<ScreenLine> {
     lines.extend([String::new(), "Recent rounds".to_owned()]);
     let recent = &status.rounds[status.rounds.len().saturating_sub(SHOWN_ROUNDS)..];
     lines.extend(recent.iter().map(|round| round.line(|id| status.name(id))));
+    lines.extend(own.lines(status));
     lines.into_iter().map(ScreenLine::Text).collect()
 }
 

@@ -13,6 +13,7 @@ use neuroshard_view::dashboard::FederationRecord;
 use neuroshard_volunteer::VolunteerDir;
 use serde_json::json;
 
+use super::statement::OwnStatement;
 use super::{genesis, node_status, volunteer_report};
 use crate::cli::next::next_commands;
 use crate::cli::output::Stdout;
@@ -106,7 +107,9 @@ fn member_view(dir: &Path) -> Result<StatusView, Failure> {
     let health = status.health(now);
     let mut json = serde_json::to_value(&status)?;
     json["health"] = serde_json::to_value(health)?;
-    json["judgment"] = serde_json::to_value(status.judgment(&node.start_commands(), now))?;
+    let own = OwnStatement::read(&status, &node);
+    json["judgment"] = serde_json::to_value(status.judgment(&own.commands, now))?;
+    own.add_to(&mut json);
     json["pool_leader"] = json!(pool.as_ref().map(|pool| &pool.json));
     let view = StatusView::new(json, move |out| {
         out.show(&node_status::lines(&status, &node, now))?;

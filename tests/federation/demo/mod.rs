@@ -19,6 +19,7 @@ mod places;
 mod pool;
 mod rewards;
 mod site;
+mod statement;
 mod steering;
 mod steps;
 mod supervision;

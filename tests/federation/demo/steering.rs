@@ -15,7 +15,7 @@ use crate::program::{Process, ok, program};
 
 impl Federation {
     /// The first member proposes, and the second backs it.
-    fn amend(&self, change: &[&str]) {
+    pub(super) fn amend(&self, change: &[&str]) {
         let proposed = ok(&[&["federation", "propose", &self.dir(0)], change].concat());
         assert!(proposed.contains("backed by m0: 1 of 2 votes"), "{proposed}");
         let id = proposed.split_whitespace().nth(1).unwrap();

@@ -1,6 +1,7 @@
 //! The genesis file: the founding members, training job and rules of a federation.
 
 mod corpora;
+mod corpus_hash;
 mod datasets;
 mod file;
 mod forecast;

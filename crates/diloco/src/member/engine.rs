@@ -132,15 +132,15 @@ impl<'a> SpanEngine<'a> {
         &worker.cluster
     }
 
+    /// The data of the current span, if that is private.
+    pub(super) fn private_data(&self) -> Option<Loader> {
+        self.worker.as_ref().filter(|it| it.spec.is_private).map(|worker| worker.loader.clone())
+    }
+
     /// The data of the current span, unless that is private.
     pub(super) fn public_data(&self) -> Loader {
         let public = self.worker.as_ref().filter(|worker| !worker.spec.is_private);
         public.map_or_else(|| self.setup.jobs.public_data(), |worker| &worker.loader).clone()
-    }
-
-    /// The mixture of the current span.
-    pub(super) fn sources(&self) -> &[DataSource] {
-        self.worker.as_ref().map_or(&[], |worker| &worker.sources)
     }
 
     pub(super) fn cluster_mut(&mut self) -> &mut Cluster {

@@ -6,8 +6,8 @@
 use std::time::{Duration, Instant};
 
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, SourceEvalRecord};
-use neuroshard_protocol::Seat;
-use neuroshard_train::train::{EvalOutcome, evaluate_sources};
+use neuroshard_data::{Corpus, Loader};
+use neuroshard_train::train::{Disclosure, EvalOutcome, evaluate_sources};
 
 use super::trainer::{Exit, Report};
 use super::{Error, MemberTrainer, SpanEngine, TrainingEvent, from_rank_zero};
@@ -43,7 +43,11 @@ impl MemberTrainer<'_> {
     /// Collective.
     pub(super) fn evaluate(&mut self, round: u64, report: Report<'_>) -> Result<(), Exit> {
         let is_last = self.order.as_ref().is_some_and(|order| order.is_finished);
-        if let Some((record, sources)) = self.engine.evaluate(round, is_last)? {
+        self.evaluate_private_text(round)?;
+        let loader = self.engine.public_data();
+        let genesis = self.engine.setup.genesis;
+        let name = |corpus: &Corpus| genesis.corpus_hash(corpus.dir()).to_string();
+        if let Some((record, sources)) = self.engine.evaluate(&loader, &name, round, is_last)? {
             let sources = sources.into_iter().map(|it| SourceEvalRecord { step: round, ..it });
             let sources = sources.map(MetricsRecord::SourceEval);
             let records: Vec<_> = sources.chain([MetricsRecord::Eval(record)]).collect();
@@ -58,6 +62,25 @@ impl MemberTrainer<'_> {
             }
         }
         self.observe(report)
+    }
+
+    /// Keeps a private member's loss on its own text for its `status`. The node never reads that
+    /// file, so it cannot send or publish it. A budget of differential privacy allows no such file.
+    fn evaluate_private_text(&mut self, round: u64) -> Result<(), Error> {
+        let is_allowed = self.engine.setup.genesis.privacy.may_depend_on_text(Disclosure::Losses);
+        let Some(loader) = self.engine.private_data().filter(|_| is_allowed) else { return Ok(()) };
+        let name = |corpus: &Corpus| {
+            let dir = std::path::absolute(corpus.dir()).unwrap_or_default();
+            dir.to_string_lossy().into_owned()
+        };
+        if let Some((record, mut sources)) = self.engine.evaluate(&loader, &name, round, false)? {
+            sources.iter_mut().for_each(|source| source.step = round);
+            self.evaluating += from_rank_zero(self.engine.world(), || {
+                self.setup.spool.write_private_evaluation(&sources);
+                Ok(Duration::from_secs_f64(record.seconds()))
+            })?;
+        }
+        Ok(())
     }
 
     /// Hands the node a text from the trainer's weights, which must be the outer ones before
@@ -79,40 +102,31 @@ impl MemberTrainer<'_> {
 }
 
 impl SpanEngine<'_> {
-    /// The loss on the federation's held-out data, which is public even for a private member, and
-    /// on each dataset of a mixture. `None` if there is none, or after a stop request. Collective.
+    /// The loss on the held-out data of `loader`, and on each of its corpora under their `name`.
+    /// `None` if there is none, or after a stop request. Collective.
     fn evaluate(
         &mut self,
+        loader: &Loader,
+        name: &dyn Fn(&Corpus) -> String,
         round: u64,
         is_last: bool,
     ) -> Result<Option<(EvalRecord, Vec<SourceEvalRecord>)>, Error> {
         let begun = Instant::now();
         let stop = self.setup.stop;
         let timeout = self.setup.timeouts.disk_timeout();
-        let loader = self.public_data();
         let train = &self.setup.genesis.train;
         let trainer = self.cluster_mut().inner_mut();
         trainer.set_timeout(timeout);
         let mesh = trainer.mesh().clone();
-        let outcome = evaluate_sources(&loader, train.eval_sequences, &mesh, stop, &mut |batch| {
-            trainer.losses(batch)
-        });
-        let (EvalOutcome::Done(found), mut sources) = outcome? else { return Ok(None) };
+        let outcome =
+            evaluate_sources(loader, train.eval_sequences, &mesh, stop, name, &mut |batch| {
+                trainer.losses(batch)
+            });
+        let (EvalOutcome::Done(found), sources) = outcome? else { return Ok(None) };
         // A flipped bit must not look like divergence.
         self.verify()?;
         if is_last && mesh.is_rank_zero() {
             found.endings.warn_if_rare();
-        }
-        // A dataset's directory is named by a hash, which tells a reader nothing.
-        for (index, source) in self.sources().iter().enumerate() {
-            let prefix = format!("{index}-");
-            if let Some(record) = sources.iter_mut().find(|it| it.source.starts_with(&prefix)) {
-                let Seat(seat) = source.contributor;
-                record.source = match self.setup.genesis.members.get(seat as usize) {
-                    Some(founder) => prefix + &founder.name,
-                    None => format!("{prefix}seat{seat}"),
-                };
-            }
         }
         let record = EvalRecord {
             step: round,

@@ -31,7 +31,7 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::diagnostic::OtherVersion;
 use neuroshard_base::files;
 use neuroshard_base::files::{DirLock, Storage};
-use neuroshard_base::metrics::MetricsRecord;
+use neuroshard_base::metrics::{MetricsRecord, SourceEvalRecord};
 use neuroshard_protocol::participant::TrainingOrder;
 pub use pool::{NextSize, PoolMachine, PoolStatus};
 pub use sample::RoundSample;
@@ -173,7 +173,18 @@ impl Spool {
         files::optional(&path, || write_json(&path, &records));
     }
 
-    /// The newest held-out losses, if any.
+    /// Keeps a private member's loss on its own text. Its source is the path of that dataset.
+    pub fn write_private_evaluation(&self, records: &[SourceEvalRecord]) {
+        let path = self.dir.join(PRIVATE_EVALUATION);
+        files::optional(&path, || write_json(&path, &records));
+    }
+
+    /// That loss, which only the `status` of the member's owner may read.
+    pub fn private_evaluation(&self) -> Result<Vec<SourceEvalRecord>, Error> {
+        Ok(read_json(&self.dir.join(PRIVATE_EVALUATION))?.unwrap_or_default())
+    }
+
+    /// The newest held-out losses, if any. The source of each is the hash of a corpus.
     pub fn evaluation(&self) -> Result<Vec<MetricsRecord>, Error> {
         Ok(read_json(&self.dir.join(EVALUATION))?.unwrap_or_default())
     }
@@ -243,6 +254,7 @@ const MAX_VERSION_BYTES: u64 = 32;
 const VERSION_FILE: &str = "version";
 /// Holds a directory for each audit and each dispute, with its lock and its result.
 const AUDITS: &str = "audits";
+const PRIVATE_EVALUATION: &str = "private-evaluation.json";
 const EVALUATION: &str = "evaluation.json";
 const HAS_ROUNDS: &str = "has-rounds.json";
 const MEMBER: &str = "member";

@@ -4,6 +4,7 @@
 //! `network` chooses its ports. `views` lets the caller attach pages.
 
 mod joining;
+mod measuring;
 mod network;
 mod process;
 mod views;

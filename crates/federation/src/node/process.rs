@@ -28,6 +28,7 @@ use neuroshard_train::train::StopSignal;
 
 use super::NodeViews;
 use super::joining::Joiner;
+use super::measuring::Measuring;
 use super::network::{NodeNetwork, bind_dashboard, with_free_port};
 use crate::agreed::{check_dataset_is_named, check_local_copy};
 use crate::archiving::Archiving;
@@ -198,6 +199,7 @@ impl Node {
             let _lock = lock;
             // It is dropped first, so its last page shows that the node has stopped.
             let _publisher = (views.publish)(&NodeDir::new(&setup.dir), &setup.genesis);
+            let _measuring = Measuring::start(NodeDir::new(&setup.dir), setup.genesis.clone());
             let is_stopped = || own_stop.is_requested() || shared_stop.is_requested();
             node::run(setup, move || _ = started.send(()), is_stopped)
         };

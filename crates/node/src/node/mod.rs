@@ -75,6 +75,7 @@ pub use status::proposals::ProposalStatus;
 pub use status::replayed::percent;
 pub use status::rollback::FraudStatus;
 pub use status::server::{LatestStatus, StatusServer};
+pub use status::statement::{corpus_bundle, read_statement};
 pub use status::storage::{ArchiveStatus, LostFile};
 pub use status::work::{RowOwner, WORK_FILE, WorkHistory, WorkRow, WorkTotals};
 pub use status::{

@@ -68,6 +68,7 @@ pub(super) fn example() -> NodeStatus {
         fraud: None,
         work: WorkTotals::default(),
         contribution: CONTRIBUTION,
+        statement: None,
         funds: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },
         heldout: Some(example_heldout()),
         rounds: (0..3).map(example_round).collect(),

@@ -7,8 +7,9 @@ impl Ledger {
     /// Credits the updates of the open round, just before it closes.
     pub(super) fn credit_round(&mut self, closed: &ClosedRound) {
         let sources = self.mixture(&closed.plan.sources).to_vec();
+        let corpora = self.corpora();
         let Some(credits) = &mut self.credits else { return };
-        credits.add_round(closed, &sources, self.rules.batch_tokens);
+        credits.add_round(closed, &sources, &corpora, self.rules.batch_tokens);
         credits.state(closed.plan.round.saturating_add(1));
     }
 

@@ -6,8 +6,8 @@ use neuroshard_node::node::{
 };
 use neuroshard_page::{Page, PageBlock, PageProgress, PageSection, Table, count};
 
-use super::FederationRecord;
 use super::volunteer::VolunteerView;
+use super::{FederationRecord, statement_section};
 
 impl FederationRecord {
     /// The page for the operator of an invited member at Unix time `now`, to be saved as one file.
@@ -27,6 +27,7 @@ impl FederationRecord {
     /// The page of an invited member, with links to the proofs.
     pub(super) fn operator_page(&self, commands: &StartCommands, now: u64) -> Page {
         let status = &self.status;
+        let commands = &status.own_commands(commands, None);
         let judgment = status.judgment(commands, now);
         let others = judgment.duties.iter().skip(1).map(|duty| Fact {
             severity: duty.severity,
@@ -47,6 +48,7 @@ impl FederationRecord {
                 fact_section("In dispute", disputed.map(|it| status.open_audit(it)).collect()),
                 fact_section("What needs your attention", others.collect()),
                 PageSection::for_missing_samples(&self.samples(), commands.chat.clone()),
+                statement_section(status, status.adaptation(commands, None)),
             ],
             details: self.details(commands, now),
             ..self.common_page(now)

@@ -18,6 +18,7 @@ mod metrics;
 mod picture;
 mod record;
 mod routes;
+mod statement;
 #[cfg(test)]
 mod tests;
 mod volunteer;
@@ -35,6 +36,7 @@ use neuroshard_http::Limits;
 use neuroshard_node::node::{LatestStatus, StartCommands, StatusServer};
 pub use record::FederationRecord;
 use routes::Site;
+pub(crate) use statement::statement_section;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 pub use volunteer::{VolunteerState, VolunteerView};

@@ -17,7 +17,7 @@ use neuroshard_page::{
 };
 
 use super::weights::{PublishedWeights, WEIGHTS_DIR};
-use crate::dashboard::FederationRecord;
+use crate::dashboard::{FederationRecord, statement_section};
 
 /// Everything that the public page is made of.
 pub(super) struct PublicPage<'a> {
@@ -55,6 +55,7 @@ impl PublicPage<'_> {
                 self.about(),
                 self.joining(),
                 contributors(status),
+                statement_section(status, ADAPT.map(str::to_owned)),
                 self.download(),
             ],
             details: Vec::new(),
@@ -263,6 +264,10 @@ pub(super) const NOT_STATED: &str = "not stated";
 /// The name of every page's file, which a web server shows for its directory.
 pub(super) const PAGE_FILE: &str = "index.html";
 const CHAT: &str = "neuroshard chat DOWNLOADED_FOLDER";
+const ADAPT: [&str; 2] = [
+    "To adapt the model to your own text, download it, and run:",
+    "neuroshard train TEXT --from DOWNLOADED_FOLDER",
+];
 const JOINING: &str = "Join as a volunteer";
 const JOIN_TERMS: &str = "You trust the host with what you train on, also in its later runs, and \
     with your pay in NEURO, which is the run's own credit. With this public address you are paid \

@@ -144,7 +144,7 @@ impl WeightsExport {
         retain(&self.dir, |name| !is_obsolete(name, &suffix, self.current.as_deref()))?;
         self.check_disk(&model)?;
         let draft = self.dir.join(DRAFT);
-        let manifest = model.site_manifest(self.summarize_chain(stop))?;
+        let manifest = model.site_manifest(self.summarize_chain(stop), stop)?;
         model.export_for_site(&draft, manifest, stop)?;
         let page = weights_page(
             shown_name(&self.genesis.federation.name),

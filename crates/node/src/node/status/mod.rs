@@ -24,6 +24,7 @@ pub(super) mod rollback;
 mod round_log;
 pub(super) mod server;
 mod stalls;
+pub(super) mod statement;
 mod stop_time;
 pub(super) mod storage;
 #[cfg(test)]
@@ -54,7 +55,7 @@ use neuroshard_base::format::{self, Format};
 use neuroshard_base::metrics::StepRecord;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::{Seat, VolunteerTotals};
-use neuroshard_train::train::provenance::ConvictedWork;
+use neuroshard_train::train::provenance::{ConvictedWork, Statement};
 use proposals::ProposalStatus;
 use rollback::FraudStatus;
 use serde::de::DeserializeOwned;
@@ -162,6 +163,9 @@ pub struct NodeStatus {
     pub work: WorkTotals,
     /// This member's total contribution.
     pub contribution: OwnContribution,
+    /// What all members have put into the weights before `round`. Earlier releases have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub statement: Option<Statement>,
     /// This member's funds.
     pub funds: FundsStatus,
     /// The last held-out loss.

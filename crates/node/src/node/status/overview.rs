@@ -43,6 +43,10 @@ pub struct StartCommands {
     pub invite: String,
     /// Chats with the model.
     pub chat: String,
+    /// Trains the model further on the texts that follow.
+    pub adapt: String,
+    /// The directory of the history, which has the datasets.
+    pub history: String,
     /// Starts a volunteer again.
     pub volunteer: String,
     /// Asks for the balance.

@@ -109,7 +109,8 @@ fn describe_change(change: &MemberChange) -> String {
         places.map(|places| match places {
             0 => "host no volunteers".to_owned(),
             _ => format!(
-                "host up to {}: strangers whose work only it checks, and who could plant a backdoor",
+                "host up to {}: strangers whose work only it checks, and who could plant a \
+                 backdoor",
                 count(places.into(), "volunteer")
             ),
         }),

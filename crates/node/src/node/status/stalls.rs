@@ -36,8 +36,8 @@ impl NodeStatus {
         if absent.clone().next().is_some() && absent.clone().all(|it| self.has_lost(it)) {
             let names = list(absent.map(|member| member.name.clone()));
             causes.push(format!(
-                "that connection has worked before, so wait, or ask {names} to start again; the run \
-                 then goes on by itself"
+                "that connection has worked before, so wait, or ask {names} to start again; the \
+                 run then goes on by itself"
             ));
             return state.detail(causes.join("; "));
         }

@@ -11,7 +11,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::PeerId;
 
 use crate::economy::share;
-use crate::{BlobRef, ClosedRound, CodeKind, DataSource, Members, Seat, SpanId};
+use crate::{BlobRef, ClosedRound, CodeKind, CorpusEntry, DataSource, Members, Seat, SpanId};
 
 /// What has gone into some weights, and what was audited and paid until then.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -46,8 +46,10 @@ pub struct MemberTotals {
 }
 
 /// The part of a shared dataset in the weights.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct DatasetTotals {
+    /// The charter forgets the name of a corpus that was removed.
+    pub name: String,
     /// `None` for a genesis dataset that nodes do not share.
     pub bundle: Option<BlobRef>,
     pub contributor: Seat,
@@ -106,11 +108,12 @@ impl Credits {
         }
     }
 
-    /// Adds the updates of a round whose mixture is `sources`.
+    /// Adds the updates of a round whose mixture is `sources`, which are among the `corpora`.
     pub(crate) fn add_round(
         &mut self,
         closed: &ClosedRound,
         sources: &[DataSource],
+        corpora: &[CorpusEntry],
         batch_tokens: u64,
     ) {
         let totals = &mut self.running;
@@ -131,12 +134,14 @@ impl Credits {
             }
         }
         if sources.is_empty() {
-            totals.add_to_dataset(None, Seat(0), shared);
+            totals.add_to_dataset(UNNAMED, None, Seat(0), shared);
         }
         let all = sources.iter().map(|source| u64::from(source.weight)).sum();
         for source in sources {
             let tokens = share(shared, source.weight.into(), all);
-            totals.add_to_dataset(Some(source.bundle), source.contributor, tokens);
+            let entry = corpora.iter().find(|corpus| corpus.bundle == Some(source.bundle));
+            let name = entry.map_or(UNNAMED, |corpus| &corpus.name);
+            totals.add_to_dataset(name, Some(source.bundle), source.contributor, tokens);
         }
     }
 
@@ -198,12 +203,23 @@ impl Credits {
 }
 
 impl Totals {
-    fn add_to_dataset(&mut self, bundle: Option<BlobRef>, contributor: Seat, tokens: u64) {
+    fn add_to_dataset(
+        &mut self,
+        name: &str,
+        bundle: Option<BlobRef>,
+        contributor: Seat,
+        tokens: u64,
+    ) {
         let is_same =
             |it: &&mut DatasetTotals| (it.bundle, it.contributor) == (bundle, contributor);
         match self.datasets.iter_mut().find(is_same) {
             Some(known) => add(&mut known.tokens, tokens),
-            None => self.datasets.push(DatasetTotals { bundle, contributor, tokens }),
+            None => self.datasets.push(DatasetTotals {
+                name: name.to_owned(),
+                bundle,
+                contributor,
+                tokens,
+            }),
         }
     }
 }
@@ -211,3 +227,5 @@ impl Totals {
 fn add(sum: &mut u64, amount: u64) {
     *sum = sum.saturating_add(amount);
 }
+
+const UNNAMED: &str = "dataset";

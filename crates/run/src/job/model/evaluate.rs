@@ -255,7 +255,21 @@ impl Scorer<'_, '_> {
         if !dataset.sources().is_empty() {
             return self.score_mixture(dataset, part);
         }
-        Ok(self.score(&part.select(dataset))?.1)
+        Ok(self.score(&self.select(part, dataset))?.1)
+    }
+
+    fn select<'d>(&self, part: ScoredPart, dataset: &'d Dataset) -> EvalData<'d> {
+        let mut data = part.select(dataset);
+        if let Some(name) = self.corpus_name(dataset) {
+            data.description = data.description.replace(&dataset.corpus().name(), &name);
+        }
+        data
+    }
+
+    /// The name of one of a federation's corpora, whose directory is named by a hash.
+    fn corpus_name(&self, dataset: &Dataset) -> Option<String> {
+        let is_own = self.model.config.data.dirs().any(|dir| dir == dataset.corpus().dir());
+        is_own.then(|| self.model.store.corpus_name(dataset.corpus())).flatten()
     }
 
     fn score(&mut self, data: &EvalData<'_>) -> Result<(TextEvaluation, EvalReport), ModelError> {
@@ -333,12 +347,12 @@ impl Scorer<'_, '_> {
         let mut all = EvalReport { seq_len: self.seq_len, ..EvalReport::default() };
         let mut parts = Vec::new();
         for source in mixture.sources() {
-            let name = &source.name;
+            let name = &self.corpus_name(&source.dataset).unwrap_or_else(|| source.name.clone());
             if part == ScoredPart::AsInRun && source.dataset.num_heldout(self.seq_len)? == 0 {
                 all.left_out.push(format!("{name}: it has no complete held-out sequence"));
                 continue;
             }
-            let (found, own) = self.score(&part.select(&source.dataset))?;
+            let (found, own) = self.score(&self.select(part, &source.dataset))?;
             all.is_estimate |= own.is_estimate;
             all.scored.extend(own.scored);
             all.left_out.extend(own.left_out.iter().map(|what| format!("{name}: {what}")));

@@ -93,6 +93,16 @@ impl ModelStore {
         }
     }
 
+    /// Only a federation has a name for one of its corpora, other than that of its directory.
+    #[cfg_attr(not(feature = "federation"), expect(unused_variables))]
+    pub(super) fn corpus_name(&self, corpus: &neuroshard_data::Corpus) -> Option<String> {
+        match self {
+            Self::Run(_) | Self::HuggingFace(_) => None,
+            #[cfg(feature = "federation")]
+            Self::Member(model) => Some(model.corpus_name(corpus)),
+        }
+    }
+
     pub(super) fn planned(&self, key: &str) -> Option<&String> {
         match self {
             Self::Run(weights) => weights.saved().manifest().plan.get(key),

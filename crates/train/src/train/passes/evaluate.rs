@@ -3,7 +3,7 @@
 use neuroshard_base::IGNORE_INDEX;
 use neuroshard_base::metrics::{Samples, SourceEvalRecord};
 use neuroshard_collective::Communicator;
-use neuroshard_data::{Batch, Dataset, Loader, ValidationText};
+use neuroshard_data::{Batch, Corpus, Dataset, Loader, ValidationText};
 
 use super::tally::{Evaluation, LossTally, TextEvaluation};
 use crate::parallel::Mesh;
@@ -34,16 +34,18 @@ pub fn evaluate(
     stop: &StopSignal,
     losses: &mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
 ) -> Result<EvalOutcome, Error> {
-    Ok(evaluate_sources(loader, sequences, mesh, stop, losses)?.0)
+    Ok(evaluate_sources(loader, sequences, mesh, stop, &Corpus::label, losses)?.0)
 }
 
-/// Like [`evaluate`], and also returns a record for each source of a mixture, at step 0. Each
-/// source is evaluated on `sequences` of its own, and the overall loss is their weighted mean.
+/// Like [`evaluate`], and also returns a record for each corpus, at step 0 and under the `name`
+/// that it gets. Each is evaluated on `sequences` of its own, and the overall loss is their
+/// weighted mean.
 pub fn evaluate_sources(
     loader: &Loader,
     sequences: u64,
     mesh: &Mesh,
     stop: &StopSignal,
+    name: &dyn Fn(&Corpus) -> String,
     losses: &mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
 ) -> Result<(EvalOutcome, Vec<SourceEvalRecord>), Error> {
     let mut evaluator = Evaluator { mesh, stop, losses };
@@ -51,7 +53,14 @@ pub fn evaluate_sources(
         Err(Error::Interrupted(stop)) => return Ok((EvalOutcome::Stopped(stop), Vec::new())),
         found => found?,
     };
-    let records = found.texts.iter().map(|(name, text)| text.source_record(0, name)).collect();
+    let dataset = loader.dataset();
+    let mut records = Vec::new();
+    for source in dataset.sources() {
+        let own = found.texts.iter().find(|(label, _)| *label == source.name);
+        records.extend(own.map(|(_, own)| own.source_record(0, &name(source.dataset.corpus()))));
+    }
+    let only = found.heldout.as_ref().filter(|_| dataset.sources().is_empty());
+    records.extend(only.map(|own| own.source_record(0, &name(dataset.corpus()))));
     let outcome = found.heldout.map(|all| EvalOutcome::Done(all.evaluation));
     Ok((outcome.unwrap_or(EvalOutcome::NoHeldout), records))
 }

@@ -37,6 +37,7 @@ pub(super) fn render(manifest: &ExportManifest, parent_card: &str) -> String {
     }
     parts.extend(lineage.volunteer_warning());
     parts.extend(manifest.inherited_warning().map(|text| format!("**Warning.** {text}")));
+    parts.extend(describe_statement(manifest));
     parts.push(describe_checks(manifest));
     // Otherwise each conversion would add a layer to the card.
     let body = match body.trim_start().strip_prefix(CONVERTED) {
@@ -135,14 +136,20 @@ fn describe_federation(federation: &FederationOrigin) -> Vec<String> {
         },
         format!("Rounds: {}", federation.rounds),
     ];
-    facts.push(match &federation.chain {
-        Some(chain) => format!("Tokens since round {}: {}", chain.first_round, chain.tokens),
-        None => "Tokens and datasets: unknown, because the chain was not at hand".to_owned(),
-    });
-    let datasets = federation.chain.iter().flat_map(|chain| &chain.datasets);
-    facts.extend(describe_shares(
-        datasets.map(|it| (format!("`{}`", it.hash), it.tokens)).collect(),
-    ));
+    let chain = federation.chain.as_ref();
+    let statement = chain.and_then(|chain| chain.statement.as_ref());
+    // The chain's own counts depend on how much of it this member has kept.
+    match (statement.and_then(|statement| statement.tokens), chain) {
+        (Some(tokens), _) => facts.push(format!("Tokens: {tokens}")),
+        (None, Some(chain)) => {
+            facts.push(format!("Tokens since round {}: {}", chain.first_round, chain.tokens));
+            let datasets = chain.datasets.iter().map(|it| (format!("`{}`", it.hash), it.tokens));
+            facts.extend(describe_shares(datasets.collect()));
+        }
+        (None, None) => {
+            facts.push("Tokens and datasets: unknown, because the chain was not at hand".into())
+        }
+    }
     if let Some(it) = federation.chain.as_ref().and_then(|chain| chain.snapshot) {
         facts.push(format!("Agreed snapshot: `{}`, before round {}", it.state, it.round));
     }
@@ -152,6 +159,37 @@ fn describe_federation(federation: &FederationOrigin) -> Vec<String> {
     parts.extend(federation.conviction_warning().map(|text| format!("**Warning.** {text}")));
     parts.push(caveat.to_owned());
     parts
+}
+
+/// The section with the statement of a federation's model.
+fn describe_statement(manifest: &ExportManifest) -> Option<String> {
+    let ModelOrigin::Federation(federation) = &manifest.origin else { return None };
+    let statement = federation.chain.as_ref()?.statement.as_ref()?;
+    let mut parts = vec![format!("## {}", statement.title())];
+    parts.extend(statement.tables().iter().map(|table| render_table(table)));
+    parts.push(statement.notes().join(" "));
+    // Only these can be the start of a run.
+    if matches!(manifest.export, ExportFormat::HuggingFace { .. }) {
+        parts.push("To adapt the model to your own text:".to_owned());
+        parts.push("```sh\nneuroshard train TEXT --from EXPORT\n```".to_owned());
+    }
+    Some(parts.join("\n\n"))
+}
+
+/// A Markdown table, whose first row has the headings. A cell may be a member's text.
+fn render_table(table: &[Vec<String>]) -> String {
+    let is_plain = |cell: &str| {
+        // GitHub makes a link of a word that begins with "www.".
+        let has_link = cell.contains('.') && cell.contains("www");
+        !has_link && cell.chars().all(|c| c.is_ascii_alphanumeric() || " .%+-".contains(c))
+    };
+    let row = |cells: &Vec<String>| {
+        let cells = cells.iter().map(|it| if is_plain(it) { it.clone() } else { quote(it) });
+        format!("| {} |", Vec::from_iter(cells).join(" | "))
+    };
+    let mut rows = Vec::from_iter(table.iter().map(row));
+    rows.insert(1, format!("|{}", "---|".repeat(table[0].len())));
+    rows.join("\n")
 }
 
 /// Its repository on the Hub or the name of its corpus, and its root.
@@ -194,7 +232,7 @@ fn quote(text: &str) -> String {
     let is_invisible =
         |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let text = abbreviate(&text.replace(is_invisible, " "), MAX_QUOTED_CHARS);
-    if !text.contains(['`', '<', '[']) {
+    if !text.contains(['`', '<', '[', '|']) {
         return format!("`{text}`");
     }
     let escape = |c: char| match c.is_ascii_punctuation() {
@@ -343,3 +381,16 @@ const CONVERTED: &str = "# A language model converted with NeuroShard, without t
 const PRIVATE: &str = "It was trained on private data. To protect that data, nothing about the \
                        run is published, so nobody can audit it.";
 const PARENT_HEADING: &str = "\n## The card of the parent model\n\n";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_members_text_stays_text_in_its_cell() {
+        let table = [["a", "b"], ["1.2 k", "x|<b>\n"], ["_a_", "www.a.org"]];
+        let text = render_table(&table.map(|row| row.map(str::to_owned).into()));
+        let rows = ["| 1.2 k | x&#124;&#60;b&#62;  |", "| `_a_` | `www.a.org` |"];
+        assert_eq!(Vec::from_iter(text.lines().skip(2)), rows);
+    }
+}

@@ -10,6 +10,7 @@ mod location;
 mod manifest;
 mod run_origin;
 mod stages;
+mod statement;
 mod texts;
 
 use std::path::Path;
@@ -28,6 +29,9 @@ use neuroshard_formats::export;
 use neuroshard_formats::export::Error;
 pub use run_origin::{RunOrigin, public_name};
 pub use stages::{Stage, StageRecord};
+pub use statement::{
+    Contribution, CorpusCredit, CorpusLoss, MemberCredit, Statement, StatementTable,
+};
 pub use texts::{SharedText, TrainingTexts};
 
 /// Creates the export `out`. `write` creates the model's directory or GGUF file at the path that it

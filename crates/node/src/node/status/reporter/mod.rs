@@ -1,6 +1,7 @@
 //! Collects what a node does, and writes its status.
 
 mod blocks;
+mod evaluation;
 mod fraud;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
-use neuroshard_base::metrics::{MetricsRecord, StepRecord};
+use neuroshard_base::metrics::SourceEvalRecord;
 use neuroshard_base::units::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
@@ -76,6 +77,8 @@ pub(crate) struct Reporter {
     saved_round: Option<u64>,
     pub incident: Option<TrainerIncident>,
     losses: LossStatus,
+    /// The newest loss on each corpus, by its hash.
+    corpus_losses: Vec<SourceEvalRecord>,
     audits: AuditsStatus,
     /// The amendments that the last block names.
     backed: Vec<Amendment>,
@@ -134,9 +137,7 @@ impl Reporter {
         let earlier = last.filter(|status| status.federation == federation);
         let archive_bytes = genesis.archive_bytes().ok().filter(|_| setup.archive);
         let saved_round = earlier.as_ref().map(|status| status.round);
-        let convictions = earlier.iter().flat_map(|status| &status.convictions);
-        // The member list no longer has those who were removed.
-        let convicted: Vec<_> = convictions.map(|it| (it.id, it.name.clone())).collect();
+        let former = earlier.as_ref().map(Self::former_names).unwrap_or_default();
         events.records = earlier.iter().flat_map(|status| status.events.clone()).collect();
         let FraudStatus { history, backed_rollbacks, .. } =
             earlier.as_ref().and_then(|status| status.fraud.clone()).unwrap_or_default();
@@ -155,7 +156,7 @@ impl Reporter {
             member: own.key,
             seat: own.seat,
             is_volunteer: own.is_volunteer(),
-            names: convicted.into_iter().chain(names).collect(),
+            names: former.into_iter().chain(names).collect(),
             given_names: BTreeMap::new(),
             genesis: genesis.clone(),
             sizes: genesis.model_sizes().unwrap_or_default(),
@@ -174,6 +175,7 @@ impl Reporter {
             saved_round,
             incident: None,
             losses,
+            corpus_losses: Vec::new(),
             audits,
             backed: Vec::new(),
             members,
@@ -187,29 +189,6 @@ impl Reporter {
     pub fn serve(&mut self, page: Box<dyn StatusServer>) {
         self.page = Some(page.address());
         page.spawn(self.dir.clone(), self.latest.subscribe());
-    }
-
-    /// Logs the records of the trainer's last evaluation, unless they are logged already.
-    pub fn add_evaluation(&mut self, ledger: &Ledger, records: &[MetricsRecord]) {
-        let Some(step) = records.last().map(MetricsRecord::step) else { return };
-        let curves = &self.curves.curves;
-        let is_old = curves.heldout.as_ref().is_some_and(|last| last.rounds >= step);
-        let is_after_gap = step > curves.last_step;
-        if is_old || step > ledger.open_round() {
-            return;
-        }
-        if is_after_gap {
-            // After a state sync, readers need the tokens that precede it.
-            let tokens = counted_tokens(ledger);
-            self.curves.add(&MetricsRecord::Step(StepRecord {
-                step,
-                tokens,
-                ..Default::default()
-            }));
-        }
-        for record in records.iter() {
-            self.curves.add(record);
-        }
     }
 
     /// Notes that a peer's node has sent a message, and so works.
@@ -288,12 +267,10 @@ impl Reporter {
     }
 
     fn status(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) -> NodeStatus {
-        let ledger = view.replica.ledger();
-        let checks = (view.checks)();
+        let (ledger, checks) = (view.replica.ledger(), (view.checks)());
         let phase = self.observe(view, checks.as_ref());
         let phase = if end.is_some() { NodePhase::Stopped } else { phase };
-        let rules = ledger.rules();
-        let next_round = view.next_round();
+        let (rules, next_round) = (ledger.rules(), view.next_round());
         NodeStatus {
             time: unix_time(),
             started: self.started,
@@ -340,6 +317,7 @@ impl Reporter {
             fraud: Some(self.fraud_status(view)),
             work: self.work.totals(ledger),
             contribution: self.rounds.contribution(ledger),
+            statement: self.statement(ledger),
             funds: FundsStatus::new(ledger, &self.member),
             heldout: self.curves.curves.heldout.clone(),
             losses: self.follow_losses(ledger),
@@ -453,6 +431,13 @@ impl Reporter {
         let planned = Some(ledger.rules().planned_round_ms(ledger.charter())).filter(|ms| *ms > 0);
         let usual = measured.max(planned.map(Duration::from_millis));
         Some(self.watchdog.stall(round, usual, self.begun.elapsed())?.as_secs())
+    }
+
+    /// The member list no longer has those who were removed.
+    fn former_names(status: &NodeStatus) -> Vec<(PeerId, String)> {
+        let convicted = status.convictions.iter().map(|it| (it.id, it.name.clone()));
+        let stated = status.statement.iter().flat_map(|statement| &statement.members);
+        convicted.chain(stated.map(|member| (member.key, member.name.clone()))).collect()
     }
 
     fn describe_model(&self, ledger: &Ledger) -> String {

@@ -19,7 +19,7 @@ use neuroshard_model::Dims;
 use neuroshard_protocol::ModelHistory;
 use neuroshard_train::train::provenance::{FederationOrigin, Lineage, ModelOrigin, TrainingTexts};
 use neuroshard_train::train::weights::{ModelFiles, StoredWeights, context_length_in};
-use neuroshard_train::train::{Plan, expected_weights, merge_attachments, weights};
+use neuroshard_train::train::{Plan, StopSignal, expected_weights, merge_attachments, weights};
 
 use super::clean::inherited_convictions;
 use super::genesis::{federation_settings, genesis_in};
@@ -40,6 +40,7 @@ pub struct AgreedModel {
     dir: PathBuf,
     /// Whether `dir` has a chain.
     has_chain: bool,
+    pub(super) history: History,
     pub(super) genesis: Genesis,
     pub(super) origin: FederationOrigin,
     is_clean: bool,
@@ -133,6 +134,7 @@ impl AgreedModel {
         Ok(Self {
             dir: history.dir().to_owned(),
             has_chain: false,
+            history: history.clone(),
             genesis: genesis.clone(),
             origin: origin_of(genesis, outer.next(), mixture),
             is_clean: true,
@@ -261,7 +263,8 @@ impl StoredWeights for AgreedModel {
 
     fn origin(&self) -> Result<ModelOrigin, weights::Error> {
         let summarize = || ModelWork::summarize_for_export(&self.dir, &self.genesis, self.rounds());
-        let chain = self.has_chain.then(summarize).flatten();
+        let mut chain = self.has_chain.then(summarize).flatten();
+        self.complete_statement(chain.as_mut(), &StopSignal::new());
         Ok(ModelOrigin::Federation(Box::new(FederationOrigin { chain, ..self.origin.clone() })))
     }
 

@@ -4,9 +4,10 @@
 //! those when it is read, so it needs no trainer, and writes nothing.
 //!
 //! `chain` verifies the members' blocks, and `signed` reads a history only through those. `clean`
-//! chooses the rounds without false work, and `work` counts their tokens. `genesis` and `history`
-//! find the model's settings and files. `site` leaves out the files that strangers do not get, and
-//! `tokenizer` hands those about text to the preparation of a dataset.
+//! chooses the rounds without false work, `work` counts their tokens, and `statement` measures
+//! them. `genesis` and `history` find the model's settings and files. `site` leaves out the files
+//! that strangers do not get, and `tokenizer` hands those about text to the preparation of a
+//! dataset.
 
 mod agreed;
 mod chain;
@@ -15,6 +16,7 @@ mod genesis;
 mod history;
 mod signed;
 mod site;
+mod statement;
 mod tokenizer;
 mod work;
 

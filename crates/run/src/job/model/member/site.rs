@@ -19,7 +19,12 @@ use crate::job::model::pretrained::to_attachment;
 
 impl AgreedModel {
     /// The manifest of these weights on a site.
-    pub fn site_manifest(&self, chain: Option<ChainSummary>) -> Result<ExportManifest, Error> {
+    pub fn site_manifest(
+        &self,
+        mut chain: Option<ChainSummary>,
+        stop: &StopSignal,
+    ) -> Result<ExportManifest, Error> {
+        self.complete_statement(chain.as_mut(), stop);
         let origin = FederationOrigin { is_from_site: true, chain, ..self.origin.clone() };
         let origin = ModelOrigin::Federation(Box::new(origin));
         let lineage = Lineage::from_attachments(&self.files)?;

@@ -16,11 +16,12 @@ use neuroshard_protocol::{
     Seat, SpanId, UpdateScale, VolunteerTotals, rounds_in_model,
 };
 use neuroshard_train::train::provenance::{
-    AgreedSnapshot, ChainSummary, ConvictedWork, DatasetShare,
+    AgreedSnapshot, ChainSummary, ConvictedWork, DatasetShare, Statement,
 };
 
 use super::history::RoundMixture;
 use super::signed::CHAIN_FILE;
+use super::statement::{names_in, stated_in};
 use crate::job::{ChainError, Error, FederationError};
 
 /// What a chain says about the rounds before `end`.
@@ -47,6 +48,8 @@ pub struct ModelWork {
     /// Each with its height, or else that of the chain's first ledger. These go on after `end`,
     /// because a later conviction casts doubt on a member's earlier work.
     convictions: Vec<(u64, Conviction)>,
+    /// The last ledger in which the round `end` is open, or else the first one.
+    stating: Option<Ledger>,
     /// What each amendment has changed, with the first round that follows it.
     pub amendments: Vec<(u64, String)>,
 }
@@ -103,7 +106,20 @@ impl ModelWork {
     ) -> Option<ChainSummary> {
         let warn = |error| tracing::warn!("the manifest counts no tokens: {}", one_line(&error));
         let work = Self::read(dir, genesis, rounds).map_err(warn).ok()?;
-        Some(work.summarize(work.first_round, work.height))
+        let statement = work.statement(dir, genesis);
+        Some(ChainSummary { statement, ..work.summarize(work.first_round, work.height) })
+    }
+
+    /// With the names and the losses that the member in `dir` has for it.
+    fn statement(&self, dir: &Path, genesis: &Genesis) -> Option<Statement> {
+        let ledger = self.stating.as_ref()?;
+        let mut statement = node::read_statement(ledger, genesis, self.end, &names_in(dir))?;
+        let known = stated_in(dir).map(|stated| stated.corpora).unwrap_or_default();
+        for corpus in &mut statement.corpora {
+            let same = known.iter().find(|it| it.hash == corpus.hash && corpus.is_in_use);
+            corpus.heldout = same.and_then(|it| it.heldout).filter(|it| it.rounds == self.end);
+        }
+        Some(statement)
     }
 
     /// Returns the open round at the end of the chain.
@@ -116,10 +132,17 @@ impl ModelWork {
         while let Some((block, _)) = chain.next_block()? {
             let (next, events) = ledger.apply(&block)?;
             self.add_amendments(&events, &block, &ledger, genesis);
-            ledger = next;
+            let before = std::mem::replace(&mut ledger, next);
+            if self.stating.is_none() && ledger.open_round() > self.end {
+                // One block can close two rounds.
+                let is_skipped = before.open_round() < self.end;
+                self.stating = Some(if is_skipped { ledger.clone() } else { before });
+            }
             self.add_block(&events, &ledger);
         }
-        Ok(ledger.open_round())
+        let open = ledger.open_round();
+        self.stating.get_or_insert(ledger);
+        Ok(open)
     }
 
     fn add_block(&mut self, events: &[LedgerEvent], ledger: &Ledger) {

@@ -21,7 +21,7 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::texts::is_same;
-use super::{ConvictedWork, Lineage, RunOrigin, TrainingTexts, public_name};
+use super::{ConvictedWork, Lineage, RunOrigin, Statement, TrainingTexts, public_name};
 use crate::train::Profile;
 
 /// What an export claims about itself. It is not signed, so only an audit shows that it is true.
@@ -120,7 +120,7 @@ pub enum ModelOrigin {
 }
 
 /// The model of a federation after some rounds.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FederationOrigin {
     /// The federation's hash.
@@ -139,7 +139,7 @@ pub struct FederationOrigin {
 }
 
 /// What the blocks of a chain up to `height` say about the rounds in a model.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ChainSummary {
     pub height: u64,
@@ -152,6 +152,9 @@ pub struct ChainSummary {
     pub snapshot: Option<AgreedSnapshot>,
     /// Every conviction, oldest first.
     pub convictions: Vec<ConvictedWork>,
+    /// For the card. A manifest has no names, because no audit could check them.
+    #[serde(skip)]
+    pub statement: Option<Statement>,
 }
 
 /// A dataset of a federation, and its part of the tokens in the model.
