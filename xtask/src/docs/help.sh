@@ -1,4 +1,5 @@
 # shellcheck shell=bash
+# shellcheck disable=SC2154  # terminal.sh and inputs.sh set these variables.
 # The inputs of the examples in `--help`. inputs.sh has the functions.
 
 # before_help COMMAND
@@ -35,9 +36,7 @@ before_example() {
     'neuroshard federation start member --only node'* | *'--publish site' | *'create books/ --from'*) ctrl_c ;;
     mpirun*trainer) ctrl_c && neuroshard federation start --only node ;;
     'neuroshard pool start'*) close_terminals ;;
-    'neuroshard join invitation.txt') neuroshard federation invite bern >invitation.txt ;;
-    'neuroshard join invitation.txt '*) ctrl_c && rm -r member && neuroshard federation invite bern >invitation.txt ;;
-    'neuroshard join '*) ctrl_c ;;
+    'neuroshard join '*) ctrl_c $((${#terminals[@]} - 1)) && rm -rf member && neuroshard federation invite bern --yes >invitation.txt ;;
     # The reader types a line.
     'neuroshard chat '*) exec <<<'It was' ;;
   esac

@@ -47,14 +47,16 @@ make_texts() {
   sed 's/"instruction": "/&patient /' chats.jsonl >records.jsonl
 }
 
+# With these, a member's round takes no time.
+TINY_FEDERATION=(--tokens 1M --seq-len 16 --batch 8 --set=model.{width=24,heads=3,kv_heads=1,head_dim=8,layers=1,ffn=32}
+  --set optim.schedule=constant --set outer.inner_steps=2 --set federation.span_steps=4)
+
 # `member` and `jena` are the founders of a federation on book.txt. Each has trained a span, and has some NEURO.
 make_federation() {
   keys member
-  neuroshard federation create book.txt --out federation.toml --dir member --name bern --tokens 1M \
-    --advertise bern.example:4919 --member "jena=$JENA_KEY@jena.example:4929" --seq-len 16 --batch 8 \
-    --set=model.{width=24,heads=3,kv_heads=1,head_dim=8,layers=1,ffn=32} --set optim.schedule=constant \
-    --set outer.inner_steps=2 --set=federation.{span_steps=4,byzantine_fraction=0.3333} \
-    --set members.1.votes=0 --set=balances.{"$BERN_KEY","$JENA_KEY"}='"1000"'
+  neuroshard federation create book.txt --out federation.toml --dir member --name bern "${TINY_FEDERATION[@]}" \
+    --advertise bern.example:4919 --member "jena=$JENA_KEY@jena.example:4929" --set members.1.votes=0 \
+    --set federation.byzantine_fraction=0.3333 --set=balances.{"$BERN_KEY","$JENA_KEY"}='"1000"'
   neuroshard federation start member --set device.threads=1
   neuroshard join federation.toml --dir jena --threads 1
   await 'round +4 +loss'
@@ -110,8 +112,14 @@ customer() {
   neuroshard federation start "$1" --only node
 }
 
-# small_chat_model: stands in for the model on the Hub.
-small_chat_model() { given HuggingFaceTB; }
+# pretrain_on_chats: replaces the model from the Hub. An adapter cannot teach English, so this small model has read the
+# sentences of chats.jsonl as plain text. It has never seen a chat, or the end of an answer.
+pretrain_on_chats() {
+  cut -d '"' -f 10,18 --output-delimiter=$'\n' chats.jsonl >sentences.txt
+  neuroshard train sentences.txt --size 1m --steps 200 --batch 2 --seq-len 64
+  rm -r HuggingFaceTB/SmolLM2-135M-Instruct
+  neuroshard export runs/sentences HuggingFaceTB/SmolLM2-135M-Instruct
+}
 
 # open_proposal: gives Jena a vote, and sets ID to a proposal of hers that needs Bern's.
 open_proposal() {
@@ -123,14 +131,13 @@ open_proposal() {
   await "$ID" neuroshard federation vote
 }
 
-# open_run: sets ADDRESS to the one that Bern gives to a volunteer.
+# open_run: Bern trains alone, and ADDRESS is the one that it gives to a volunteer.
 open_run() {
-  running_member bern
-  ADDRESS=$(neuroshard federation invite bern --volunteer alice --yes | awk '/neuroshard join/ { print $NF }')
+  given book.txt
+  neuroshard federation create book.txt --dir bern "${TINY_FEDERATION[@]}"
+  await 'round +[0-9]+ +loss'
+  ADDRESS=$(neuroshard federation invite bern --volunteer alice | awk '/neuroshard join/ { print $NF }')
 }
-
-# start_training DIR: starts the trainer of a running node.
-start_training() { neuroshard federation start "$1" --only trainer --set device.threads=1; }
 
 # on_server: the next command runs on server.example, which has ports of its own.
 on_server() {

@@ -27,9 +27,9 @@ neuroshard() {
   on_host=()
   case "$* " in
     serve\ * | proxy\ * | pool\ start*\ serve\ *) in_terminal '^serves' "${program[@]}" "$@" ;;
-    pool\ start\ *) in_terminal 'neuroshard join' "${program[@]}" "$@" ;;
+    pool\ start\ *) in_terminal 'Z pool: ' "${program[@]}" "$@" ;;
     federation\ create\ * | federation\ start\ * | join\ *) in_terminal "$MEMBER_IS_UP" "${program[@]}" "$@" ;;
-    federation\ leave\ * | federation\ invite\ --volunteer*) answer_yes "${program[@]}" "$@" ;;
+    federation\ leave\ * | federation\ *--volunteer\ * | federation\ *--grant\ *) answer_yes "${program[@]}" "$@" ;;
     demo\ *) demo "${program[@]}" "$@" ;;
     # Timing takes minutes, and gives no verdict on a busy machine. So each kernel runs only once.
     bench\ --check\ *) "${program[@]}" "$@" ;;
@@ -37,9 +37,9 @@ neuroshard() {
     *) if [ "${NEUROSHARD_RANK:-}" = 0 ]; then in_terminal '' "${program[@]}" "$@"; else "${program[@]}" "$@"; fi ;;
   esac
 }
-MEMBER_IS_UP='Z (phase|trainer|volunteer|pool): '
+MEMBER_IS_UP='Z (phase: |trainer: |pool: joined|applying for a place|paused)'
 
-# A demo takes minutes, so it gets Ctrl-C after its first round or step. A page that needs its end calls `whole_demo`,
+# A demo takes minutes, so it gets Ctrl-C once it has trained a little. A page that needs its end calls `whole_demo`,
 # and the demo then has a smaller model.
 demo_settings=()
 whole_demo() { demo_settings=(--set=model.{width=32,layers=1,ffn=64} --set=train.{seq_len=16,batch_sequences=2,eval_sequences=2}); }
@@ -48,13 +48,15 @@ demo() {
     "$@" "${demo_settings[@]}"
   else
     in_terminal '' "$@"
-    await loss find runs -name metrics.jsonl -newer "$SANDBOX/started" -exec cat {} +
+    if [[ $* = *--pool* ]]; then await '"lr"' demo_files metrics.jsonl; else await 'round +1 +loss' demo_files node.log; fi
     ctrl_c
   fi
 }
 
+demo_files() { find runs -name "$1" -newer "$SANDBOX/started" -exec cat {} +; }
+
 # Some commands ask first, if they have a terminal.
-answer_yes() { script --quiet --return --command "${*@Q}" /dev/null <<<y; }
+answer_yes() { script --quiet --return --command "${*@Q} >&3" /dev/null <<<y 3>&1 >&2; }
 
 mpirun() {
   case "$*" in
@@ -94,9 +96,11 @@ await() {
 
 # close_terminal NUMBER: stops its command, and prints its output. Code 85 means that it can resume.
 close_terminal() {
-  local pid=${terminals[$1]} code=0 signalled=''
+  local pid=${terminals[$1]} code=0 signal=TERM signalled=''
   unset "terminals[$1]"
-  if kill "$pid" 2>/dev/null; then signalled=yes; fi
+  # mpirun passes this signal on to the ranks, and any other would end it with a code of its own.
+  [[ ${commands[$1]} != *mpirun* ]] || signal=USR1
+  if kill -s $signal "$pid" 2>/dev/null; then signalled=yes; fi
   wait "$pid" || code=$?
   cat "$SANDBOX/terminals/$1"
   rm "$SANDBOX/terminals/$1"
