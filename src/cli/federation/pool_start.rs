@@ -57,7 +57,7 @@ pub struct LeaderArgs {
 const EXAMPLES: &str = "\
 Examples:
   neuroshard pool start train books/ --out runs/pooled
-  neuroshard pool start --grow train books/ --out runs/growing --tokens 1B
+  neuroshard pool start --memory 256MiB --grow train books/ --out runs/growing --tokens 1B
   neuroshard pool start --memory 6GiB serve runs/book
   neuroshard pool start federation start member
 

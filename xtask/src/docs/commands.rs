@@ -5,63 +5,78 @@
 //! parsed, by `src/cli/documented.rs`.
 
 use std::fmt::Write;
+use std::path::Path;
+use std::sync::Mutex;
+use std::thread;
 
 use super::page::{Python, Script};
 use super::sandbox::Sandbox;
 use super::{ensure, guide, is_selected, reference};
-use crate::Result;
 use crate::process::{Run, cmd, read_file};
+use crate::{Result, workspace};
 
 /// With fewer, the layout of `--help` has probably changed, and examples are being missed.
 const MIN_COMMANDS_WITH_EXAMPLES: usize = 30;
+/// The scripts mostly wait for nodes, so several run at a time.
+const SANDBOXES: usize = 3;
 
 pub fn run(arguments: &[String]) -> Result {
-    let sandbox = Sandbox::new()?;
-    let mut results = Vec::new();
-    let pages = cmd!("find", "README.md", "docs", "-name", "*.md").read()?;
-    let mut pages = Vec::from_iter(pages.lines().filter(|page| !guide::follows(page)));
-    pages.sort_unstable();
-    for page in pages.into_iter().filter(|page| is_selected(page, arguments)) {
-        results.push(report(check_page(&sandbox, page)));
+    let program = workspace::program()?;
+    let helps = reference::read_helps(&program)?;
+    let mut scripts = Vec::new();
+    for page in cmd!("find", "README.md", "docs", "-name", "*.md").read()?.lines() {
+        if !guide::follows(page) {
+            scripts.push((page.to_owned(), Script::from_page(&read_file(page)?, Python::Skip)));
+        }
     }
-
-    let helps = reference::read_helps(&sandbox.program())?;
     let mut with_examples = 0;
     for help in &helps {
         let examples = help_examples(&help.text);
-        with_examples += usize::from(!examples.is_empty());
-        if !examples.is_empty() && is_selected(&help.command, arguments) {
-            results.push(report(check_examples(&sandbox, &help.command, &examples)));
+        if !examples.is_empty() {
+            scripts.push((help.command.clone(), help_script(&help.command, &examples)));
+            with_examples += 1;
         }
     }
-    ensure(!results.is_empty(), "there is no such page or command")?;
     let has_enough = with_examples >= MIN_COMMANDS_WITH_EXAMPLES;
     ensure(has_enough, &format!("only {with_examples} commands have examples in --help"))?;
+    scripts.retain(|(name, _)| is_selected(name, arguments));
+    ensure(!scripts.is_empty(), "there is no such page or command")?;
+
+    let sandboxes = scripts.len().min(SANDBOXES);
+    let pending = Mutex::new(scripts);
+    let failures: usize = thread::scope(|scope| {
+        let spawn = |_| scope.spawn(|| run_pending(&program, &pending));
+        let workers = Vec::from_iter((0..sandboxes).map(spawn));
+        workers.into_iter().map(|worker| worker.join().unwrap()).sum::<Result<_>>()
+    })?;
+    ensure(failures == 0, &format!("{failures} pages or help texts have a command that fails"))?;
     let is_current = read_file(reference::PAGE)? == reference::render(&helps);
     ensure(is_current, &format!("{} is stale; run `cargo xtask write-commands`", reference::PAGE))?;
-
-    let failures = results.iter().filter(|has_passed| !**has_passed).count();
-    ensure(failures == 0, &format!("{failures} pages or help texts have a command that fails"))?;
     println!("every documented command runs");
     Ok(())
 }
 
-/// Prints an error, so that one run shows all of them. Returns whether there was none.
-fn report(result: Result) -> bool {
-    result.inspect_err(|error| println!("FAILED: {error}")).is_ok()
-}
-
-fn check_page(sandbox: &Sandbox, page: &str) -> Result {
-    Script::from_page(&read_file(page)?, Python::Skip).run(page, sandbox).map(drop)
+/// Runs scripts in a new sandbox until none is left. Returns how many have failed.
+fn run_pending(program: &Path, pending: &Mutex<Vec<(String, Script)>>) -> Result<usize> {
+    let sandbox = Sandbox::new(program, "make_inputs; make_federation")?;
+    let next = || pending.lock().unwrap().pop();
+    let mut failures = 0;
+    while let Some((name, script)) = next() {
+        if let Err(error) = script.run(&name, &sandbox) {
+            println!("FAILED: {error}");
+            failures += 1;
+        }
+    }
+    Ok(failures)
 }
 
 /// A help text has no room for hidden comments, so `help.sh` supplies its inputs.
-fn check_examples(sandbox: &Sandbox, command: &str, examples: &[String]) -> Result {
-    let mut script = format!(". \"$REPOSITORY/xtask/src/docs/help.sh\"\nbefore_help '{command}'\n");
+fn help_script(command: &str, examples: &[String]) -> Script {
+    let mut code = format!(". \"$REPOSITORY/xtask/src/docs/help.sh\"\nbefore_help '{command}'\n");
     for example in examples {
-        writeln!(script, "before_example '{}'\n{example}", example.replace('\'', ""))?;
+        _ = writeln!(code, "before_example '{}'\n{example}", example.replace('\'', ""));
     }
-    sandbox.run(&format!("neuroshard {command} --help"), &script).map(drop)
+    Script::from_code(code)
 }
 
 /// The commands under `Examples:`. They are indented by two spaces, and their further lines by more.

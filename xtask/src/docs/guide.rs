@@ -6,8 +6,8 @@ use std::fs;
 use super::page::{Python, Script};
 use super::sandbox::Sandbox;
 use super::{ensure, is_selected};
-use crate::Result;
 use crate::process::{Run, read_file};
+use crate::{Result, workspace};
 
 struct Tutorial {
     page: &'static str,
@@ -18,7 +18,6 @@ struct Tutorial {
 }
 
 const TUTORIALS: &[Tutorial] = &[
-    Tutorial { page: "README.md", quotes: &[], check: |_, _| Ok(()) },
     Tutorial {
         page: "docs/train/train-on-your-text.md",
         quotes: &["bits per byte"],
@@ -55,7 +54,7 @@ pub(super) fn follows(page: &str) -> bool {
 
 pub fn run(arguments: &[String]) -> Result {
     ensure(arguments.iter().all(|page| follows(page)), "there is no such tutorial")?;
-    let sandbox = Sandbox::new()?;
+    let sandbox = Sandbox::new(&workspace::program()?, "make_inputs")?;
     for tutorial in TUTORIALS.iter().filter(|tutorial| is_selected(tutorial.page, arguments)) {
         tutorial.follow(&sandbox).map_err(|error| format!("{}: {error}", tutorial.page))?;
     }
@@ -137,7 +136,9 @@ fn check_chat_model(sandbox: &Sandbox, output: &str) -> Result {
     let taught = format!(r#""assistant", "content": "{answer}""#);
     let chats = read_file(sandbox.path("chats.jsonl"))?;
     ensure(chats.contains(&taught), &format!("the chat model says: {answer}"))?;
-    let agrees = output.contains(&format!("{answer} [end of text]"));
+    // On a busy machine, llama.cpp may exit before it has printed its mark.
+    let rest = output.rsplit_once(&format!("assistant\n{answer}")).map(|(_, rest)| rest.trim());
+    let agrees = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with("[end of text]"));
     ensure(agrees, &format!("llama.cpp does not say {answer}:\n{output}"))
 }
 

@@ -23,6 +23,7 @@ before_help() {
     'federation pause' | 'federation resume') open_run && neuroshard join "$ADDRESS" ;;&
     'federation resume') neuroshard federation pause ;;
     'federation pause') ;;
+    'federation leave') running_member bern && running_jena member ;;
     federation\ * | ledger*) given books && running_member ;;&
     'federation vote') open_proposal ;;
     'ledger submit') offline_payment ;;
@@ -52,7 +53,8 @@ outputs_of_book() {
 pool_with_laptop() {
   given book.txt
   neuroshard pool start train book.txt --out runs/pooled --steps 1000000 --batch 1 --seq-len 16
-  neuroshard join runs/pooled.pool/invitation --name laptop
+  # It gets no terminal, because its removal ends it with an error.
+  command neuroshard join runs/pooled.pool/invitation --name laptop &
   await laptop neuroshard status runs/pooled
 }
 

@@ -29,7 +29,6 @@ make_inputs() {
   # A path wins over a name on the Hub.
   mkdir HuggingFaceTB
   cp -r smol HuggingFaceTB/SmolLM2-135M-Instruct
-  make_federation
 }
 
 # The program fits its defaults to the text, so these small ones keep every run short.
@@ -106,8 +105,8 @@ growing_member() {
   neuroshard federation start --only node
 }
 
-# customer DIR: runs the node of Jena, who has some NEURO.
-customer() {
+# running_jena DIR: starts the node of Jena, who has no vote.
+running_jena() {
   cp -a "$SANDBOX/inputs/jena" "$1"
   neuroshard federation start "$1" --only node
 }
@@ -123,8 +122,7 @@ pretrain_on_chats() {
 
 # open_proposal: gives Jena a vote, and sets ID to a proposal of hers that needs Bern's.
 open_proposal() {
-  given jena
-  neuroshard federation start jena --only node
+  running_jena jena
   neuroshard federation propose --grant jena.votes=1 --yes
   await 'jena .*1 vote' neuroshard status jena
   ID=$(neuroshard federation propose jena --set optim.lr=0.002 | awk '$1 == "proposal" { print $2 }')

@@ -33,6 +33,10 @@ pub(super) struct Script {
 }
 
 impl Script {
+    pub(super) fn from_code(code: String) -> Self {
+        Self { code, ..Self::default() }
+    }
+
     pub(super) fn from_page(page: &str, python: Python) -> Self {
         let mut script = Self::default();
         let mut skips_next = false;

@@ -25,18 +25,18 @@ pub(super) struct Sandbox {
 }
 
 impl Sandbox {
-    /// Creates the sandbox, and the files that pages may ask for.
-    pub(super) fn new() -> Result<Self> {
+    /// Creates the sandbox, and runs the commands that make the files that pages may ask for.
+    pub(super) fn new(program: &Path, setup: &str) -> Result<Self> {
         let sandbox = Self { dir: TempDir::new()? };
         fs::create_dir(sandbox.dir.path().join("bin"))?;
-        symlink(workspace::program()?, sandbox.program())?;
-        sandbox.run("the inputs", "make_inputs")?;
+        symlink(program, sandbox.program())?;
+        sandbox.run("the inputs", setup)?;
         // Runs remember where their datasets are, so `given` copies these back to the same place.
         fs::rename(sandbox.path(""), sandbox.dir.path().join("inputs"))?;
         Ok(sandbox)
     }
 
-    pub(super) fn program(&self) -> PathBuf {
+    fn program(&self) -> PathBuf {
         self.dir.path().join("bin/neuroshard")
     }
 
