@@ -28,6 +28,7 @@ neuroshard() {
   case "$* " in
     serve\ * | proxy\ * | pool\ start*\ serve\ *) in_terminal '^serves' "${program[@]}" "$@" ;;
     pool\ start\ *) in_terminal 'Z pool: ' "${program[@]}" "$@" ;;
+    federation\ start*--only\ node*) in_terminal '^dashboard' "${program[@]}" "$@" ;;
     federation\ create\ * | federation\ start\ * | join\ *) in_terminal "$MEMBER_IS_UP" "${program[@]}" "$@" ;;
     federation\ leave\ * | federation\ *--volunteer\ * | federation\ *--grant\ *) answer_yes "${program[@]}" "$@" ;;
     demo\ *) demo "${program[@]}" "$@" ;;
