@@ -187,17 +187,17 @@ fn print_audits(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     if percent == 0 {
         return out.line("audits      none");
     }
-    if genesis.privacy.is_on() {
-        out.line("audits      none of a private member's work, which nobody can replay")?;
-    }
-    let title = if genesis.privacy.is_on() { "public work" } else { "audits     " };
     out.line(format_args!(
-        "{title} replays add {:.1}% to the compute of {}; a member's audit rate falls from \
+        "audits      replays add {:.1}% to the compute of {}; a member's audit rate falls from \
          {:.1}% to {percent}%",
         100.0 * genesis.audit_overhead(),
         count(genesis.spans(), "span"),
         100.0 * genesis.audit_rate(0)
-    ))
+    ))?;
+    if genesis.privacy.is_on() {
+        out.line("            that is for public members; nobody can audit a private one")?;
+    }
+    Ok(())
 }
 
 const USUAL_MEMBERS: [u64; 4] = [4, 16, 64, 256];

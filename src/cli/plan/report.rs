@@ -121,8 +121,11 @@ fn print_profiles(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure>
         } else {
             format!("--set numerics.profile={name}")
         };
-        let auditors =
-            if precision == Precision::Grid { "any machine" } else { "only the same kind of GPU" };
+        let auditors = match precision {
+            _ if planned.preview.plan.privacy.is_on() => "nobody else",
+            Precision::Grid => "any machine",
+            _ => "only the same kind of GPU",
+        };
         let outcome = match seconds {
             Some(seconds) => format!("about {}; {auditors} can audit it", format_duration(seconds)),
             None => "it does not fit".to_owned(),
