@@ -418,15 +418,16 @@ fn a_demo_that_is_stopped_during_a_dispute_says_so() {
     demo.args(["demo", "--cheat=staller", "--dir"]).arg(temp.path().join("f"));
     // A staller never answers, and with this window it does not time out either.
     demo.args(small_settings("federation.audit_window_s=600"));
-    let mut demo = demo.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    for line in BufReader::new(demo.stderr.take().unwrap()).lines().map(Result::unwrap) {
-        if line.contains("reports a different result") {
+    let mut demo = demo.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut printed = String::new();
+    for line in BufReader::new(demo.stdout.take().unwrap()).lines().map(Result::unwrap) {
+        if line.contains("reports a different result") && !printed.contains("a different result") {
             kill_process(Pid::from_child(&demo), Signal::TERM).unwrap();
         }
+        printed += &(line + "\n");
     }
-    let output = demo.wait_with_output().unwrap();
-    let printed = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success(), "{printed}");
+    assert!(demo.wait().unwrap().success(), "{printed}");
+    assert!(!printed.contains("will replay"), "a pipe gets the short story: {printed}");
     for words in ["Still open: david's work in round", "david cheats, and has not been removed"] {
         assert!(printed.contains(words), "no `{words}` in {printed}");
     }

@@ -46,7 +46,7 @@ fn the_demo_narrows_a_dispute_down_and_a_member_continues_from_it() {
     ];
     assert_in_order(&text, &story);
     let page = std::fs::read_to_string(dir.join("index.html")).unwrap();
-    assert!(page.contains(" tiles)") && page.contains("The members have trained"), "{page}");
+    assert!(page.contains(" tiles)") && page.contains("The demo has ended. Its members"), "{page}");
     let (_, command) = text.split_once("check it yourself").unwrap();
     let (_, proof) = command.split_once(" verify ").unwrap();
     let proof = temp.path().join(proof.lines().next().unwrap());

@@ -15,7 +15,7 @@ fn demo_continues_when_a_member_is_killed() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("f");
     let log = temp.path().join("demo.log");
-    let mut demo = program(&["demo", "--cheat=none", "--minutes=10", "--dir"]);
+    let mut demo = program(&["demo", "--verbose", "--cheat=none", "--minutes=10", "--dir"]);
     demo.arg(&dir).args(SMALL.iter().chain(SHORT).map(|set| format!("--set={set}")));
     let mut demo = Process::start(&log, demo);
     let printed = || fs::read_to_string(&log).unwrap_or_default();
