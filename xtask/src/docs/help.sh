@@ -6,38 +6,40 @@
 before_help() {
   case $1 in
     train) given book.txt books chats.jsonl HuggingFaceTB run.toml ;;
-    plan | prepare | eval | export | serve | verify | prove) given book.txt books runs/book ;;&
-    verify | prove) given data/books ;;
+    plan | prepare | eval | export | serve | status) given book.txt books runs/book ;;
+    verify | prove) given runs/book data/books ;;
     launch) given book.txt books run.toml member ;;
     chat) given runs/book HuggingFaceTB ;;
-    simulate) given docs/scenarios && cp docs/scenarios/attack.toml trial.toml ;;
+    simulate) given docs/scenarios; cp docs/scenarios/attack.toml trial.toml ;;
     completions) mkdir -p DIR .config/fish/completions .local/share/bash-completion/completions ;;
-    status) given runs/book ;;
-    audit) given book.txt runs/book member && outputs_of_book ;;
-    proxy) given runs/book && on_server && neuroshard serve runs/book --encrypted 0.0.0.0:8000 && server_key ;;
+    audit) given book.txt runs/book member; outputs_of_book ;;
+    proxy) given runs/book; on_server; neuroshard serve runs/book --encrypted 0.0.0.0:8000; server_key ;;
     pool | 'pool start') given book.txt books runs/book member ;;
-    'pool remove' | 'pool readmit') pool_with_laptop ;;&
-    'pool readmit') neuroshard pool remove runs/pooled laptop ;;
-    'federation create') given books runs/books && keys bern ;;
+    'pool remove') pool_with_laptop ;;
+    'pool readmit') pool_with_laptop; neuroshard pool remove runs/pooled laptop ;;
+    'federation create') given books runs/books; keys bern ;;
     federation | 'federation start') given book.txt member ;;
-    'federation pause' | 'federation resume') open_run && neuroshard join "$ADDRESS" ;;&
-    'federation resume') neuroshard federation pause ;;
-    'federation pause') ;;
-    'federation leave') running_member bern && running_jena member ;;
-    federation\ * | ledger*) given books && running_member ;;&
-    'federation vote') open_proposal ;;
-    'ledger submit') offline_payment ;;
+    'federation pause') open_run; neuroshard join "$ADDRESS" ;;
+    'federation resume') open_run; neuroshard join "$ADDRESS"; neuroshard federation pause ;;
+    'federation leave') running_member bern; running_jena member ;;
+    'federation vote') running_member; open_proposal ;;
+    'ledger submit') running_member; offline_payment ;;
+    federation\ * | ledger*) given books; running_member ;;
     join) open_run ;;
   esac
 }
 
-# before_example EXAMPLE. The examples of one command are alternatives, so each stops the one before it.
+# before_example EXAMPLE. The examples of one command are alternatives, so most stop the one before them.
 before_example() {
   case $1 in
     'neuroshard federation start member --only node'* | *'--publish site' | *'create books/ --from'*) ctrl_c ;;
-    mpirun*trainer) ctrl_c && neuroshard federation start --only node ;;
+    mpirun*trainer) ctrl_c; neuroshard federation start --only node ;;
     'neuroshard pool start'*) close_terminals ;;
-    'neuroshard join '*) ctrl_c $((${#terminals[@]} - 1)) && rm -rf member && neuroshard federation invite bern --yes >invitation.txt ;;
+    'neuroshard join '*)
+      ctrl_c $((${#terminals[@]} - 1))
+      rm -rf member
+      neuroshard federation invite bern --yes >invitation.txt
+      ;;
     # The reader types a line.
     'neuroshard chat '*) exec <<<'It was' ;;
   esac

@@ -1,9 +1,9 @@
 # shellcheck shell=bash
 # Plays the reader's terminals. Every script of `check-docs` and `check-guide` begins with this file.
 #
-# A command that runs until Ctrl-C gets a terminal of its own, and the script goes on once it is at work. It must still
-# be running when it is stopped, or have ended well. Only two commands get further arguments, because they
-# would take minutes: `bench`, and the one `demo` that must run to its end.
+# A command that runs until Ctrl-C gets a terminal of its own, and the script goes on once it is at work. It must stop
+# cleanly in the end. Only two commands get further arguments, because they would take minutes: `bench`, and the one
+# `demo` that must run to its end.
 set -Eeuo pipefail
 trap 'echo "this command failed: $BASH_COMMAND" >&2' ERR
 # shellcheck source=scripts/requirements.sh
@@ -35,7 +35,11 @@ neuroshard() {
     # Timing takes minutes, and gives no verdict on a busy machine. So each kernel runs only once.
     bench\ --check\ *) "${program[@]}" "$@" ;;
     bench\ *) "${program[@]}" "$@" --quick ;;
-    *) if [ "${NEUROSHARD_RANK:-}" = 0 ]; then in_terminal '' "${program[@]}" "$@"; else "${program[@]}" "$@"; fi ;;
+    *)
+      # Rank 0 waits for the ranks that a page starts after it.
+      if [ "${NEUROSHARD_RANK:-}" = 0 ]; then program=(in_terminal '' "${program[@]}"); fi
+      "${program[@]}" "$@"
+      ;;
   esac
 }
 MEMBER_IS_UP='Z (phase: |trainer: |pool: joined|applying for a place|paused)'
@@ -43,13 +47,18 @@ MEMBER_IS_UP='Z (phase: |trainer: |pool: joined|applying for a place|paused)'
 # A demo takes minutes, so it gets Ctrl-C once it has trained a little. A page that needs its end calls `whole_demo`,
 # and the demo then has a smaller model.
 demo_settings=()
-whole_demo() { demo_settings=(--set=model.{width=32,layers=1,ffn=64} --set=train.{seq_len=16,batch_sequences=2,eval_sequences=2}); }
+whole_demo() {
+  demo_settings=(--set=model.{width=32,layers=1,ffn=64} --set=train.{seq_len=16,batch_sequences=2,eval_sequences=2})
+}
 demo() {
   if [ ${#demo_settings[@]} != 0 ]; then
     "$@" "${demo_settings[@]}"
   else
     in_terminal '' "$@"
-    if [[ $* = *--pool* ]]; then await '"lr"' demo_files metrics.jsonl; else await 'round +1 +loss' demo_files node.log; fi
+    case $* in
+      *--pool*) await '"lr"' demo_files metrics.jsonl ;;
+      *) await 'round +1 +loss' demo_files node.log ;;
+    esac
     ctrl_c
   fi
 }
