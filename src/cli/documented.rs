@@ -37,7 +37,8 @@ fn documented_commands_are_understood() {
 #[test]
 fn planted_mistakes_are_found() {
     let page = "Run `neuroshard eval RUN`, or `neuroshard train …`.\n\
-                ```text\nneuroshard plan \\\n  --ranks N # a remark\n```\n```sh\nneuroshard key\n```";
+                ```text\nneuroshard plan \\\n  --ranks N # a remark\n```\n\
+                ```sh\nneuroshard key\n```";
     assert_eq!(commands(page), ["eval RUN", "plan   --ranks N # a remark"]);
     for command in ["eval", "plan --ranks N # a remark", "chat RUN \"It was\" > out"] {
         assert!(usage_error(command).is_none(), "{command}");

@@ -79,7 +79,7 @@ fn help_script(command: &str, examples: &[String]) -> Script {
     Script::from_code(code)
 }
 
-/// The commands under `Examples:`. They are indented by two spaces, and their further lines by more.
+/// The commands under `Examples:`. They are indented, and a backslash continues one.
 fn help_examples(help: &str) -> Vec<String> {
     let mut examples = Vec::<String>::new();
     let lines = help.lines().skip_while(|line| *line != "Examples:").skip(1);

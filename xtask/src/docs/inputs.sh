@@ -155,7 +155,8 @@ server_key() {
   KEY=$(sed -nE 's/.*neuroshard proxy ([0-9a-z]+)@.*/\1/p' "$terminal" | head -n 1)
 }
 
-# slurm_queue: provides an `sbatch` that checks a job's script and leaves it queued. scripts/lab/slurm.sh runs such jobs.
+# slurm_queue: provides an `sbatch` that checks a job's script and leaves it queued.
+# scripts/lab/slurm.sh runs such jobs under a real Slurm.
 slurm_queue() {
   mkdir .slurm
   cat >.slurm/sbatch <<'END'
