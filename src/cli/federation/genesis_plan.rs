@@ -194,7 +194,7 @@ fn print_audits(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         count(genesis.spans(), "span"),
         100.0 * genesis.audit_rate(0)
     ))?;
-    if genesis.privacy.is_on() {
+    if genesis.privacy.is_on() || !genesis.private_members().is_empty() {
         out.line("            that is for public members; nobody can audit a private one")?;
     }
     Ok(())

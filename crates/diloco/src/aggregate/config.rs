@@ -16,7 +16,7 @@ pub struct Config {
     pub clip: Clip,
     /// Whether the updates of private members skip the filter of `"filtered_mean"`, as long as
     /// those members have at most `federation.byzantine_fraction` of all shares. Their text may
-    /// then differ from the others'. `federation create` sets it to true. Default: they do not.
+    /// then differ from the others'. `federation create` sets it to true. Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub exempt_private: Option<bool>,
 }

@@ -67,7 +67,7 @@ impl GenesisCorpus {
 }
 
 impl Genesis {
-    /// The genesis dataset as a part of a mixture. Without `[[corpora]]`, it is the first founder's.
+    /// The genesis dataset as a part of a mixture. Without `[[corpora]]`, seat 0 owns it.
     pub fn data_source(&self) -> Option<DataSource> {
         let bundle = self.federation.data_bundle?;
         let contributor = self.first_corpora().find(bundle).map_or(Seat(0), |corpus| corpus.owner);
