@@ -1,6 +1,6 @@
 //! Continues a prompt with the latest checkpoint of a run, then scores the result.
 //!
-//! `cargo run --release --example generate -- runs/first "Tom"`
+//! `cargo run --release --example generate -- runs/example "Tom"`
 
 use neuroshard::job::{GenerateOptions, Model};
 

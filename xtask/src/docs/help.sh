@@ -17,7 +17,7 @@ before_help() {
     pool | 'pool start') given book.txt books runs/book member ;;
     'pool remove') pool_with_laptop ;;
     'pool readmit') pool_with_laptop; neuroshard pool remove runs/pooled laptop ;;
-    'federation create') given books runs/books; keys bern ;;
+    'federation create') given books chats.jsonl runs/books; keys bern ;;
     federation | 'federation start') given book.txt member ;;
     'federation pause') open_run; neuroshard join "$ADDRESS" ;;
     'federation resume') open_run; neuroshard join "$ADDRESS"; neuroshard federation pause ;;
@@ -25,7 +25,7 @@ before_help() {
     'federation vote') running_member; open_proposal ;;
     'ledger submit') running_member; offline_payment ;;
     federation\ * | ledger*) given books; running_member ;;
-    join) open_run ;;
+    join) given books; open_run ;;
   esac
 }
 
