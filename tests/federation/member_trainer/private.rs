@@ -171,7 +171,7 @@ fn private_members_need_their_text_and_the_same_tokenizer() {
     let texts = Texts::new();
     let other = Texts::new();
     let member = texts.member(&[]);
-    refused(member.command(&[]), "--private-text DIR");
+    refused(member.command(&[]), "--private-text PATH");
     other.prepare("own", 3, &["--private"]);
     let mut command = member.command(&[]);
     command.arg(other.argument("own"));
@@ -192,7 +192,7 @@ fn an_amendment_makes_a_member_private_without_differential_privacy() {
     member.close(None);
     assert_eq!(member.wait("the end", || trainer.0.try_wait().unwrap()).code(), Some(1));
     member.wait_for_words("restart with --private-text");
-    refused(member.command(&[]), "--private-text DIR");
+    refused(member.command(&[]), "--private-text PATH");
     refused(texts.command(&member, &[]), "--max-epsilon unlimited");
     refused(texts.command(&member, &["--max-epsilon=1000"]), "--max-epsilon unlimited");
     assert!(member.spooled().is_none());
