@@ -9,6 +9,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
+use neuroshard_node::node::access::STATE;
 use neuroshard_node::node::{NodeStatus, StartCommands};
 use neuroshard_protocol::{Ledger, Payload, Transaction};
 use neuroshard_run::job::{
@@ -207,6 +208,19 @@ impl NodeDir {
             resume: command_line(["federation", "resume", &dir]),
         }
     }
+
+    /// The private text with which its trainer has last started. This is only for the commands
+    /// that `status` offers: a trainer reads no text that its owner has not named.
+    #[doc(hidden)]
+    pub fn private_text(&self) -> Option<PathBuf> {
+        files::read_to_string(&self.path.join(STATE).join(PRIVATE_TEXT)).ok().map(PathBuf::from)
+    }
+
+    pub(crate) fn note_private_text(&self, text: &Path) {
+        let path = self.path.join(STATE).join(PRIVATE_TEXT);
+        let Ok(text) = std::path::absolute(text) else { return };
+        files::optional(&path, || files::replace(&path, text.as_os_str().as_encoded_bytes()));
+    }
 }
 
 /// Repeats `attempt` while it returns `None`, because another transaction has taken its block.
@@ -226,5 +240,6 @@ pub(super) fn retry_while_busy<T>(
     .into())
 }
 
+const PRIVATE_TEXT: &str = "private-text-path";
 const MAX_SUBMIT_TRIES: usize = 100;
 const SUBMIT_PAUSE: Duration = Duration::from_millis(300);

@@ -1,8 +1,7 @@
 //! The statement in a member's `status`, and what only its owner learns there.
 
-use std::path::Path;
-
 use neuroshard_base::metrics::SourceEvalRecord;
+use neuroshard_data::Manifest;
 use neuroshard_diloco::spool::Spool;
 use neuroshard_node::node::{NodeStatus, SPOOL, StartCommands};
 use serde_json::{Value, json};
@@ -11,7 +10,7 @@ use crate::job::federation::NodeDir;
 
 /// The part of `status` that no page has, because a page is served, saved and published.
 pub struct OwnStatement {
-    /// The loss on this member's private text, whose source is the path of that.
+    /// The loss on this member's private text.
     private: Option<SourceEvalRecord>,
     is_private: bool,
     /// The sentence and the command that adapt the model.
@@ -26,9 +25,14 @@ impl OwnStatement {
         let spool = Spool::in_storage(Default::default(), &dir.path().join(SPOOL));
         let records = is_private.then(|| spool.private_evaluation().ok()).flatten();
         let private = records.and_then(|records| records.into_iter().next());
-        let text = private.as_ref().map(|record| Path::new(&record.source));
-        let commands = status.own_commands(&dir.start_commands(), text);
-        let adaptation = status.adaptation(&commands, text);
+        let text = dir.private_text().filter(|_| is_private);
+        let commands = status.own_commands(&dir.start_commands(), text.as_deref());
+        let mut adaptation = status.adaptation(&commands, text.as_deref());
+        // No run reads a dataset that was prepared as private without noise.
+        let manifest = text.and_then(|text| Manifest::load(&text).ok());
+        if manifest.is_some_and(|manifest| manifest.recipe.options.private) {
+            adaptation[1].push_str(" --set privacy.epsilon=8");
+        }
         // A rollback has discarded the weights of an earlier evaluation.
         let history = status.model_history();
         let private = private.filter(|record| history.descends_from(status.round, record.step));

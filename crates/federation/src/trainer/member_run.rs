@@ -24,6 +24,7 @@ use neuroshard_train::train::{StopSignal, Timeouts};
 
 use super::catalog::JobCatalog;
 use super::epsilon_limit::{EpsilonLimit, KeptLimit};
+use crate::node_dir::NodeDir;
 
 /// One invocation of a member's trainer or auditor job.
 #[derive(Clone)]
@@ -261,6 +262,9 @@ impl MemberRun {
             limit.enforce(&self.genesis, job.plan(), job.privacy_units()?, self.max_epsilon)
         };
         rank.agree(rank.is_rank_zero().then(enforce).transpose())?;
+        if rank.is_rank_zero() {
+            NodeDir::new(&self.dir).note_private_text(text);
+        }
         catalog.add_private_job(job, &self.config.run.dir, has_published)
     }
 
