@@ -203,8 +203,13 @@ fn the_table_of_contents_lists_every_page_by_its_title() {
 fn the_docs_stay_short() {
     let (internals, book): (Vec<_>, Vec<_>) =
         pages().into_iter().partition(|page| page.starts_with(INTERNALS));
-    let [internals, book] = [internals, book]
-        .map(|pages| pages.iter().map(|page| read(page).split_whitespace().count()).sum::<usize>());
+    // A comment supplies the inputs of a test, and no reader sees it.
+    let words = |page: &PathBuf| -> usize {
+        let text = read(page);
+        let visible = text.lines().filter(|line| !line.starts_with("<!--"));
+        visible.flat_map(str::split_whitespace).count()
+    };
+    let [internals, book] = [internals, book].map(|pages| pages.iter().map(words).sum::<usize>());
     assert!(book <= MAX_BOOK_WORDS, "the book has {book} words");
     assert!(internals <= MAX_INTERNALS_WORDS, "the internals have {internals} words");
 }
