@@ -137,8 +137,12 @@ impl Credits {
             totals.add_to_dataset(UNNAMED, None, Seat(0), shared);
         }
         let all = sources.iter().map(|source| u64::from(source.weight)).sum();
+        // Rounding the running sum makes the parts add up to the whole.
+        let (mut weights, mut credited) = (0, 0);
         for source in sources {
-            let tokens = share(shared, source.weight.into(), all);
+            add(&mut weights, source.weight.into());
+            let tokens = share(shared, weights, all).saturating_sub(credited);
+            add(&mut credited, tokens);
             let entry = corpora.iter().find(|corpus| corpus.bundle == Some(source.bundle));
             let name = entry.map_or(UNNAMED, |corpus| &corpus.name);
             totals.add_to_dataset(name, Some(source.bundle), source.contributor, tokens);
