@@ -140,7 +140,11 @@ fn describe_federation(federation: &FederationOrigin) -> Vec<String> {
     let statement = chain.and_then(|chain| chain.statement.as_ref());
     // The chain's own counts depend on how much of it this member has kept.
     match (statement.and_then(|statement| statement.tokens), chain) {
-        (Some(tokens), _) => facts.push(format!("Tokens: {tokens}")),
+        (Some(tokens), _) => {
+            facts.push(format!("Tokens: {tokens}"));
+            let corpora = statement.into_iter().flat_map(|statement| &statement.corpora);
+            facts.extend(corpora.map(|it| format!("Corpus {}: `{}`", quote(&it.name), it.hash)));
+        }
         (None, Some(chain)) => {
             facts.push(format!("Tokens since round {}: {}", chain.first_round, chain.tokens));
             let datasets = chain.datasets.iter().map(|it| (format!("`{}`", it.hash), it.tokens));
