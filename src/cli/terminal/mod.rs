@@ -39,6 +39,7 @@ struct Screen {
     is_mid_line: bool,
 }
 
+static WANTED: Mutex<OutputMode> = Mutex::new(OutputMode::Log);
 static MODE: Mutex<OutputMode> = Mutex::new(OutputMode::Log);
 static SCREEN: Mutex<Screen> = Mutex::new(Screen { drawn: String::new(), is_mid_line: false });
 
@@ -55,6 +56,13 @@ pub fn choose_mode(wanted: OutputMode) {
         (_, false) => OutputMode::Log,
     };
     *lock(&MODE) = wanted.min(possible);
+    *lock(&WANTED) = wanted;
+}
+
+/// Whether the command would show its events, and not a log, if it had a terminal.
+#[allow(dead_code, reason = "only the commands of federations use it")]
+pub fn would_be_live() -> bool {
+    *lock(&WANTED) == OutputMode::Live
 }
 
 /// Whether the command shows its events on a terminal, instead of printing a log.

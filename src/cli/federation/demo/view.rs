@@ -14,10 +14,10 @@ use neuroshard_page::Sample;
 use neuroshard_protocol::ByzantineFraction;
 use neuroshard_run::job::{AgreedModel, is_stories};
 
-use crate::cli::Failure;
 use crate::cli::federation::narrator::{Listener, Narrator, join_names};
 use crate::cli::output::Stdout;
-use crate::cli::terminal::{ScreenLine, StatusLine, StatusPart};
+use crate::cli::terminal::{ScreenLine, StatusLine, StatusPart, would_be_live};
+use crate::cli::{Failure, events};
 use crate::job::StopSignal;
 
 /// The events and the status line of a demo.
@@ -76,6 +76,9 @@ impl DemoView {
 
 /// Adds an event of the demo itself to its story. A closed pipe must not stop the members.
 pub fn report(event: &impl Event) {
+    if !would_be_live() {
+        return events::report(event);
+    }
     _ = Stdout::new().show(&ScreenLine::from_notice(&event.notice()));
 }
 

@@ -52,7 +52,8 @@ impl EventView {
         if !self.is_of_interest(event) {
             return;
         }
-        if !terminal::is_live() && self.listener != Listener::Audience {
+        let has_audience = self.listener == Listener::Audience && terminal::would_be_live();
+        if !terminal::is_live() && !has_audience {
             return events::report(&notice(event));
         }
         let now = unix_time();
