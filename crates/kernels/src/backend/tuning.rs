@@ -93,6 +93,9 @@ macro_rules! launch_params {
 }
 
 launch_params! {
+    /// How `grid` multiplies integers, in attention too. 0: as suits the CPU. 1: plainly. 2: with
+    /// Winograd's inner product. AMX and `bfmmla` ignore it.
+    matmul_algorithm: "matmul" in CpuTraining, 0 of [0, 1, 2];
     /// Columns of the right operand that a task packs at a time, 516 bytes each in `grid`.
     /// 0: as many as suit the L2 cache.
     matmul_block_columns: "matmul" in CpuTraining, 0 of [0, 192, 384, 768, 1536];

@@ -4,16 +4,31 @@ use std::sync::OnceLock;
 
 use half::bf16;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::backend::tuning::Launches;
 use neuroshard_kernels::ops::OpError;
 use neuroshard_kernels::tensor::Element;
 
-/// Calls `test` with the kernels of all levels on 1, 2, 3 and 8 threads.
+pub const PLAIN: usize = 1;
+pub const WINOGRAD: usize = 2;
+
+pub fn cpu_with_algorithm(level: SimdLevel, threads: usize, matmul_algorithm: usize) -> Cpu {
+    let launches = Launches { matmul_algorithm, ..Launches::default() };
+    Cpu::new(level, threads).unwrap().with_launches(launches)
+}
+
+/// Calls `test` with the kernels of all levels on 1, 2, 3 and 8 threads. The even numbers
+/// use Winograd's inner product.
 pub fn each_cpu(test: impl Fn(&Cpu, &str)) {
     static CPUS: OnceLock<Vec<(Cpu, String)>> = OnceLock::new();
     let start = || {
-        let pairs = SimdLevel::available().into_iter().flat_map(|l| [1, 2, 3, 8].map(|t| (l, t)));
-        let name = |level, threads| format!("{level}, {threads} threads");
-        pairs.map(|(l, t)| (Cpu::new(l, t).unwrap(), name(l, t))).collect()
+        let mut cpus = Vec::new();
+        for level in SimdLevel::available() {
+            for (threads, algorithm) in [(1, PLAIN), (2, WINOGRAD), (3, PLAIN), (8, WINOGRAD)] {
+                let name = format!("{level}, {threads} threads, algorithm {algorithm}");
+                cpus.push((cpu_with_algorithm(level, threads, algorithm), name));
+            }
+        }
+        cpus
     };
     for (cpu, name) in CPUS.get_or_init(start) {
         test(cpu, name);

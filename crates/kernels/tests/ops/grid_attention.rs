@@ -278,15 +278,19 @@ fn one_long_sequence_decodes_alike_on_any_number_of_threads() {
 /// Later values of 356 steps give the largest norm that a tile can have.
 #[test]
 fn no_token_depends_on_a_later_one() {
-    let mut inputs = inputs(extents([1, 128, 1, 1, 8]), 8.0);
-    let want = run(&inputs, &best()).out;
-    for later in [356.0, 510.0, 1e9, f32::INFINITY, f32::NAN] {
-        inputs.qkv[3 * 24..].fill(later);
-        each_grid_cpu(multiplications(inputs.extents), |cpu, name| {
-            let got = run(&inputs, cpu).out;
-            assert_bits(&format!("{later}, {name}"), &got[..3 * 8], &want[..3 * 8]);
-            assert!(later.is_finite() || got[3 * 8..].iter().all(|x| x.is_nan()), "{name}");
-        });
+    // The second is large enough for Winograd, in both products.
+    for (d, earlier) in [(8, 3), (64, 99)] {
+        let mut inputs = inputs(extents([1, 128, 1, 1, d]), 8.0);
+        let want = run(&inputs, &best()).out;
+        for later in [356.0, 510.0, 1e9, f32::INFINITY, f32::NAN] {
+            inputs.qkv[earlier * 3 * d..].fill(later);
+            each_grid_cpu(multiplications(inputs.extents), |cpu, name| {
+                let got = run(&inputs, cpu).out;
+                let (got, rest) = got.split_at(earlier * d);
+                assert_bits(&format!("{later}, {name}"), got, &want[..earlier * d]);
+                assert!(later.is_finite() || rest.iter().all(|x| x.is_nan()), "{name}");
+            });
+        }
     }
 }
 
@@ -305,6 +309,22 @@ fn decoding_matches_forward_bitwise() {
                 let want = step.clone().map(|at| &want[at.start * width..at.end * width]);
                 assert_bits(&format!("{step:?}, {e:?}, {name}"), &got, &want.concat());
             }
+        });
+    }
+}
+
+/// The last of an odd number of values shares its words with whatever the cache held before.
+#[test]
+fn stale_integers_in_the_cache_change_nothing() {
+    for seq_len in (65..78).step_by(2) {
+        let e = extents([1, seq_len, 1, 1, 32]);
+        let inputs = inputs(e, 1.0);
+        let want = run(&inputs, &best()).out;
+        each_cpu(|cpu, name| {
+            let cache = &mut new_cache(e, Precision::Grid, bf16::from_bits(0x7fff));
+            let parts = vec![(cache, 0..seq_len)];
+            let got = decode_positions(cpu, e, Precision::Grid, &narrow(&inputs.qkv), parts);
+            assert_bits(&format!("{seq_len}, {name}"), &widened(&got), &want);
         });
     }
 }

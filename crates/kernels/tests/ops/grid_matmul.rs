@@ -138,6 +138,50 @@ fn tiny_huge_and_non_finite_groups_match_the_contract() {
     }
 }
 
+/// Lines whose whole norm is in one element have the largest integers. Each line has the place and
+/// the sign of its element from `paint`, within the two pairs that Winograd adds up.
+#[test]
+fn the_largest_integers_match_the_contract() {
+    const LARGEST: f32 = 4064.0;
+    assert_eq!(round(&[LARGEST, 1.0], Rounding::Nearest), [LARGEST, 1.0], "a step of one");
+    for extents in [[17, 130, 33], [64, 256, 64]] {
+        let mut inputs = Inputs::<bf16>::new(extents, 1.0);
+        let k = extents[1];
+        for (all, period) in [(&mut inputs.inp, 61), (&mut inputs.weight, 59)] {
+            let choices = paint(all.len() / k, period);
+            for (line, choice) in all.chunks_mut(k).zip(choices) {
+                let place = (choice.abs() * 1e3) as usize % 4;
+                line.fill(bf16::ZERO);
+                line[place] = bf16::from_f32(LARGEST.copysign(choice));
+            }
+        }
+        assert_contract(&inputs, AccumulatorInit::Zero);
+    }
+}
+
+/// Winograd adds the integers of rows to those of columns.
+#[test]
+fn a_line_that_is_not_finite_changes_no_other() {
+    for extents @ [_, i, o] in [[17, 130, 33], [64, 256, 64]] {
+        let clean = Inputs::<bf16>::new(extents, 1.0);
+        let [want, ..] = clean.run(&best(), Precision::Grid, AccumulatorInit::Zero);
+        for bad in [bf16::NAN, bf16::from_bits(0xffff), bf16::NEG_INFINITY, bf16::MAX] {
+            let mut inputs = Inputs::<bf16>::new(extents, 1.0);
+            inputs.inp[5 * i + 1] = bad;
+            inputs.weight[7 * i + 2] = bad;
+            let mut want = want.clone();
+            want[5 * o..][..o].fill(f32::NAN);
+            want[7..].iter_mut().step_by(o).for_each(|x| *x = f32::NAN);
+            each_grid_cpu(3 * extents.iter().product::<usize>(), |cpu, name| {
+                let what = format!("{bad} in {extents:?}, {name}");
+                let [got, ..] = inputs.run(cpu, Precision::Grid, AccumulatorInit::Zero);
+                assert_bits(&what, &got, &want);
+                assert_bits(&what, &run_packed(&inputs, cpu, MatrixUsage::Tied), &want);
+            });
+        }
+    }
+}
+
 /// A matrix times itself is computed by half, and times a copy of itself in full.
 #[test]
 fn symmetric_products_match_full_ones() {
@@ -185,6 +229,24 @@ fn amx_and_vnni_compute_every_product() {
             x86_emulator::products()
         });
         assert_eq!(products, 3 * 64 * 32 * 32, "{level}");
+    }
+}
+
+/// Of 32 pairs, 30 take two multiplications for three. The terms of rows and columns add a few.
+#[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
+#[test]
+fn winograd_saves_a_third_of_the_multiplications() {
+    let levels = x86_emulator::vnni();
+    if levels.is_empty() {
+        eprintln!("SKIPPED cpu-feature: only emulated instructions can be counted");
+    }
+    for level in levels {
+        let cpu = cpu_with_algorithm(level, 1, WINOGRAD);
+        let products = neuroshard_kernels::ops::run_in_pool(&cpu, || {
+            run_packed(&Inputs::new([32, 64, 32], 1.0), &cpu, MatrixUsage::Matmul);
+            x86_emulator::products()
+        });
+        assert_eq!(products, 2 * (32 * 32 * 22 + (32 + 32) * 10), "{level}");
     }
 }
 

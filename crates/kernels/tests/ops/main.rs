@@ -59,7 +59,11 @@ fn each_grid_cpu(multiplications: usize, test: impl Fn(&Cpu, &str)) {
         let vnni = x86_emulator::vnni().into_iter().map(|level| (level, 300_000));
         for (level, most) in amx.into_iter().chain(vnni) {
             if multiplications <= most {
-                test(&Cpu::new(level, 2).unwrap(), &format!("emulated {level}"));
+                let algorithms = if level.name() == "amx" { 1 } else { 2 };
+                for algorithm in [WINOGRAD, PLAIN].into_iter().take(algorithms) {
+                    let cpu = cpu_with_algorithm(level, 2, algorithm);
+                    test(&cpu, &format!("emulated {level}, algorithm {algorithm}"));
+                }
             }
         }
     }

@@ -10,7 +10,7 @@ use super::grid::amx;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SimdLevel(pub(super) Isa, Extensions);
 
-/// Further instructions, which only the matmuls of the `grid` profile use.
+/// Further instructions and methods, which only the matmuls of the `grid` profile use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Extensions {
     /// VNNI at the width of the level: AVX-VNNI or AVX-512 VNNI.
@@ -18,10 +18,12 @@ struct Extensions {
     amx: bool,
     /// Arm's BF16 extension.
     bfmmla: bool,
+    /// Winograd's inner product, for panels of integers.
+    winograd: bool,
 }
 
 impl Extensions {
-    const NONE: Self = Self { vnni: false, amx: false, bfmmla: false };
+    const NONE: Self = Self { vnni: false, amx: false, bfmmla: false, winograd: false };
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,6 +102,29 @@ impl SimdLevel {
     #[cfg(target_arch = "x86_64")]
     pub unsafe fn assume_vnni(self) -> Self {
         Self(self.0, Extensions { vnni: true, ..self.1 })
+    }
+
+    /// This level with the inner product that the launch parameter `matmul_algorithm` names.
+    pub(super) fn with_algorithm(self, algorithm: usize) -> Self {
+        let winograd = if algorithm == 0 { self.has_idle_adders() } else { algorithm == 2 };
+        Self(self.0, Extensions { winograd, ..self.1 })
+    }
+
+    /// AMD's cores add in four vector pipes and multiply in two, so VNNI leaves half of them idle.
+    /// Without VNNI, the plain kernel's own additions fill them. Intel has two pipes for AVX-512.
+    fn has_idle_adders(self) -> bool {
+        #[cfg(target_arch = "x86_64")]
+        if self.0 == Isa::Avx512 && self.has_vnni() {
+            // The start of "AuthenticAMD".
+            return std::arch::x86_64::__cpuid(0).ebx.to_le_bytes() == *b"Auth";
+        }
+        false
+    }
+
+    /// Whether the kernels for panels of integers use Winograd's inner product.
+    #[inline]
+    pub(super) fn uses_winograd(self) -> bool {
+        self.1.winograd
     }
 
     /// Number of lanes of its vectors.

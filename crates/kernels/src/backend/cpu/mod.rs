@@ -102,10 +102,11 @@ impl Cpu {
     /// Kernels that split their work for `threads` threads, but run the tasks one after the other
     /// on the calling thread. Their results are the usual ones.
     pub fn serial(level: SimdLevel, threads: usize) -> Self {
+        let launches = Launches::default();
         Self {
-            level,
+            level: level.with_algorithm(launches.matmul_algorithm),
             threads: threads.max(1),
-            launches: caches::fit(Launches::default()),
+            launches: caches::fit(launches),
             pool: None,
             shared_scratch: Arc::default(),
             panicked_tasks: Arc::default(),
@@ -114,7 +115,8 @@ impl Cpu {
 
     /// The same threads and scratch memory with other launch parameters.
     pub fn with_launches(&self, launches: Launches) -> Self {
-        Self { launches: caches::fit(launches), ..self.clone() }
+        let level = self.level.with_algorithm(launches.matmul_algorithm);
+        Self { level, launches: caches::fit(launches), ..self.clone() }
     }
 
     pub fn level(&self) -> SimdLevel {

@@ -15,7 +15,7 @@ use crate::backend::cpu::lanes::{Avx2, Lanes};
 #[target_feature(enable = "avx2,fma")]
 pub(super) fn multiply_whole_tiles(product: &GroupProduct<'_>) -> usize {
     let GroupProduct { a, b, .. } = product;
-    assert!(a.depth.min(b.depth) > UNROLL, "a group is not empty");
+    assert!(product.pairs() >= UNROLL, "a group is not empty");
     let mut next = product.lookahead.operand;
     let whole_rows = a.lines / ROWS * ROWS;
     for j in 0..b.lines / COLUMNS {
@@ -56,7 +56,7 @@ fn tile<const R: usize>(
             Avx2::prefetch(out.add(r * stride));
             Avx2::prefetch(out.add(r * stride + PANEL));
         }
-        let sums = dot_products::<R>(left, right, a.depth.min(b.depth) - 1);
+        let sums = dot_products::<R>(left, right, product.pairs());
         for r in 0..R {
             let row_step = Avx2::splat(*left[r]);
             for v in 0..VECTORS {

@@ -21,6 +21,9 @@ use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::backend::cpu::scratch::LINE;
 
 pub(super) fn multiply(level: SimdLevel, product: &GroupProduct<'_>) {
+    if level.uses_winograd() && product.suits_winograd() {
+        return super::winograd::multiply(level, product);
+    }
     // SAFETY: the level proves that the CPU has the features of each function.
     #[cfg(target_arch = "x86_64")]
     let first_column = unsafe {
@@ -76,15 +79,16 @@ macro_rules! each_row {
         )*
     }};
 }
+pub(super) use each_row;
 
 /// The i32 sums of `ROWS` rows by `VECTORS` vectors of columns.
-struct IntegerTile<V, const ROWS: usize, const VECTORS: usize>([[V; ROWS]; VECTORS]);
+pub(super) struct IntegerTile<V, const ROWS: usize, const VECTORS: usize>(pub [[V; ROWS]; VECTORS]);
 
 impl<V: Lanes, const ROWS: usize, const VECTORS: usize> IntegerTile<V, ROWS, VECTORS> {
     /// # Safety
     /// `V`'s instruction set is available.
     #[inline(always)]
-    unsafe fn zero() -> Self {
+    pub unsafe fn zero() -> Self {
         // SAFETY: by this function's contract.
         Self([[unsafe { V::splat(0.0) }; ROWS]; VECTORS])
     }
@@ -139,7 +143,7 @@ impl<V: Lanes, const ROWS: usize, const VECTORS: usize> IntegerTile<V, ROWS, VEC
     /// # Safety
     /// As [`Self::add_products`].
     #[inline(always)]
-    unsafe fn add_pair<const VNNI: bool>(
+    pub unsafe fn add_pair<const VNNI: bool>(
         &mut self,
         left: NonNull<f32>,
         right: [NonNull<f32>; VECTORS],
@@ -163,7 +167,7 @@ impl<V: Lanes, const ROWS: usize, const VECTORS: usize> IntegerTile<V, ROWS, VEC
 
 /// Rows of outputs to prefetch: their f32 sums, and their place in bf16. Each is an address, which
 /// need not be valid, and the distance to the next row.
-struct OutputRows {
+pub(super) struct OutputRows {
     sums: (*mut f32, usize),
     rounded: (*const bf16, usize),
 }
@@ -172,7 +176,7 @@ impl OutputRows {
     /// # Safety
     /// `V`'s instruction set is available.
     #[inline(always)]
-    unsafe fn prefetch_next<V: Lanes>(&mut self, columns: usize) {
+    pub unsafe fn prefetch_next<V: Lanes>(&mut self, columns: usize) {
         // SAFETY: by this function's contract; prefetching is harmless anywhere.
         unsafe {
             for line in 0..columns.div_ceil(LINE) {
@@ -241,7 +245,7 @@ impl GroupProduct<'_> {
             // SAFETY: by this function's contract; prefetching is harmless anywhere.
             unsafe {
                 let mut tile = IntegerTile::<V, ROWS, 2>::zero();
-                for step in 0..(a.depth.min(b.depth) - 1) / UNROLL {
+                for step in 0..self.pairs() / UNROLL {
                     for u in 0..UNROLL {
                         for _ in 0..panels {
                             V::prefetch(ahead);
@@ -267,7 +271,7 @@ impl GroupProduct<'_> {
         next: &mut Prefetcher,
     ) -> usize {
         let Self { a, b, .. } = self;
-        let pairs = a.depth.min(b.depth) - 1;
+        let pairs = self.pairs();
         let right = vectors_from::<V, VECTORS>(b, column);
         for i in 0..a.lines.div_ceil(ROWS) {
             let row = i * ROWS;
@@ -287,7 +291,7 @@ impl GroupProduct<'_> {
 
     /// The outputs from (`row`, `column`) on.
     #[inline(always)]
-    fn output_rows(&self, row: usize, column: usize) -> OutputRows {
+    pub(super) fn output_rows(&self, row: usize, column: usize) -> OutputRows {
         let sums = self.out.at(row, column);
         // Prefetching the sums twice is cheaper than a branch.
         let mut rounded = (sums.0.cast_const().cast(), 0);
@@ -303,7 +307,7 @@ impl GroupProduct<'_> {
     /// # Safety
     /// `V`'s instruction set is available. The first output exists, and the rows share a panel.
     #[inline(always)]
-    unsafe fn store_tile<V: Lanes, const ROWS: usize, const VECTORS: usize>(
+    pub(super) unsafe fn store_tile<V: Lanes, const ROWS: usize, const VECTORS: usize>(
         &self,
         tile: &IntegerTile<V, ROWS, VECTORS>,
         row: usize,
@@ -404,13 +408,13 @@ fn steps_from(group: &PackedGroup<'_>, line: usize) -> *const f32 {
 ///
 /// Debug builds would check a raw pointer for null in the innermost loop, which costs a fifth.
 #[inline(always)]
-fn pairs_of(group: &PackedGroup<'_>, line: usize) -> NonNull<f32> {
+pub(super) fn pairs_of(group: &PackedGroup<'_>, line: usize) -> NonNull<f32> {
     NonNull::from(&group.panel(line)[1..].as_flattened()[line % PANEL..]).cast()
 }
 
 /// [`pairs_of`] each vector from `column` on. The first stands in for those beyond the last line.
 #[inline(always)]
-fn vectors_from<V: Lanes, const VECTORS: usize>(
+pub(super) fn vectors_from<V: Lanes, const VECTORS: usize>(
     group: &PackedGroup<'_>,
     column: usize,
 ) -> [NonNull<f32>; VECTORS] {

@@ -19,6 +19,7 @@ mod pack;
 pub(super) mod packed;
 mod shared_operand;
 mod table;
+mod winograd;
 
 use layout::{OperandSide, packed_words};
 use multiply::{Accumulators, multiply};

@@ -101,5 +101,13 @@ pub(super) struct GroupProduct<'a> {
     pub lookahead: Lookahead,
 }
 
+impl GroupProduct<'_> {
+    /// The pairs of integers that each output sums, in panels that have steps.
+    #[inline(always)]
+    pub fn pairs(&self) -> usize {
+        self.a.depth.min(self.b.depth) - 1
+    }
+}
+
 /// Outputs between two turns of [`Lookahead::operand`].
 pub(super) const TURN_OUTPUTS: usize = 256;

@@ -21,6 +21,10 @@ use super::{Portable, each_lane};
 pub trait IntegerLanes: Copy {
     /// Adds `x` to each i32.
     unsafe fn add_i32(self, x: i32) -> Self;
+    /// Subtracts each i32 of `other`.
+    unsafe fn sub_i32(self, other: Self) -> Self;
+    /// Adds each i16 of `other`.
+    unsafe fn add_i16(self, other: Self) -> Self;
     /// The upper 16 bits of each lane, as an integer.
     unsafe fn upper_bits(self) -> Self;
     /// Adds the squares of two lanes of `x`, as u32, to the u64 that these two lanes form.
@@ -35,6 +39,19 @@ pub trait IntegerLanes: Copy {
 }
 
 impl IntegerLanes for Portable {
+    #[inline(always)]
+    unsafe fn sub_i32(self, other: Self) -> Self {
+        let [a, b]: [[i32; 16]; 2] = bytemuck::cast([self.to_array(), other.to_array()]);
+        Self::from_array(each_lane!(|i| f32::from_bits(a[i].wrapping_sub(b[i]) as u32)))
+    }
+    #[inline(always)]
+    unsafe fn add_i16(self, other: Self) -> Self {
+        let [mut a, b]: [[i16; 32]; 2] = bytemuck::cast([self.to_array(), other.to_array()]);
+        for (a, b) in a.iter_mut().zip(b) {
+            *a = a.wrapping_add(b);
+        }
+        Self::from_array(bytemuck::cast(a))
+    }
     #[inline(always)]
     unsafe fn upper_bits(self) -> Self {
         let lanes = self.to_array();
@@ -98,6 +115,20 @@ impl IntegerLanes for Portable {
 
 #[cfg(target_arch = "x86_64")]
 impl IntegerLanes for Avx2 {
+    #[inline(always)]
+    unsafe fn sub_i32(self, other: Self) -> Self {
+        unsafe {
+            let lanes = _mm256_sub_epi32(_mm256_castps_si256(self.0), _mm256_castps_si256(other.0));
+            Self(_mm256_castsi256_ps(lanes))
+        }
+    }
+    #[inline(always)]
+    unsafe fn add_i16(self, other: Self) -> Self {
+        unsafe {
+            let lanes = _mm256_add_epi16(_mm256_castps_si256(self.0), _mm256_castps_si256(other.0));
+            Self(_mm256_castsi256_ps(lanes))
+        }
+    }
     #[inline(always)]
     unsafe fn upper_bits(self) -> Self {
         Self(unsafe { _mm256_castsi256_ps(_mm256_srli_epi32::<16>(_mm256_castps_si256(self.0))) })
@@ -164,6 +195,20 @@ fn vpdpwssd_256(mut sums: __m256i, a: __m256i, b: __m256i) -> __m256i {
 
 #[cfg(target_arch = "x86_64")]
 impl IntegerLanes for Avx512 {
+    #[inline(always)]
+    unsafe fn sub_i32(self, other: Self) -> Self {
+        unsafe {
+            let lanes = _mm512_sub_epi32(_mm512_castps_si512(self.0), _mm512_castps_si512(other.0));
+            Self(_mm512_castsi512_ps(lanes))
+        }
+    }
+    #[inline(always)]
+    unsafe fn add_i16(self, other: Self) -> Self {
+        unsafe {
+            let lanes = _mm512_add_epi16(_mm512_castps_si512(self.0), _mm512_castps_si512(other.0));
+            Self(_mm512_castsi512_ps(lanes))
+        }
+    }
     #[inline(always)]
     unsafe fn upper_bits(self) -> Self {
         Self(unsafe { _mm512_castsi512_ps(_mm512_srli_epi32::<16>(_mm512_castps_si512(self.0))) })
@@ -233,6 +278,20 @@ fn vpdpwssd_512(mut sums: __m512i, a: __m512i, b: __m512i) -> __m512i {
 
 #[cfg(target_arch = "aarch64")]
 impl IntegerLanes for Neon {
+    #[inline(always)]
+    unsafe fn sub_i32(self, other: Self) -> Self {
+        unsafe {
+            Self::from_words(each_half!(|h| vsubq_u32(self.to_words()[h], other.to_words()[h])))
+        }
+    }
+    #[inline(always)]
+    unsafe fn add_i16(self, other: Self) -> Self {
+        unsafe {
+            let a = each_half!(|h| vreinterpretq_s16_f32(self.0[h]));
+            let b = each_half!(|h| vreinterpretq_s16_f32(other.0[h]));
+            Self(each_half!(|h| vreinterpretq_f32_s16(vaddq_s16(a[h], b[h]))))
+        }
+    }
     #[inline(always)]
     unsafe fn upper_bits(self) -> Self {
         unsafe { Self::from_words(each_half!(|h| vshrq_n_u32::<16>(self.to_words()[h]))) }

@@ -14,8 +14,8 @@ use crate::backend::cpu::attention::schedule::{
     HeadGroup, QueryBlock, QueryOrder, for_each_batch, query_blocks,
 };
 use crate::backend::cpu::grid::layout::OperandSide::{Left, Right};
-use crate::backend::cpu::grid::layout::{OperandSide, PackedGroup, packed_words};
-use crate::backend::cpu::grid::matmul::{rows_of, store_rows};
+use crate::backend::cpu::grid::layout::{OperandSide, PANEL, PackedGroup, packed_words};
+use crate::backend::cpu::grid::matmul::{rows_of, store_rows, tiles};
 use crate::backend::cpu::grid::multiply::{Accumulators, multiply};
 use crate::backend::cpu::grid::pack::GridOperand;
 use crate::backend::cpu::lanes::Lanes;
@@ -115,19 +115,23 @@ impl Problem<'_> {
         let q = PackedHead::new(level, Left, q, q_words);
         let dout = PackedHead::new(level, Left, dout, dout_words);
         let out = out.pack(level, Right, words);
-        // `delta` is the diagonal of this product.
-        multiply(level, dout.rows, out, Accumulators::new(p, TILE), Zero);
         let queries = &Queries {
             log2_scale: e.log2_scale(),
             lse: &self.lse[group.lse_range(e, head, tokens)],
-            delta: std::array::from_fn(|t| p[t * TILE + t]),
+            delta: diagonal_of_product(level, dout.rows, out, p),
         };
         dq.fill(0.0);
         let [key_head, value_head] = self.key_and_value_heads(group);
         for (index, tile) in packed[..=tokens.start / TILE].iter().enumerate() {
-            multiply(level, q.rows, tile.keys.rows, Accumulators::new(p, TILE), Zero);
-            multiply(level, dout.rows, tile.values, Accumulators::new(ds, TILE), Zero);
             let diagonal = tokens.start - index * TILE;
+            let parts = || visible_parts(tokens.len(), tile.values.lines, diagonal);
+            for (rows, keys) in parts() {
+                for (a, b, to) in [(q.rows, tile.keys.rows, &mut *p), (dout.rows, tile.values, ds)]
+                {
+                    let to = Accumulators::new(&mut to[rows.start * TILE..], TILE);
+                    multiply(level, a.part(rows.clone()), b.part(keys.clone()), to, Zero);
+                }
+            }
             at_level!(
                 level,
                 softmax_gradient(
@@ -152,8 +156,11 @@ impl Problem<'_> {
                     }
                 });
             }
-            let ds = ds.pack(level, Left, words);
-            multiply(level, ds, tile.keys.columns, Accumulators::new(dq, d), Existing);
+            for (rows, keys) in parts() {
+                let to = Accumulators::new(&mut dq[rows.start * d..], d);
+                let ds = ds.part(rows, keys).pack(level, Left, words);
+                multiply(level, ds, tile.keys.columns, to, Existing);
+            }
         }
         self.store(dq, e.scale(), rows, head);
     }
@@ -219,6 +226,35 @@ impl<'a> KeyTile<'a> {
         let keys = PackedHead::new(level, Right, keys, key_words);
         Self { keys, values, dk: OrderedSum::new(dk), dv: OrderedSum::new(dv) }
     }
+}
+
+/// The dot product of each line of `a` with the same line of `b`. `scratch` has a tile.
+fn diagonal_of_product(
+    level: SimdLevel,
+    a: PackedGroup<'_>,
+    b: PackedGroup<'_>,
+    scratch: &mut [f32],
+) -> [f32; TILE] {
+    let mut diagonal = [0.0; TILE];
+    for lines in tiles(0..a.lines, PANEL) {
+        let to = Accumulators::new(scratch, PANEL);
+        multiply(level, a.part(lines.clone()), b.part(lines.clone()), to, Zero);
+        for (i, sum) in diagonal[lines].iter_mut().enumerate() {
+            *sum = scratch[i * PANEL + i];
+        }
+    }
+    diagonal
+}
+
+/// Divides the `queries` of a tile, and gives each part the keys that it can see. The first query
+/// sees those up to `diagonal`. The other scores are zero, and add nothing to any sum.
+fn visible_parts(
+    queries: usize,
+    keys: usize,
+    diagonal: usize,
+) -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
+    let parts = tiles(0..queries, if diagonal == 0 { TILE / 2 } else { TILE });
+    parts.map(move |rows| (rows.clone(), 0..keys.min(diagonal + rows.end)))
 }
 
 /// Replaces the scores in `p` with the probabilities, and their gradients in `ds` with those of the

@@ -265,7 +265,7 @@ unsafe fn copy_keys<V: Lanes>(
 }
 
 /// Fills each panel of `words` with 16 elements of the values at `positions`. An odd number of
-/// them is followed by arbitrary integers, which meet the zeros that pad the probabilities.
+/// them is followed by zeros: whatever the cache has there could overflow a factor of Winograd's.
 ///
 /// # Safety
 /// `V`'s instruction set is available.
@@ -287,8 +287,12 @@ unsafe fn copy_values<V: Lanes>(
                 for i in 0..pairs.div_ceil(TOKEN_PAIRS) {
                     let rows = &head.block(positions.start / CACHE_BLOCK + i).values[index];
                     for pair in 0..TOKEN_PAIRS.min(pairs - i * TOKEN_PAIRS) {
-                        let integers = widen(V::load(rows[pair][lane..].as_ptr()));
-                        to.write(i * TOKEN_PAIRS + pair, integers);
+                        let mut integers = widen(V::load(rows[pair][lane..].as_ptr()));
+                        let index = i * TOKEN_PAIRS + pair;
+                        if 2 * index + 1 == positions.len() {
+                            integers[1] = V::splat(ROUND);
+                        }
+                        to.write(index, integers);
                     }
                 }
                 to.pad(pairs);
