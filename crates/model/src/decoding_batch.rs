@@ -159,8 +159,9 @@ impl ActiveSequence {
         match self.output().len() {
             done if done == 0 || self.request.no_guesses => Vec::new(),
             done => {
-                let room = room.min(self.request.max_tokens - done - 1);
-                self.guesser.guess(&self.sequence.tokens, room)
+                let mut guesses = self.guesser.guess(&self.sequence.tokens, room);
+                guesses.truncate(self.request.max_tokens - done - 1);
+                guesses
             }
         }
     }
@@ -336,7 +337,8 @@ impl<'a> DecodingBatch<'a> {
             return Ok(Vec::new());
         }
         let unseen: usize = self.active.iter().map(|active| active.unseen().len()).sum();
-        let guess_room = MAX_GUESSING_ROWS.saturating_sub(unseen) / self.active.len();
+        let most_rows = if self.active.len() == 1 { MAX_LONE_ROWS } else { MAX_GUESSING_ROWS };
+        let guess_room = most_rows.saturating_sub(unseen) / self.active.len();
         let mut pieces = Vec::with_capacity(self.active.len());
         let mut row = 0;
         let mut logit_row = 0;
@@ -454,5 +456,7 @@ const MAX_NEW_TOKENS: usize = 256;
 /// A pass with more rows is bound by arithmetic, not by reading the weights, so a guess would cost
 /// as much as it saves.
 const MAX_GUESSING_ROWS: usize = 16;
+/// A sequence alone delays no other, and it guesses this far only after a match that is as long.
+const MAX_LONE_ROWS: usize = 32;
 /// Prompt tokens that are scored at once. With a vocabulary of 150,000, their logits take 38 MB.
 const MAX_SCORED_ROWS: usize = 64;

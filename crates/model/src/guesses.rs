@@ -27,7 +27,8 @@ impl Guesser {
 
     /// Learns that the first `kept` of the `guessed` tokens were right.
     pub fn record(&mut self, kept: usize, guessed: usize) {
-        let next = if 2 * kept >= guessed { self.min_match / 2 } else { self.min_match * 2 };
+        let has_paid = 2 * kept >= guessed || kept >= MIN_MATCH;
+        let next = if has_paid { self.min_match / 2 } else { self.min_match * 2 };
         self.min_match = next.clamp(MIN_MATCH, MAX_MATCH);
     }
 }
@@ -53,7 +54,7 @@ fn find_longest_match(tokens: &[u32]) -> (usize, usize) {
 const MIN_MATCH: usize = 4;
 const MAX_MATCH: usize = 32;
 /// The longest first. With few sizes of passes, their buffers and a GPU's graphs are reused.
-const GUESS_LENGTHS: [usize; 2] = [7, 3];
+const GUESS_LENGTHS: [usize; 4] = [31, 15, 7, 3];
 
 #[cfg(test)]
 mod tests {
@@ -74,6 +75,7 @@ mod tests {
             ("abcdefgh1234567 abcdefgh", 6, "123"),
             ("abcdefgh1234567 abcdefgh", 2, ""),
             ("ababababab", 9, "abababa"),
+            ("abcdefghijklmnop1234 abcdefghijklmnop", 40, "1234 abcdefghij"),
         ] {
             assert_eq!(guess(&Guesser::new(), text, room), expected, "{text}");
         }
@@ -91,5 +93,6 @@ mod tests {
         }
         assert_eq!(guess(&guesser, &"a".repeat(32), 9), "");
         assert_eq!(guess(&guesser, &"a".repeat(33), 9), "aaaaaaa");
+        assert_eq!(guess(&guesser, &"a".repeat(33), 40), "a".repeat(31));
     }
 }

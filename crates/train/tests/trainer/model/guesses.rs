@@ -82,13 +82,13 @@ fn a_quote_or_an_edit_takes_few_passes() {
     for precision in [Precision::F32, Precision::Grid] {
         let (cpu, model) = load(precision);
         let text = Vec::from_iter(0..40);
-        // Four tokens take a pass each, four more take one, and then each pass gives eight.
+        // Four tokens take a pass each, and then each pass gives twice as many as the last.
         let work = measure(&cpu, &model, [&text, &text], 1);
-        assert_eq!(work, DecodingWork { passes: 9, tokens: 79 });
+        assert_eq!(work, DecodingWork { passes: 8, tokens: 79 });
         let mut edited = text.clone();
         edited[20] = 50;
         let work = measure(&cpu, &model, [&text, &edited], 1);
-        assert_eq!(work, DecodingWork { passes: 16, tokens: 79 + 3 });
+        assert_eq!(work, DecodingWork { passes: 16, tokens: 79 + 11 });
         check_wrong_guess(&cpu, &model);
     }
 }
