@@ -88,7 +88,7 @@ fn a_quote_or_an_edit_takes_few_passes() {
         let mut edited = text.clone();
         edited[20] = 50;
         let work = measure(&cpu, &model, [&text, &edited], 1);
-        assert_eq!(work, DecodingWork { passes: 16, tokens: 79 + 11 });
+        assert_eq!(work, DecodingWork { passes: 14, tokens: 79 + 11 });
         check_wrong_guess(&cpu, &model);
     }
 }
