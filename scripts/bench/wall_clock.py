@@ -3,6 +3,7 @@
 
     wall_clock.py together RESULTS DATASET SIZE TOKENS [--seed N] [--link] [--label TEXT] [--set KEY=VALUE]...
     wall_clock.py alone RESULTS DATASET SIZE TOKENS...
+    wall_clock.py synchronous RESULTS DATASET SIZE TOKENS [--seed N]
     wall_clock.py table RESULTS
     wall_clock.py toy TEXT...
 
@@ -12,9 +13,16 @@ needs root, and two cores that do nothing else. --link also needs what scripts/l
 
 `alone` runs `neuroshard train` for each budget. It never waits, so its time is its CPU time divided by the same share.
 
-Both append to RESULTS, a file of JSON lines. `table` prints them, with the speedup: the time that one member needs alone
-for the federation's held-out loss, divided by the federation's time to its last round. Choose budgets for `alone`
-that end just above and just below that loss. `toy` checks all of this on a tiny model.
+`synchronous` trains with the batches of all members of such a federation in every step, which is the most that they could learn.
+
+All append to RESULTS, a file of JSON lines. `table` prints them, with the speedup: the time that one member needs alone
+for the federation's held-out loss, divided by the federation's time to its last round. It is the product of three numbers:
+
+  ceiling   how many times fewer tokens each member would read in synchronous training than one member alone
+  learning  the share of that gain which the federation has
+  speed     a member's tokens per second, as a share of those of one member alone
+
+Choose budgets for `alone` whose losses enclose the other two. `toy` checks all of this on a tiny model.
 
 DATASET is from `neuroshard prepare`. NEUROSHARD names the program; the default is the release build.
 """
@@ -30,6 +38,7 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 PROGRAM = Path(os.environ.get("NEUROSHARD", REPOSITORY / "target/release/neuroshard")).resolve()
@@ -45,6 +54,7 @@ LAST_DRAWS_S = 2
 PATIENCE_S = 900
 CGROUPS_V1 = Path("/sys/fs/cgroup/cpu")
 CGROUPS = CGROUPS_V1 if (CGROUPS_V1 / "cpu.cfs_quota_us").exists() else CGROUPS_V1.parent
+Result = dict[str, Any]
 
 
 def neuroshard(*arguments):
@@ -167,47 +177,83 @@ def together(args):
         record(args, directories[0], members=len(MEMBERS), tokens=args.tokens, link=link, label=args.label, **settings, **times)
 
 
-def alone(args):
-    def train(tokens):
-        with tempfile.TemporaryDirectory() as work:
-            run = Path(work, "run")
-            command = [PROGRAM, "train", args.dataset, "--size", args.size, "--tokens", tokens, "--out", run, ONE_THREAD,
-                       f"--set=run.seed={args.seed}", *(f"--set={setting}" for setting in args.set)]
-            with Path(work, "log").open("w") as log:
-                _, status, usage = os.wait4(subprocess.Popen(command, stdout=log, stderr=log).pid, 0)
-            if status != 0:
-                sys.exit(Path(work, "log").read_text()[-3000:])
-            record(args, run, members=1, tokens=tokens, seconds=round((usage.ru_utime + usage.ru_stime) / SHARE, 1))
+def train(args: argparse.Namespace, tokens: str, *settings: str, **fields: int) -> None:
+    with tempfile.TemporaryDirectory() as work:
+        run = Path(work, "run")
+        command = [PROGRAM, "train", args.dataset, "--size", args.size, "--tokens", tokens, "--out", run, ONE_THREAD,
+                   f"--set=run.seed={args.seed}", *(f"--set={setting}" for setting in [*args.set, *settings])]
+        with Path(work, "log").open("w") as log:
+            _, status, usage = os.wait4(subprocess.Popen(command, stdout=log, stderr=log).pid, 0)
+        if status != 0:
+            sys.exit(Path(work, "log").read_text()[-3000:])
+        record(args, run, members=1, tokens=tokens, seconds=round((usage.ru_utime + usage.ru_stime) / SHARE, 1), **fields)
 
+
+def alone(args):
     # The members also keep two cores busy.
     with ThreadPoolExecutor(2) as pool:
-        list(pool.map(train, args.tokens))
+        list(pool.map(lambda tokens: train(args, tokens), args.tokens))
 
 
-def seconds_alone(results, federation):
-    """The time that one member needs for the federation's loss, or `None` if no two of its runs enclose that."""
-    runs = [run for run in results if run["members"] == 1 and all(run[key] == federation[key] for key in ["dataset", "size"])]
-    runs.sort(key=lambda run: run["seconds"])
+def synchronous(args: argparse.Namespace) -> None:
+    wanted = {"dataset": args.dataset.name, "size": args.size, "tokens": args.tokens, "members": len(MEMBERS)}
+    batches = {total_batch(run) for run in read_results(args) if wanted.items() <= run.items()}
+    if not batches:
+        sys.exit("run `together` with the same arguments first, since its batch is needed")
+    for batch in sorted(batches):
+        train(args, args.tokens, f"train.batch_sequences={batch}", synchronous_batch=batch)
+
+
+def total_batch(federation: Result) -> int:
+    return int(federation["members"] * federation["batch_sequences"])
+
+
+def read_results(args: argparse.Namespace) -> list[Result]:
+    return [json.loads(line) for line in args.results.read_text().splitlines()]
+
+
+def token_count(run: Result) -> float:
+    return float(run["tokens"].upper().replace("K", "e3").replace("M", "e6").replace("B", "e9"))
+
+
+def cost_alone(runs: list[Result], loss: float) -> tuple[float, float] | None:
+    """The tokens and the time that one member needs for `loss`, or `None` if no two of its `runs` enclose that."""
+    runs = sorted((run for run in runs if run["members"] == 1 and "synchronous_batch" not in run), key=token_count)
     for short, long in zip(runs, runs[1:]):
-        if short["loss"] >= federation["loss"] > long["loss"]:
-            # The loss falls with the logarithm of the time.
-            position = (short["loss"] - federation["loss"]) / (short["loss"] - long["loss"])
-            return short["seconds"] * (long["seconds"] / short["seconds"]) ** position
+        if short["loss"] >= loss > long["loss"]:
+            # The loss falls with the logarithm of both.
+            position = (short["loss"] - loss) / (short["loss"] - long["loss"])
+            return (token_count(short) * (token_count(long) / token_count(short)) ** position,
+                    short["seconds"] * (long["seconds"] / short["seconds"]) ** position)
     return None
 
 
+def factors(results: list[Result], federation: Result) -> list[str]:
+    """The ceiling, the learning, a member's speed, and their product."""
+    runs = [run for run in results if all(run[key] == federation[key] for key in ["dataset", "size"])]
+    alike = {"tokens": federation["tokens"], "synchronous_batch": total_batch(federation)}
+    losses = [run["loss"] for run in runs if alike.items() <= run.items()]
+    needed = cost_alone(runs, federation["loss"])
+    at_best = cost_alone(runs, sum(losses) / len(losses)) if losses else None
+    each = token_count(federation) / federation["members"]
+    return [f"{at_best[0] / each:.2f}" if at_best else "unknown",
+            f"{needed[0] / at_best[0]:.0%}" if needed and at_best else "unknown",
+            f"{each / federation['seconds'] / (needed[0] / needed[1]):.0%}" if needed else "unknown",
+            f"{needed[1] / federation['seconds']:.2f}" if needed else "unknown"]
+
+
 def table(args):
-    results = [json.loads(line) for line in args.results.read_text().splitlines()]
-    print("| run | seed | rounds | last round | audits ended | replayed | steps | synchronization | audits | other | loss | speedup |")
-    print("|---|" + "--:|" * 11)
+    results = read_results(args)
+    print("| run | seed | rounds | last round | audits ended | replayed | steps | synchronization | audits | other | loss "
+          "| ceiling | learning | speed | speedup |")
+    print("|---|" + "--:|" * 14)
     for run in results:
         if run["members"] == 1:
             continue
-        needed = seconds_alone(results, run)
         cells = [", ".join(filter(None, [run["size"], run["tokens"], run["link"], run["label"]])), run["seed"], run["rounds"],
                  f"{run['seconds']:.0f} s", f"{run['audits_ended_seconds']:.0f} s",
                  *(f"{share:.0%}" for share in [run["replayed"], *run["time"].values()]),
-                 f"{run['loss']:.3f}", f"{needed / run['seconds']:.2f}" if needed else "unknown"]
+                 f"{run['loss']:.3f}", *factors(results, run)]
         print("|", " | ".join(map(str, cells)), "|")
 
 
@@ -223,6 +269,7 @@ def toy(args):
         # Every span is audited, so that there are replays to find.
         script("together", *inputs[:3], "2560", *inputs[3:], "--link", "--set=federation.audit_percent=100")
         script("alone", *inputs[:3], "32", "10k", *inputs[3:])
+        script("synchronous", *inputs[:3], "2560", *inputs[3:])
         printed = script("table", results)
         print(printed)
         federation = json.loads(results.read_text().splitlines()[0])
@@ -233,12 +280,12 @@ def toy(args):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     subparsers = parser.add_subparsers(required=True)
-    commands = {function: subparsers.add_parser(function.__name__) for function in [together, alone, table, toy]}
+    commands = {function: subparsers.add_parser(function.__name__) for function in [together, alone, synchronous, table, toy]}
     for function, command in commands.items():
         command.set_defaults(function=function)
         if function != toy:
             command.add_argument("results", type=Path)
-        if function in [together, alone]:
+        if function in [together, alone, synchronous]:
             command.add_argument("dataset", type=lambda path: Path(path).resolve())
             command.add_argument("size")
             command.add_argument("tokens", nargs="+" if function == alone else None)
