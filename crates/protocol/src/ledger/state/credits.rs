@@ -217,7 +217,10 @@ impl Totals {
         let is_same =
             |it: &&mut DatasetTotals| (it.bundle, it.contributor) == (bundle, contributor);
         match self.datasets.iter_mut().find(is_same) {
-            Some(known) => add(&mut known.tokens, tokens),
+            Some(known) => {
+                name.clone_into(&mut known.name);
+                add(&mut known.tokens, tokens);
+            }
             None => self.datasets.push(DatasetTotals {
                 name: name.to_owned(),
                 bundle,

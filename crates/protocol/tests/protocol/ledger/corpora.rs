@@ -63,6 +63,17 @@ impl Federation {
 }
 
 #[test]
+fn the_totals_follow_a_new_name() {
+    let mut f =
+        Federation::new(&Rules { keeps_credits: true, ..consortium().ledger.rules().clone() });
+    f.run_to(2);
+    f.amend(&labels(0, "sagas"));
+    f.run_to(f.open() + 1);
+    let totals = f.ledger.credits().unwrap().before_round(f.open()).unwrap();
+    assert_eq!(Vec::from_iter(totals.datasets.iter().map(|it| &it.name)), ["sagas"]);
+}
+
+#[test]
 fn a_member_without_votes_offers_a_corpus_and_is_paid_for_it() {
     let mut f = consortium();
     assert_eq!(f.plan(0).sources, []);
