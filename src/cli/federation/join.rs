@@ -5,6 +5,7 @@ use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use neuroshard_base::files;
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_federation::AnyInvitation;
@@ -17,7 +18,7 @@ use neuroshard_volunteer::Condition;
 use super::corpora::{self, CORPORA, LabelArgs};
 use super::narrator::Listener;
 use super::start::{is_local_dataset, local_dataset, refuse_launcher};
-use super::train::TrainerLaunch;
+use super::train::{TrainerLaunch, start_command};
 use super::{MEMBER_DIR, node_report, pool, volunteer};
 use crate::cli::hub_args::HubArgs;
 use crate::cli::next::{command_line, next_commands};
@@ -132,6 +133,10 @@ pub struct Args {
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let offer = args.offer()?;
+    // A mistyped path must not use up an invitation.
+    if let Some(text) = &args.private_text {
+        text.metadata().map_err(files::Error::new("read", text))?;
+    }
     let Some(argument) = &args.invitation else {
         args.check_flags(&VOLUNTEER)?;
         return volunteer::run(args, None, out);
@@ -223,8 +228,7 @@ fn join_member(
     };
     let stop = StopSignal::with_signal_handlers()?;
     let path = dir.path().display().to_string();
-    let text = args.private_text.as_ref().map(|text| format!("--private-text={}", text.display()));
-    let start = command_line(["federation", "start", &path].into_iter().chain(text.as_deref()));
+    let start = start_command(&[], &path, args.private_text.as_deref());
     if args.no_start {
         return only_join(args, &config, offer.as_ref(), start, &stop, out);
     }

@@ -77,7 +77,7 @@ impl TrainerLaunch<'_> {
             _ => return Ok(CommandStatus::Done),
         };
         let pool = self.pool.map_or(&[][..], |_| &["pool", "start"]);
-        let start = command_line([pool, &["federation", "start", &dir]].concat());
+        let start = start_command(pool, &dir, self.config.private_text.as_deref());
         print_stop(&self.config.dir, reasons, start, out);
         Ok(status)
     }
@@ -219,6 +219,12 @@ impl TrainerLaunch<'_> {
         _ = out.show(&lines);
         status
     }
+}
+
+/// The command that starts the member in `dir`, after the words of its `pool`.
+pub fn start_command(pool: &[&str], dir: &str, private_text: Option<&Path>) -> String {
+    let text = private_text.map(|text| format!("--private-text={}", text.display()));
+    command_line([pool, &["federation", "start", dir], text.as_deref().as_slice()].concat())
 }
 
 /// Says that the member in `dir` has stopped, and that `start` continues it.

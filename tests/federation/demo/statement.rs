@@ -80,4 +80,30 @@ fn a_member_without_logs_or_trainer_states_the_same_after_a_rollback() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
+#[test]
+fn a_private_member_has_the_others_loss_on_a_mixture_and_its_card_promises_no_audit() {
+    let mut federation =
+        Federation::with(NUMBER + 1, 2, &["train.steps=8", "members.1.private=true"]);
+    let public = federation.write_text("sagas.txt", ["the ", "old ", "king "]);
+    let private = federation.write_text("notes.txt", ["a ", "new ", "queen "]);
+    let missing = ["join", &federation.genesis(), "--dir", &federation.dir(1), "--private-text=no"];
+    let refusal = program(&missing).output().unwrap();
+    assert!(String::from_utf8_lossy(&refusal.stderr).contains("cannot read no"), "{refusal:?}");
+    assert!(!federation.path(1).join("genesis.toml").exists());
+    federation.start_node(0);
+    federation.start_node(1);
+    federation.amend(&["--data", &public]);
+    federation.start_trainer(0);
+    federation.start_cheater(1, &["--private-text", &private, "--max-epsilon=unlimited"]);
+    let statement = federation.final_statement(0);
+    assert_eq!((statement.corpora.len(), &federation.final_statement(1)), (2, &statement));
+    let loss = |index| {
+        let heldout = NodeStatus::read(&federation.path(index))?.heldout?;
+        heldout.loss.filter(|_| heldout.rounds == statement.rounds)
+    };
+    federation.wait("both have the last loss", |_| loss(0).and(loss(1)).is_some());
+    assert_eq!(loss(1), loss(0));
+    assert!(federation.card(0).contains("No audit of this model can pass"));
+}
+
 const NUMBER: usize = 97;

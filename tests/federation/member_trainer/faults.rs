@@ -76,8 +76,8 @@ impl JobSource for FaultyRank {
         Ok(())
     }
 
-    fn public_data(&self) -> &Loader {
-        &self.loader
+    fn public_data(&self, _: &[DataSource]) -> Result<Loader, JobFailure> {
+        Ok(self.loader.clone())
     }
 }
 

@@ -164,8 +164,8 @@ impl JobSource for Jobs<'_> {
         Ok(())
     }
 
-    fn public_data(&self) -> &Loader {
-        &self.span.loader
+    fn public_data(&self, _: &[neuroshard_protocol::DataSource]) -> Result<Loader, JobFailure> {
+        Ok(self.span.loader.clone())
     }
 }
 

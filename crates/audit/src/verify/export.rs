@@ -159,7 +159,11 @@ impl FoundExport {
                 rest.retain(|it| self.base.is_none() || !["--from", "PARENT"].contains(it));
                 let name = name.to_string_lossy();
                 let name = if self.repository.is_none() { as_path(&name) } else { name.into() };
-                command_line([&["audit", &*name], &rest[..]].concat())
+                let command = command_line([&["audit", &*name], &rest[..]].concat());
+                match manifest.has_private_members() {
+                    true => format!("nobody can replay its private work. For the rest: {command}"),
+                    false => command,
+                }
             }
             None => "its steps were private, so nobody can replay them".to_owned(),
         };

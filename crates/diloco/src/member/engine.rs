@@ -137,10 +137,17 @@ impl<'a> SpanEngine<'a> {
         self.worker.as_ref().filter(|it| it.spec.is_private).map(|worker| worker.loader.clone())
     }
 
-    /// The data of the current span, unless that is private.
-    pub(super) fn public_data(&self) -> Loader {
-        let public = self.worker.as_ref().filter(|worker| !worker.spec.is_private);
-        public.map_or_else(|| self.setup.jobs.public_data(), |worker| &worker.loader).clone()
+    /// What public members train on in the current span. `None` while a private member, which does
+    /// not wait for those corpora, lacks one. Collective.
+    pub(super) fn public_data(&self) -> Result<Option<Loader>, Error> {
+        let Some(worker) = &self.worker else { unreachable!("a span has begun") };
+        if !worker.spec.is_private {
+            return Ok(Some(worker.loader.clone()));
+        }
+        let is_here = |source: &DataSource| self.setup.history.has_bundle(source.bundle);
+        let has_all = from_rank_zero(self.world(), || Ok(worker.sources.iter().all(is_here)))?;
+        let open = || self.setup.jobs.public_data(&worker.sources).map_err(Error::Job);
+        has_all.then(open).transpose()
     }
 
     pub(super) fn cluster_mut(&mut self) -> &mut Cluster {

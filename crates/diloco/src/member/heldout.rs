@@ -44,7 +44,7 @@ impl MemberTrainer<'_> {
     pub(super) fn evaluate(&mut self, round: u64, report: Report<'_>) -> Result<(), Exit> {
         let is_last = self.order.as_ref().is_some_and(|order| order.is_finished);
         self.evaluate_private_text(round)?;
-        let loader = self.engine.public_data();
+        let Some(loader) = self.engine.public_data()? else { return self.observe(report) };
         let genesis = self.engine.setup.genesis;
         let name = |corpus: &Corpus| genesis.corpus_hash(corpus.dir()).to_string();
         if let Some((record, sources)) = self.engine.evaluate(&loader, &name, round, is_last)? {

@@ -43,8 +43,9 @@ pub trait JobSource {
     /// must be the same on all ranks.
     fn check_memory(&self, spec: JobSpec, batches: u16) -> Result<(), JobFailure>;
 
-    /// The genesis dataset, on which a private member measures the held-out loss.
-    fn public_data(&self) -> &Loader;
+    /// The mixture `sources`, on which a private member measures the held-out loss. Collective, as
+    /// [`Self::open`] is.
+    fn public_data(&self, sources: &[DataSource]) -> Result<Loader, JobFailure>;
 
     /// A text that the weights of `trainer` generate, if this rank holds them and has the memory.
     /// It gives up when `proceed` returns `false`. Only rank 0 calls it, so it is not collective.

@@ -272,14 +272,19 @@ impl<'a> JobCatalog<'a> {
         self.private.as_ref().filter(|_| spec.is_private).unwrap_or(&self.public)
     }
 
+    /// The public `sources`, which are empty for the genesis dataset alone. Collective.
+    fn mixture(&self, sources: &[DataSource]) -> Result<Loader, Error> {
+        if sources.is_empty() {
+            return Ok(self.public.loader.clone());
+        }
+        Ok(self.rank.agree(self.public.on_mixture(&self.history, sources))?.loader)
+    }
+
     fn open_job(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, Error> {
         let (plan, placement) = self.rank.agree(self.place(spec))?;
         let mesh = &self.ranks.mesh;
         let job = self.job(spec);
-        let mut loader = job.loader.clone();
-        if !spec.is_private && !sources.is_empty() {
-            loader = self.rank.agree(job.on_mixture(&self.history, sources))?.loader;
-        }
+        let loader = if spec.is_private { job.loader.clone() } else { self.mixture(sources)? };
         let layers = placement.stages[mesh.stage()].clone();
         // The previous trainer's pages would otherwise add to this one's.
         malloc::release_free_pages();
@@ -314,8 +319,8 @@ impl JobSource for JobCatalog<'_> {
         Ok(())
     }
 
-    fn public_data(&self) -> &Loader {
-        &self.public.loader
+    fn public_data(&self, sources: &[DataSource]) -> Result<Loader, JobFailure> {
+        Ok(self.mixture(sources)?)
     }
 
     fn sample(&self, trainer: &Trainer, proceed: &dyn Fn() -> bool) -> Option<String> {

@@ -98,7 +98,7 @@ fn corpora(
     let credit = |bundle: Option<BlobRef>, owner: Seat, name: &str, tokens| {
         let entry = entries.iter().find(|it| (it.bundle, it.owner) == (bundle, owner));
         CorpusCredit {
-            name: name.to_owned(),
+            name: entry.map_or(name, |entry| &entry.name).to_owned(),
             owner: name_of(owner),
             hash: bundle.map_or_else(|| genesis.first_corpus_hash(), |bundle| bundle.hash),
             bundle_bytes: bundle.map(|bundle| bundle.size_bytes),
@@ -157,6 +157,8 @@ impl NodeStatus {
             Some(dir) => vec![quote(dir)],
             None => bundles.map(|id| quote(history.bundle_dir(id))).collect(),
         };
+        // The run would be named after the bundle's hash.
+        let out = if private_text.is_none() { " --out runs/adapted" } else { "" };
         // Several prepared datasets are a mixture, which needs weights.
         let weight = if texts.len() > 1 { "=1" } else { "" };
         let texts = Vec::from_iter(texts.iter().map(|text| format!("{text}{weight}")));
@@ -167,7 +169,7 @@ impl NodeStatus {
             ],
             false => [
                 "To adapt the model to your own text:".into(),
-                format!("{} {}", commands.adapt, texts.join(" ")),
+                format!("{} {}{out}", commands.adapt, texts.join(" ")),
             ],
         }
     }

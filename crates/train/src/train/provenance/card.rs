@@ -277,9 +277,15 @@ fn describe_shares(datasets: Vec<(String, u64)>) -> impl Iterator<Item = String>
 }
 
 fn describe_checks(manifest: &ExportManifest) -> String {
+    let purpose = if manifest.has_private_members() {
+        "No audit of this model can pass, because nobody can replay the work of its private \
+         members. To replay the others' work"
+    } else {
+        "To compute these files again, and compare them bit for bit"
+    };
     let audit = manifest.audit_arguments().map_or_else(String::new, |arguments| {
         format!(
-            "\n\nTo compute these files again, and compare them bit for bit:\n\n\
+            "\n\n{purpose}:\n\n\
              ```sh\n{}\n```\n\n\
              That shows which inputs and choices made the model, and not that it is harmless.",
             [&["neuroshard", "audit", "EXPORT"], &arguments[..]].concat().join(" ")

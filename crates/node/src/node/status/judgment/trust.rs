@@ -135,9 +135,10 @@ impl NodeStatus {
             sentences.push(format!("Nobody can audit {names} at present."));
         }
         if private_tokens > 0 {
-            let share = percent(self.share_of(private_tokens));
+            // As on the card. Rounding down would understate what is unchecked.
+            let share = 100.0 * self.share_of(private_tokens);
             sentences.push(format!(
-                "Private members did {share} of the work, which cannot be replayed."
+                "Private members did {share:.1}% of the work, which cannot be replayed."
             ));
         }
         if volunteer_tokens > 0 {

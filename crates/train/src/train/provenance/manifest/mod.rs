@@ -333,11 +333,17 @@ impl ExportManifest {
             ModelOrigin::Run(run) if run.datasets.is_empty() => {
                 Some("the run's dataset is gone, has changed, or is too old to have a recipe")
             }
-            ModelOrigin::Federation(it) if it.chain.as_ref()?.tokens.private > 0 => {
+            _ if self.has_private_members() => {
                 Some("nobody can replay the work of its private members")
             }
             _ => None,
         }
+    }
+
+    /// Whether it is the model of a federation in which private members have trained.
+    pub fn has_private_members(&self) -> bool {
+        let ModelOrigin::Federation(federation) = &self.origin else { return false };
+        federation.chain.as_ref().is_some_and(|chain| chain.tokens.private > 0)
     }
 
     /// Its canonical form.
