@@ -124,14 +124,8 @@ impl Problem<'_> {
         let [key_head, value_head] = self.key_and_value_heads(group);
         for (index, tile) in packed[..=tokens.start / TILE].iter().enumerate() {
             let diagonal = tokens.start - index * TILE;
-            let parts = || visible_parts(tokens.len(), tile.values.lines, diagonal);
-            for (rows, keys) in parts() {
-                for (a, b, to) in [(q.rows, tile.keys.rows, &mut *p), (dout.rows, tile.values, ds)]
-                {
-                    let to = Accumulators::new(&mut to[rows.start * TILE..], TILE);
-                    multiply(level, a.part(rows.clone()), b.part(keys.clone()), to, Zero);
-                }
-            }
+            multiply_visible(level, q.rows, tile.keys.rows, p, diagonal);
+            multiply_visible(level, dout.rows, tile.values, ds, diagonal);
             at_level!(
                 level,
                 softmax_gradient(
@@ -156,7 +150,7 @@ impl Problem<'_> {
                     }
                 });
             }
-            for (rows, keys) in parts() {
+            for (rows, keys) in visible_parts(ds.lines, ds.k, diagonal) {
                 let to = Accumulators::new(&mut dq[rows.start * d..], d);
                 let ds = ds.part(rows, keys).pack(level, Left, words);
                 multiply(level, ds, tile.keys.columns, to, Existing);
@@ -244,6 +238,20 @@ fn diagonal_of_product(
         }
     }
     diagonal
+}
+
+/// Writes the [`visible_parts`] of the product of `queries` and `keys` to a tile.
+fn multiply_visible(
+    level: SimdLevel,
+    queries: PackedGroup<'_>,
+    keys: PackedGroup<'_>,
+    tile: &mut [f32],
+    diagonal: usize,
+) {
+    for (rows, columns) in visible_parts(queries.lines, keys.lines, diagonal) {
+        let to = Accumulators::new(&mut tile[rows.start * TILE..], TILE);
+        multiply(level, queries.part(rows), keys.part(columns), to, Zero);
+    }
 }
 
 /// Divides the `queries` of a tile, and gives each part the keys that it can see. The first query
