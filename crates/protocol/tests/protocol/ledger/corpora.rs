@@ -66,9 +66,9 @@ impl Federation {
 fn the_totals_follow_a_new_name() {
     let mut f =
         Federation::new(&Rules { keeps_credits: true, ..consortium().ledger.rules().clone() });
-    f.run_to(2);
+    f.train_to(2, &[0, 1, 2, JENA, PISA]);
     f.amend(&labels(0, "sagas"));
-    f.run_to(f.open() + 1);
+    f.round(&[0, 1, 2, JENA, PISA]);
     let totals = f.ledger.credits().unwrap().before_round(f.open()).unwrap();
     assert_eq!(Vec::from_iter(totals.datasets.iter().map(|it| &it.name)), ["sagas"]);
 }

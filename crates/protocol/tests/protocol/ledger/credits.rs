@@ -44,11 +44,13 @@ fn a_rollback_restores_the_work_and_keeps_the_pay_and_those_who_have_left() {
     let datasets = before.datasets.iter().map(|it| (it.contributor.0, it.tokens / UPDATE));
     assert_eq!(Vec::from_iter(datasets), [(0, 24), (1, 4), (2, 12)]);
 
+    // The rollback's own snapshot soon replaces this restore point, and its totals go with it.
+    let restored = totals(&f, 4);
     f.amend(&Amendment { rollback: Some(4), ..Amendment::removal(Seat(3)) });
     f.pass(Window::Draw);
     let after = totals(&f, f.open());
     assert!(!f.is_member(3));
-    assert_eq!((updates(&after), &after.datasets), (vec![4; 4], &totals(&f, 4).datasets));
+    assert_eq!((updates(&after), &after.datasets), (vec![4; 4], &restored.datasets));
     assert!(after.members[&Seat(3)].earned >= before.members[&Seat(3)].earned);
     // A restore point that the rollback has undone still has its own totals.
     f.amend(&rollback(8));
