@@ -67,6 +67,7 @@ fn the_totals_follow_a_new_name() {
     let mut f =
         Federation::new(&Rules { keeps_credits: true, ..consortium().ledger.rules().clone() });
     f.train_to(2, &[0, 1, 2, JENA, PISA]);
+    f.block([f.back(0, &labels(0, "sagas"))]);
     f.amend(&labels(0, "sagas"));
     f.round(&[0, 1, 2, JENA, PISA]);
     let totals = f.ledger.credits().unwrap().before_round(f.open()).unwrap();
