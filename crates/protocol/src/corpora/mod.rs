@@ -155,7 +155,7 @@ impl Default for Corpora {
     }
 }
 
-/// An unnamed mixture is only its list, as stored ledgers have it. Names follow [`NAMED`].
+/// An unnamed mixture is only its list, as stored ledgers have it. Names follow `NAMED`.
 impl BorshSerialize for Corpora {
     fn serialize<W: io::Write>(&self, writer: &mut W) -> io::Result<()> {
         match self {
