@@ -23,7 +23,7 @@ pub enum DatasetEvent<'a> {
     /// What was done to the text of a dataset, now or when it was prepared earlier.
     Report(&'a Report),
     /// The node begins to download the dataset with this hash. It continues after a stop request,
-    /// until [`NodeDir::withdraw_vote`].
+    /// until [`crate::NodeDir::withdraw_vote`].
     Fetching(Hash),
     /// How far the download is, in words. Reported every ten seconds.
     FetchProgress(&'a str),
