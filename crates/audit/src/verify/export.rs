@@ -160,16 +160,21 @@ impl FoundExport {
                 let name = name.to_string_lossy();
                 let name = if self.repository.is_none() { as_path(&name) } else { name.into() };
                 let command = command_line([&["audit", &*name], &rest[..]].concat());
-                match manifest.has_private_members() {
-                    true => format!("nobody can replay its private work. For the rest: {command}"),
-                    false => command,
-                }
+                with_private_limit(manifest, command)
             }
             None => "its steps were private, so nobody can replay them".to_owned(),
         };
         found.add(NotCovered, format!("that the model was made as the manifest claims: {remedy}"));
         Ok(())
     }
+}
+
+/// The `command` that audits an export, and what it leaves out.
+fn with_private_limit(manifest: &ExportManifest, command: String) -> String {
+    if manifest.has_private_members() {
+        return format!("nobody can replay its private work. For the rest: {command}");
+    }
+    command
 }
 
 fn add_claims(manifest: &ExportManifest, found: &mut Verification) {
