@@ -160,7 +160,7 @@ impl FoundExport {
                 let name = name.to_string_lossy();
                 let name = if self.repository.is_none() { as_path(&name) } else { name.into() };
                 let command = command_line([&["audit", &*name], &rest[..]].concat());
-                with_private_limit(manifest, command)
+                with_private_limit(&manifest, command)
             }
             None => "its steps were private, so nobody can replay them".to_owned(),
         };
