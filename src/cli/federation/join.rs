@@ -343,7 +343,9 @@ impl Args {
 
     /// The corpora that the member brings, if any. A mistake in them must not use up an invitation.
     fn offer(&self) -> Result<Option<OfferConfig>, Failure> {
-        let (hub, text, labels) = (self.hub.selection(), self.text.options(), self.labels.labels());
+        let hub = self.hub.selection();
+        let text = self.text.options();
+        let labels = self.labels.labels();
         if self.data.is_empty() {
             let is_plain = (&hub, &text, &labels)
                 == (&Default::default(), &Default::default(), &Default::default());

@@ -118,7 +118,8 @@ impl Run {
         let received: Vec<_> = (0..updates).map(update).collect();
         let plan = self.plan(round);
         let accepted = received.iter().map(|it| self.store(round, it)).collect();
-        let (byzantine_weight, exempts_private) = (self.has_exemption.into(), self.has_exemption);
+        let byzantine_weight = self.has_exemption.into();
+        let exempts_private = self.has_exemption;
         let closed = ClosedRound {
             plan,
             grows: false,

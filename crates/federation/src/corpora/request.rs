@@ -104,7 +104,8 @@ fn select<'a>(
 ) -> Result<(&'a str, Vec<usize>), Error> {
     // A path such as year=2024 has this sign too.
     for (at, _) in text.match_indices('=') {
-        let (key, value) = (&text[..at], &text[at + 1..]);
+        let key = &text[..at];
+        let value = &text[at + 1..];
         let found = Vec::from_iter((0..corpora.len()).filter(|it| corpora[*it].is_called(key)));
         match found.len() {
             0 => {}

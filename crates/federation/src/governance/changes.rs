@@ -67,7 +67,8 @@ impl Changes {
     /// The text that it offers, if any.
     pub(super) fn locate_text(&self, ledger: &Ledger) -> Result<Option<OfferedText>, Error> {
         let Some((path, weight)) = self.data.clone() else { return Ok(None) };
-        let (text, labels) = (self.text.clone(), self.labels.clone());
+        let text = self.text.clone();
+        let labels = self.labels.clone();
         let config = OfferConfig { data: vec![path], text, labels, ..OfferConfig::default() };
         OfferedText::locate(config, weight, ledger).map(Some)
     }

@@ -219,7 +219,8 @@ impl DataChange {
                 sources.iter().map(line).collect()
             }
             Self::Offer(PublicCorpus { name, owner: seat, weight, bundle, .. }) => {
-                let (owner, hash) = (owner(seat), bundle.hash.to_string());
+                let owner = owner(seat);
+                let hash = bundle.hash.to_string();
                 vec![format!(
                     "add the corpus {name} of {owner}: weight {weight}, dataset {hash:.32}"
                 )]

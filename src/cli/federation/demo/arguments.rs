@@ -287,7 +287,8 @@ impl Args {
 
     /// The settings of a new federation: the user's, over the defaults that suit them.
     fn settings(&self, members: Vec<GenesisMember>) -> Result<Genesis, Failure> {
-        let (file, overrides) = (self.config.clone(), self.shared_settings());
+        let file = self.config.clone();
+        let overrides = self.shared_settings();
         let request = Request::new(&JobConfig { file, overrides, ..JobConfig::default() })?;
         let given = &request.settings.command;
         let has_size = given.has("model.size") || given.has("model.preset");

@@ -138,7 +138,8 @@ impl Credits {
         }
         let all = sources.iter().map(|source| u64::from(source.weight)).sum();
         // Rounding the running sum makes the parts add up to the whole.
-        let (mut weights, mut credited) = (0, 0);
+        let mut weights = 0;
+        let mut credited = 0;
         for source in sources {
             add(&mut weights, source.weight.into());
             let tokens = share(shared, weights, all).saturating_sub(credited);

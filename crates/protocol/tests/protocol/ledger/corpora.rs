@@ -38,19 +38,22 @@ fn offer(corpus: PublicCorpus) -> Amendment {
 }
 
 fn weight(number: u32, weight: f64) -> Amendment {
-    let (bundle, weight) = (source(number, 1).bundle, weight.try_into().unwrap());
+    let bundle = source(number, 1).bundle;
+    let weight = weight.try_into().unwrap();
     Amendment::from_data(DataChange::Weight { bundle, weight })
 }
 
 fn labels(number: u32, name: &str) -> Amendment {
-    let (bundle, license) = (source(number, 1).bundle, Some("MIT".to_owned()));
+    let bundle = source(number, 1).bundle;
+    let license = Some("MIT".to_owned());
     Amendment::from_data(DataChange::Labels { bundle, name: name.to_owned(), license })
 }
 
 impl Federation {
     #[track_caller]
     fn accept_corpus(&mut self, corpus: PublicCorpus) {
-        let (owner, offer) = (corpus.owner.0 as usize, offer(corpus));
+        let owner = corpus.owner.0 as usize;
+        let offer = offer(corpus);
         self.block([self.back(owner, &offer)]);
         self.amend(&offer);
     }
