@@ -12,7 +12,7 @@ use neuroshard_collective as collective;
 use neuroshard_kernels::backend;
 use neuroshard_run::progress::TARGET;
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::filter::{FilterExt, LevelFilter, Targets};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::SubscriberExt;
@@ -35,20 +35,22 @@ pub enum WarningStyle {
 
 /// Prints the warnings of this process from now on.
 pub fn print_to_stderr(style: WarningStyle) {
+    // This fails only if a subscriber is already installed.
+    let _ = tracing::subscriber::set_global_default(subscriber(style, filter()));
+}
+
+fn subscriber(style: WarningStyle, filter: EnvFilter) -> impl Subscriber + Send + Sync {
+    // With two nested filters, the transport would build and filter a span for every packet.
+    let others = Targets::new().with_default(Level::TRACE).with_target(TARGET, LevelFilter::OFF);
     let format = MessageFormat { is_log: style == WarningStyle::Daemon, printed: Mutex::default() };
     let warnings = tracing_subscriber::fmt::layer()
         .with_ansi(false)
         .event_format(format)
         .with_writer(|| Stderr)
-        .with_filter(filter())
-        .with_filter(
-            Targets::new().with_default(Level::TRACE).with_target(TARGET, LevelFilter::OFF),
-        );
+        .with_filter(filter.and(others));
     let preparations =
         Preparations::default().with_filter(Targets::new().with_target(TARGET, Level::INFO));
-    let subscriber = tracing_subscriber::registry().with(warnings).with(preparations);
-    // This fails only if a subscriber is already installed.
-    let _ = tracing::subscriber::set_global_default(subscriber);
+    tracing_subscriber::registry().with(warnings).with(preparations)
 }
 
 /// The filter of RUST_LOG, or by default warnings and errors.
@@ -117,6 +119,12 @@ const MAX_REMEMBERED: usize = 1000;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_is_not_printed_is_dropped_by_its_level_alone() {
+        let subscriber = subscriber(WarningStyle::Daemon, EnvFilter::new(DEFAULT_FILTER));
+        assert_eq!(subscriber.max_level_hint(), Some(LevelFilter::INFO));
+    }
 
     #[test]
     fn invalid_consensus_messages_are_not_logged() {
