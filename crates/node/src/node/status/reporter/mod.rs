@@ -254,8 +254,8 @@ impl Reporter {
         self.latest.send_replace(Some(Arc::new(status)));
     }
 
-    /// Updates the members and the audits, and returns the phase of the running node.
-    fn observe(&mut self, view: &NodeView, checks: Option<&ChecksStatus>) -> NodePhase {
+    /// Updates the members and the audits, and returns the node's phase.
+    fn observe(&mut self, view: &NodeView, checks: Option<&ChecksStatus>, ends: bool) -> NodePhase {
         let ledger = view.replica.ledger();
         let deciding = view.replica.is_deciding().then(|| ledger.height());
         let is_halted =
@@ -263,14 +263,14 @@ impl Reporter {
         self.members = self.members(view, is_halted);
         self.work.follow_members(&self.members);
         self.audits.follow(ledger, self.seat, view.orders);
-        self.phase(view, checks, is_halted)
+        if ends { NodePhase::Stopped } else { self.phase(view, checks, is_halted) }
     }
 
     fn status(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) -> NodeStatus {
-        let (ledger, checks) = (view.replica.ledger(), (view.checks)());
-        let phase = self.observe(view, checks.as_ref());
-        let phase = if end.is_some() { NodePhase::Stopped } else { phase };
-        let (rules, next_round) = (ledger.rules(), view.next_round());
+        let ledger = view.replica.ledger();
+        let checks = (view.checks)();
+        let phase = self.observe(view, checks.as_ref(), end.is_some());
+        let next_round = view.next_round();
         NodeStatus {
             time: unix_time(),
             started: self.started,
@@ -302,11 +302,11 @@ impl Reporter {
             missing: missing(ledger, self.member, view.inventory),
             members: self.members.clone(),
             counted_tokens: counted_tokens(ledger),
-            total_tokens: ledger.charter().total_batches.saturating_mul(rules.batch_tokens),
-            max_rounds: rules.max_rounds,
+            total_tokens: total_tokens(ledger),
+            max_rounds: ledger.rules().max_rounds,
             stops_at: stop_time::read(&self.dir),
             outer_state: view.inventory.states.get(&next_round).copied(),
-            max_update_bytes: rules.max_update_bytes(ledger.charter().model_size),
+            max_update_bytes: ledger.rules().max_update_bytes(ledger.charter().model_size),
             missing_snapshot_bytes: view.missing_snapshot_bytes(),
             next_round,
             proposals: ProposalStatus::all(ledger, &|id| self.name(id)),
@@ -450,6 +450,10 @@ impl Reporter {
             format!("{parameters} parameters, depth {layers}, width {width}, context {context}")
         })
     }
+}
+
+fn total_tokens(ledger: &Ledger) -> u64 {
+    ledger.charter().total_batches.saturating_mul(ledger.rules().batch_tokens)
 }
 
 fn name_in(names: &BTreeMap<PeerId, String>, id: &PeerId) -> String {
