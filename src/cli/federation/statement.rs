@@ -28,10 +28,15 @@ impl OwnStatement {
         let text = dir.private_text().filter(|_| is_private);
         let commands = status.own_commands(&dir.start_commands(), text.as_deref());
         let mut adaptation = status.adaptation(&commands, text.as_deref());
-        // No run reads a dataset that was prepared as private without noise.
-        let manifest = text.and_then(|text| Manifest::load(&text).ok());
-        if manifest.is_some_and(|manifest| manifest.recipe.options.private) {
-            adaptation[1].push_str(" --set privacy.epsilon=8");
+        if let Some(text) = text {
+            adaptation[0] = format!("{WITHOUT_NOISE}:");
+            // No run reads such a dataset without noise, and none gets a second budget for it.
+            if Manifest::load(&text).is_ok_and(|manifest| manifest.recipe.options.private) {
+                adaptation = [
+                    format!("{WITHOUT_NOISE}, name its raw files as TEXT:"),
+                    format!("{} TEXT", commands.adapt),
+                ];
+            }
         }
         // A rollback has discarded the weights of an earlier evaluation.
         let history = status.model_history();
@@ -88,4 +93,6 @@ fn align(table: &[Vec<String>]) -> impl Iterator<Item = String> {
     })
 }
 
+const WITHOUT_NOISE: &str =
+    "To adapt the model to your text without noise, so that it must stay as secret as that text";
 const MAX_COLUMNS: usize = 64;

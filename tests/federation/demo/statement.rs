@@ -6,7 +6,7 @@ use neuroshard_node::node::NodeStatus;
 use neuroshard_train::train::provenance::Statement;
 use serde_json::Value;
 
-use super::Federation;
+use super::{Federation, refused};
 use crate::program::{ok, program};
 
 impl Federation {
@@ -104,6 +104,41 @@ fn a_private_member_has_the_others_loss_on_a_mixture_and_its_card_promises_no_au
     federation.wait("both have the last loss", |_| loss(0).and(loss(1)).is_some());
     assert_eq!(loss(1), loss(0));
     assert!(federation.card(0).contains("No audit of this model can pass"));
+    let [run, export] = ["adapted", "adapted-hf"].map(|name| federation.file(name));
+    ok(&["train", &public, "--from", &federation.dir(0), "--out", &run, "--steps=2"]);
+    ok(&["export", &run, &export]);
+    let card = fs::read_to_string(format!("{export}/README.md")).unwrap();
+    assert!(card.contains("Private members of a federation may have trained"), "{card}");
+}
+
+#[test]
+fn no_run_claims_a_privacy_budget_after_a_member_that_became_private() {
+    let mut federation = Federation::with(NUMBER + 3, 2, &["train.steps=8"]);
+    let private = federation.write_text("notes.txt", ["a ", "new ", "queen "]);
+    federation.start_node(0);
+    federation.start_node(1);
+    federation.pass_amendment(&[0, 1], &["--grant=m1.private=true"]);
+    federation.start_trainer(0);
+    federation.start_cheater(1, &["--private-text", &private, "--max-epsilon=unlimited"]);
+    federation.final_statement(0);
+    let records = federation.temp.path().join("records");
+    fs::create_dir(&records).unwrap();
+    for number in 0..200 {
+        let text = format!("record {number} of a new queen. ").repeat(8);
+        fs::write(records.join(format!("{number}.txt")), text).unwrap();
+    }
+    let [records, run, export] = ["records", "run", "hf"].map(|name| federation.file(name));
+    let check = |parent: &str| {
+        let train = ["train", &records, "--from", parent, "--out", &run, "--steps=2"];
+        refused(&[&train[..], &["--set=privacy.epsilon=8"]].concat(), "by a private member");
+    };
+    let founder = federation.dir(0);
+    check(&founder);
+    ok(&["export", &founder, &export]);
+    check(&export);
+    federation.nodes = vec![None, None];
+    fs::remove_file(federation.path(0).join("status.json")).unwrap();
+    check(&founder);
 }
 
 const NUMBER: usize = 97;

@@ -35,6 +35,7 @@ pub(super) fn render(manifest: &ExportManifest, parent_card: &str) -> String {
     if lineage.has_merged_adapter && manifest.export == ExportFormat::Adapter {
         parts.push("This adapter needs a base model that includes an earlier adapter.".to_owned());
     }
+    parts.extend(lineage.has_private_work.then(|| PRIVATE_WORK.to_owned()));
     parts.extend(lineage.volunteer_warning());
     parts.extend(manifest.inherited_warning().map(|text| format!("**Warning.** {text}")));
     parts.extend(describe_statement(manifest));
@@ -388,6 +389,8 @@ fn describe_unit(unit: PrivacyUnit) -> &'static str {
 
 const TRAINED: &str = "# A language model trained with NeuroShard";
 const CONVERTED: &str = "# A language model converted with NeuroShard, without training";
+const PRIVATE_WORK: &str = "Private members of a federation may have trained this model, or \
+    one that it comes from. Nobody can replay their work.";
 const PRIVATE: &str = "It was trained on private data. To protect that data, nothing about the \
                        run is published, so nobody can audit it.";
 const PARENT_HEADING: &str = "\n## The card of the parent model\n\n";

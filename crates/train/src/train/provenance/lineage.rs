@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{
-    ExportLocation, ExportManifest, ExportWriter, FederationOrigin, InheritedConviction,
-    ModelOrigin,
+    ChainSummary, ExportLocation, ExportManifest, ExportWriter, FederationOrigin,
+    InheritedConviction, ModelOrigin,
 };
 use crate::train::{Error, PrivacyStatement};
 
@@ -31,8 +31,8 @@ pub struct Lineage {
     /// The proven fraud in the federations that it comes from.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub convictions: Vec<InheritedConviction>,
-    /// Whether a private member of a federation has trained it, on a text that nothing names. The
-    /// export of that federation says so only in its origin.
+    /// Whether a private member of a federation has trained it, on a text that nothing names, or
+    /// may have.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_private_work: bool,
 }
@@ -180,7 +180,8 @@ impl ExportManifest {
     }
 
     /// The `derived` lineage with the convictions that this manifest states, unless those hide
-    /// false work. More can follow an export at any time, and version 3 had no place for them.
+    /// false work. More can follow an export at any time, and version 3 had no place for them,
+    /// nor for private work. A manifest may also state that where the chain shows none.
     pub fn with_stated_convictions(&self, derived: Lineage) -> Lineage {
         let stated = &self.lineage.convictions;
         let must_state = self.writer().is_some_and(|writer| writer != ExportWriter::Version3);
@@ -188,7 +189,17 @@ impl ExportManifest {
         if must_state && derived.convictions.iter().any(is_hidden) {
             return derived;
         }
-        Lineage { convictions: stated.clone(), ..derived }
+        let has_private_work =
+            self.lineage.has_private_work || derived.has_private_work && must_state;
+        Lineage { convictions: stated.clone(), has_private_work, ..derived }
+    }
+}
+
+impl ChainSummary {
+    /// Whether the weights have a private update. The statement also covers pruned rounds.
+    pub fn has_private_work(&self) -> bool {
+        let totals = self.statement.as_ref().and_then(|statement| statement.tokens);
+        self.tokens.private > 0 || totals.is_some_and(|tokens| tokens.private > 0)
     }
 }
 
@@ -196,7 +207,7 @@ impl FederationOrigin {
     /// Without the chain, it tells only whether the genesis file provides for a private member.
     pub fn has_private_work(&self) -> bool {
         match &self.chain {
-            Some(chain) => chain.tokens.private > 0,
+            Some(chain) => chain.has_private_work(),
             None => self.genesis.lines().any(|line| {
                 ["private = true", "epsilon = ", "noise = "].iter().any(|it| line.starts_with(it))
             }),

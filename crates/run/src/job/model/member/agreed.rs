@@ -68,10 +68,12 @@ impl AgreedModel {
     pub fn open_with(dir: &Path, genesis: &Genesis, weights: MemberWeights) -> Result<Self, Error> {
         let setup = OuterSetup::new(genesis, &genesis.member_plan(0)?)?;
         let loader = ModelLoader { dir, genesis, setup: &setup, weights };
-        let LoadedModel { history, outer, known } = loader.load(node_history(dir))?;
+        let LoadedModel { history, outer, known, has_private_work } =
+            loader.load(node_history(dir))?;
         let mixture = newest_mixture(&history)?;
         let model = Self::new(genesis, &history, outer, mixture.as_ref())?;
-        Ok(Self { dir: dir.to_owned(), has_chain: true, ..model.with_files(&history, &known)? })
+        let model = model.with_files(&history, &known, has_private_work)?;
+        Ok(Self { dir: dir.to_owned(), has_chain: true, ..model })
     }
 
     /// The model after `rounds` of `history`, from the snapshot before them.
@@ -83,7 +85,7 @@ impl AgreedModel {
     ) -> Result<Self, Error> {
         let genesis = &with_local_data(genesis, history)?;
         let model = Self::new(genesis, history, open_rounds(genesis, history, rounds)?, mixture)?;
-        model.with_files(history, &ModelHistory::default())
+        model.with_files(history, &ModelHistory::default(), false)
     }
 
     /// The snapshot before `round`, with these `files` and none of a dataset.
@@ -149,11 +151,17 @@ impl AgreedModel {
     }
 
     /// Adds the files of its datasets and of the initial model, and the records of what is `known`.
-    fn with_files(mut self, history: &History, known: &ModelHistory) -> Result<Self, Error> {
+    fn with_files(
+        mut self,
+        history: &History,
+        known: &ModelHistory,
+        has_private_work: bool,
+    ) -> Result<Self, Error> {
         let genesis = &self.genesis;
         let mut kept = model_files(genesis, history)?;
         let convictions = inherited_convictions(genesis.hash(), known, self.rounds());
-        let lineage = lineage_of(&kept, history.volunteer_totals()?)?;
+        let mut lineage = lineage_of(&kept, history.volunteer_totals()?)?;
+        lineage.has_private_work |= has_private_work;
         lineage.with_convictions(convictions).attach(&mut kept);
         training_texts(genesis, history, &kept)?.attach(&mut kept);
         let bytes = serde_json::to_vec(&self.origin).unwrap_or_default();

@@ -53,6 +53,8 @@ pub(super) struct LoadedModel {
     pub history: History,
     pub outer: OuterReader,
     pub known: ModelHistory,
+    /// Whether an update of a private member has counted, even if it was rolled back.
+    pub has_private_work: bool,
 }
 
 /// Loads an outer state of the archive or the member in `dir`.
@@ -65,6 +67,14 @@ pub(super) struct ModelLoader<'a> {
 
 impl ModelLoader<'_> {
     pub fn load(&self, history: History) -> Result<LoadedModel, Error> {
+        let mut model = self.load_weights(history)?;
+        // A member's chain may have been pruned, or be locked by its node.
+        let status = read_status(self.dir, self.genesis);
+        model.has_private_work |= status.is_some_and(|status| status.has_private_work());
+        Ok(model)
+    }
+
+    fn load_weights(&self, history: History) -> Result<LoadedModel, Error> {
         let Self { dir, genesis, setup, weights } = *self;
         if is_archive(dir) {
             let chain = dir.join(CHAIN_FILE);
@@ -84,6 +94,7 @@ impl ModelLoader<'_> {
             Some(signed) => signed.complete_history(read_status(dir, genesis).as_ref()),
             None => read_model_history(dir, genesis, end),
         };
+        let has_private_work = signed.as_ref().is_some_and(SignedHistory::has_private_work);
         let has_updates = history.source()? == OuterSource::Updates;
         let signed = match signed {
             // After a state sync, the files may be older than all that the chain tells.
@@ -100,7 +111,7 @@ impl ModelLoader<'_> {
             None => history.open_newest(setup)?,
         };
         signed.map_or(Ok(()), |signed| signed.check_state(&mut outer, weights))?;
-        Ok(LoadedModel { history, outer, known })
+        Ok(LoadedModel { history, outer, known, has_private_work })
     }
 
     /// The rounds to load instead of those up to `end`, if there are such.
@@ -250,6 +261,13 @@ impl SignedHistory {
         }
     }
 
+    fn has_private_work(&self) -> bool {
+        let mut updates = self.closed.values().flat_map(|closed| &closed.updates);
+        let totals = self.ledger.credits().and_then(|it| it.before_round(self.ledger.open_round()));
+        updates.any(|update| update.receipt.result.execution_key.is_none())
+            || totals.is_some_and(|it| it.members.values().any(|member| member.private_tokens > 0))
+    }
+
     /// Whether a block of the chain has closed `round`.
     pub fn has_closed(&self, round: u64) -> bool {
         round >= self.first_round && self.closed.contains_key(&round)
@@ -317,6 +335,7 @@ impl SignedHistory {
             None => {}
         }
         self.closed.split_off(&end);
+        let has_private_work = self.has_private_work();
         let volunteer_totals = self.ledger.volunteer_totals();
         let history = history.with_rounds(SignedRounds { closed: self.closed, volunteer_totals });
         check_inputs(&history, genesis)?;
@@ -328,7 +347,7 @@ impl SignedHistory {
             weights.or(genesis.frozen_weights()).map_or(Ok(()), |id| history.verify_bundle(id))
         };
         let outer = history.open_from_any(setup, &rounds, end, check)?;
-        Ok(LoadedModel { history, outer, known })
+        Ok(LoadedModel { history, outer, known, has_private_work })
     }
 
     /// Compares a volunteer's weights with the agreed ones. Nobody signs its files.

@@ -25,9 +25,10 @@ impl AgreedModel {
         stop: &StopSignal,
     ) -> Result<ExportManifest, Error> {
         self.complete_statement(chain.as_mut(), stop);
+        let mut lineage = Lineage::from_attachments(&self.files)?;
+        lineage.has_private_work |= chain.as_ref().is_some_and(ChainSummary::has_private_work);
         let origin = FederationOrigin { is_from_site: true, chain, ..self.origin.clone() };
         let origin = ModelOrigin::Federation(Box::new(origin));
-        let lineage = Lineage::from_attachments(&self.files)?;
         let profile = self.genesis.numerics.profile;
         let manifest = ExportManifest::new(ExportFormat::default(), profile, origin, lineage);
         Ok(manifest.with_texts(self.texts()?))

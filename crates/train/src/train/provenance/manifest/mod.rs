@@ -343,7 +343,7 @@ impl ExportManifest {
     /// Whether it is the model of a federation in which private members have trained.
     pub fn has_private_members(&self) -> bool {
         let ModelOrigin::Federation(federation) = &self.origin else { return false };
-        federation.chain.as_ref().is_some_and(|chain| chain.tokens.private > 0)
+        federation.chain.as_ref().is_some_and(super::ChainSummary::has_private_work)
     }
 
     /// Its canonical form.
