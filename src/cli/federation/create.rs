@@ -26,8 +26,8 @@ use crate::cli::{CommandStatus, Failure};
 use crate::job;
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Archiving, Founder, GenesisConfig, InvitationConfig, NodeConfig, NodeDir, Predecessor,
-    Publishing, SlowestMember, TrainerConfig,
+    Archiving, BindAddress, Founder, GenesisConfig, InvitationConfig, NodeConfig, NodeDir,
+    NodeNetwork, Predecessor, Publishing, SlowestMember, TrainerConfig,
 };
 
 /// Arguments of `federation create`.
@@ -68,6 +68,10 @@ pub struct Args {
     /// Default: the addresses of this machine, which work only within its network.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     advertise: Vec<String>,
+    /// Your node's UDP port. Default: that of --advertise; else 4919, or a free port if that is
+    /// taken. Later starts remember it.
+    #[arg(long, value_name = "[ADDRESS:]PORT", conflicts_with_all = ["no_start", "out"])]
+    listen: Option<BindAddress>,
     /// Keep a public page and the latest weights in this new or empty directory, as static files
     /// for any web server. Later starts remember it.
     #[arg(long, value_name = "SITE")]
@@ -161,7 +165,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     describe(args, &config, &genesis, out)?;
     let mut next = next_steps(&config, &genesis, &file);
     if args.starts() {
-        return start(&dir, next, out);
+        return start(&dir, args.listen, next, out);
     }
     if config.founder.is_some() {
         let dir = dir.path().display().to_string();
@@ -247,12 +251,14 @@ type NextStep = (&'static str, String);
 /// Starts the founder's node, invites one member, and trains.
 fn start(
     dir: &NodeDir,
+    listen: Option<BindAddress>,
     mut next: Vec<NextStep>,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
     let stop = StopSignal::with_signal_handlers()?;
-    let Some(node) = node_report::start_node(&NodeConfig::new(dir), Listener::Member, &stop)?
-    else {
+    let network = NodeNetwork { listen, ..NodeNetwork::default() };
+    let config = NodeConfig { network, ..NodeConfig::new(dir) };
+    let Some(node) = node_report::start_node(&config, Listener::Member, &stop)? else {
         return Ok(CommandStatus::Stopped);
     };
     match write_invitation(dir, out) {

@@ -30,8 +30,8 @@ use crate::cli::{CommandStatus, Failure, print_error};
 use crate::config::RunConfig;
 use crate::job::StopSignal;
 use crate::job::federation::{
-    EpsilonLimit, NodeAddress, NodeConfig, NodeDir, NodeEntry, NodeNetwork, OfferConfig,
-    TrainerConfig,
+    BindAddress, EpsilonLimit, NodeAddress, NodeConfig, NodeDir, NodeEntry, NodeNetwork,
+    OfferConfig, TrainerConfig,
 };
 
 /// Arguments of `join`.
@@ -82,6 +82,10 @@ pub struct Args {
     /// port. Can be repeated. Later starts remember it.
     #[arg(long, value_name = "HOST:PORT", help_heading = MEMBERS)]
     advertise: Vec<NodeAddress>,
+    /// Your node's UDP port. Default: that of --advertise; else 4919, or a free port if that is
+    /// taken. Later starts remember it.
+    #[arg(long, value_name = "[ADDRESS:]PORT", help_heading = MEMBERS)]
+    listen: Option<BindAddress>,
     /// Only join. `neuroshard federation start`, which has more options, starts the member later.
     #[arg(long, conflicts_with_all = ["threads", "cheat"], help_heading = MEMBERS)]
     no_start: bool,
@@ -186,7 +190,7 @@ fn role(invitation: &AnyInvitation) -> JoinRole {
 * You trust your inviter to name the right federation and its validators, the members who vote.
 * You trust the validators with the settings, the data and the membership.
 * Other members see your address and your updates, but not your key or your files.",
-            flags: "--dir --name --set --trust --advertise --no-start --continue --cheat \
+            flags: "--dir --name --set --trust --advertise --listen --no-start --continue --cheat \
                     --private-text DATA",
         },
         AnyInvitation::Founder(_) => JoinRole {
@@ -195,7 +199,8 @@ fn role(invitation: &AnyInvitation) -> JoinRole {
 * You trust the author of the genesis file with all that it says; `neuroshard status FILE` shows it.
 * You trust its validators, the members who vote, with the settings, the data and the membership.
 * Other members see your address and your updates, but not your key or your files.",
-            flags: "--dir --set --advertise --no-start --continue --cheat --private-text DATA",
+            flags: "--dir --set --advertise --listen --no-start --continue --cheat --private-text \
+                    DATA",
         },
         AnyInvitation::Volunteer(_) => VOLUNTEER,
         AnyInvitation::Pool(_) => JoinRole {
@@ -217,13 +222,24 @@ fn join_member(
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
     let is_founder = matches!(entry, NodeEntry::Genesis(_));
+    let trainer = TrainerConfig {
+        overrides: args.settings(),
+        private_text: args.private_text.clone(),
+        max_epsilon: args.max_epsilon,
+        ..TrainerConfig::new(dir)
+    };
     let config = NodeConfig {
         entry: Some(entry),
         trust: args.trust.clone(),
         previous_dir: args.previous_dir.as_ref().map(NodeDir::new),
         name: args.name.clone(),
         data: local_dataset(&args.overrides),
-        network: NodeNetwork { advertise: args.advertise.clone(), ..NodeNetwork::default() },
+        network: NodeNetwork {
+            advertise: args.advertise.clone(),
+            listen: args.listen,
+            ..NodeNetwork::default()
+        },
+        trainer: (!args.no_start).then(|| trainer.clone()),
         ..NodeConfig::new(dir)
     };
     let stop = StopSignal::with_signal_handlers()?;
@@ -235,12 +251,6 @@ fn join_member(
     refuse_launcher(dir)?;
     let Some(node) = node_report::start_node(&config, Listener::Member, &stop)? else {
         return Ok(CommandStatus::Stopped);
-    };
-    let trainer = TrainerConfig {
-        overrides: args.settings(),
-        private_text: args.private_text.clone(),
-        max_epsilon: args.max_epsilon,
-        ..TrainerConfig::new(dir)
     };
     trainer.checked_settings()?;
     if is_founder {
@@ -386,6 +396,7 @@ impl Args {
             self.overrides.first().map(|_| "--set"),
             self.trust.as_ref().map(|_| "--trust"),
             self.advertise.first().map(|_| "--advertise"),
+            self.listen.map(|_| "--listen"),
             self.no_start.then_some("--no-start"),
             self.previous_dir.as_ref().map(|_| "--continue"),
             self.private_text.as_ref().map(|_| "--private-text"),

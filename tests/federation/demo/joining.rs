@@ -269,6 +269,28 @@ fn a_minority_without_the_old_blocks_can_prove_that_a_node_is_behind() {
 }
 
 #[test]
+fn a_trainer_that_could_not_start_uses_up_no_invitation() {
+    let mut federation = Federation::new(99, 1);
+    federation.start_node(0);
+    let text = federation.write_text("notes.txt", ["a ", "new ", "queen "]);
+    let invitee = federation.add_dir();
+    let dir = federation.dir(invitee);
+    let public = federation.invite(0);
+    let join = |invitation: &str, flags: &[&str], words: &str| {
+        refused(&[&["join", invitation, "--dir", &dir], flags].concat(), words);
+        assert!(!federation.path(invitee).join("genesis.toml").exists());
+        assert_eq!(read_ledger(&federation.path(0)).unwrap().members().len(), 1);
+    };
+    join(&public, &["--private-text", &text], "admits a private member");
+    join(&public, &["--set=optim.lr=1"], "optim.lr");
+    join(&public, &[&format!("{text}=30%")], "no valid weight");
+    join(&public, &["--listen", &federation.address(0)], "choose another port with --listen");
+    let private = federation.invite_with(0, &["--private"]);
+    join(&private, &["--private-text", &text], "--max-epsilon unlimited");
+    federation.start_invitee(invitee, &private);
+}
+
+#[test]
 fn a_node_that_misses_the_end_of_its_membership_stops() {
     let mut federation = Federation::new(9, 4);
     federation.start_all();

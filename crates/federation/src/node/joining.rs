@@ -105,6 +105,9 @@ impl Joiner<'_> {
             .with_remedy("see above. An invitation stays valid")
             .into());
         }
+        if let Some(trainer) = &self.config.trainer {
+            trainer.check_before_joining(&genesis, grant)?;
+        }
         self.wait_for_admission(&invitee, id)?;
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
         let show = |validators: &[String], fingerprint: &str| {

@@ -36,7 +36,7 @@ use crate::founding::Predecessor;
 use crate::governance::check_name;
 use crate::node_dir::NodeDir;
 use crate::publishing::Publishing;
-use crate::trainer::KeptLimit;
+use crate::trainer::{KeptLimit, TrainerConfig};
 
 /// How a `Node` starts: the node's arguments of `neuroshard join` and `federation start`.
 #[derive(Clone)]
@@ -70,6 +70,8 @@ pub struct NodeConfig {
     pub auto_back: AutoBack,
     /// Its ports and addresses.
     pub network: NodeNetwork,
+    /// The trainer that will run beside it. If that could not start, no invitation is used up.
+    pub trainer: Option<TrainerConfig>,
 }
 
 /// How a node finds its federation at its first start.
@@ -275,6 +277,7 @@ impl NodeConfig {
             publish: None,
             auto_back: AutoBack::default(),
             network: NodeNetwork::default(),
+            trainer: None,
         }
     }
 

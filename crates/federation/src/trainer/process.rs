@@ -5,11 +5,14 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
+use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole};
 use neuroshard_node::node::access::{AUDITOR, STATE};
 use neuroshard_node::node::{KEY_FILE, access};
+use neuroshard_protocol::Grant;
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{Error, JobOptions, Rank, federation_settings, readers_of_inputs};
 use neuroshard_train::train::StopSignal;
@@ -164,22 +167,45 @@ impl TrainerConfig {
     #[doc(hidden)]
     pub fn checked_settings(&self) -> Result<RunConfig, Error> {
         let (genesis, settings) = self.load()?;
-        // The node may not have the dataset yet, and any hash will do.
-        FederatedJob::check_settings(&genesis, &settings, genesis.hash())?;
-        if self.private_text.is_some() {
-            KeptLimit::new(self.dir.path()).check_noise(&genesis, self.max_epsilon)?;
+        self.check(&genesis, &settings).map(|()| settings)
+    }
+
+    /// The same check for an invitee, which would get `grant` unless it has a seat already.
+    pub(crate) fn check_before_joining(
+        &self,
+        genesis: &Genesis,
+        grant: Option<Grant>,
+    ) -> Result<(), Error> {
+        if self.private_text.is_some() && grant.is_some_and(|grant| !grant.is_private) {
+            let problem = "this invitation is for a member that trains on the federation's text";
+            let remedy = format!(
+                "ask for one that admits a private member, or leave out {}",
+                named("private_text")
+            );
+            return Err(Diagnostic::new(problem).with_remedy(remedy).into());
         }
-        Ok(settings)
+        self.check(genesis, &self.settings(genesis)?)
+    }
+
+    fn check(&self, genesis: &Genesis, settings: &RunConfig) -> Result<(), Error> {
+        // The node may not have the dataset yet, and any hash will do.
+        FederatedJob::check_settings(genesis, settings, genesis.hash())?;
+        if self.private_text.is_some() {
+            KeptLimit::new(self.dir.path()).check_noise(genesis, self.max_epsilon)?;
+        }
+        Ok(())
     }
 
     fn load(&self) -> Result<(Genesis, RunConfig), Error> {
         access::check_trainer_access(self.dir.path())?;
         let genesis = self.dir.genesis()?;
-        let agreed = federation_settings(&genesis, &self.dir.path().join(STATE));
+        self.settings(&genesis).map(|settings| (genesis, settings))
+    }
+
+    fn settings(&self, genesis: &Genesis) -> Result<RunConfig, Error> {
+        let agreed = federation_settings(genesis, &self.dir.path().join(STATE));
         let file = self.file.as_deref();
-        let settings =
-            RunConfig::load_over("the federation", &agreed, |_| true, file, &self.overrides)?;
-        Ok((genesis, settings))
+        Ok(RunConfig::load_over("the federation", &agreed, |_| true, file, &self.overrides)?)
     }
 
     /// Refuses a directory with a link that leaves it, and closes it to those who cannot read the

@@ -246,15 +246,14 @@ pub fn check_data(argument: &Path) -> Result<(), Error> {
     let text = path.to_string_lossy();
     let section = text.split_once('=').and_then(|(key, _)| Some(key.split_once('.')?.0));
     let is_missing = path.try_exists().is_ok_and(|exists| !exists);
-    let before_weight = text.rsplit_once('=').filter(|(name, _)| Path::new(name).exists());
     let problem = if is_missing && text.contains("://") {
         "is a URL: download it, or name a dataset on the Hub as OWNER/DATASET".to_owned()
     } else if is_missing && section.is_some_and(is_section) {
         format!("looks like a setting: write {set} {}", quote(path), set = named("overrides"))
     } else if is_missing && let Some((name, _)) = split_at_number(path) {
         format!("does not exist, and neither does {}", quote(name))
-    } else if is_missing && let Some((name, _)) = before_weight {
-        format!("has no valid weight; write a number, as in {}=0.7", quote(name))
+    } else if let Some(problem) = invalid_weight(path) {
+        problem
     } else if is_missing && path.extension().is_some() {
         "does not exist".to_owned()
     } else if is_missing {
@@ -280,6 +279,14 @@ pub fn check_data(argument: &Path) -> Result<(), Error> {
         return Ok(());
     };
     Err(Diagnostic::new(format!("{} {problem}", quote(path))).into())
+}
+
+/// What is wrong with `argument`, if it is a file with something else than a number after `=`.
+pub(super) fn invalid_weight(argument: &Path) -> Option<String> {
+    let (name, _) = argument.to_str()?.rsplit_once('=')?;
+    let has_weight = split_weight(argument).1.is_some();
+    (!has_weight && !files::exists(argument) && Path::new(name).exists())
+        .then(|| format!("has no valid weight; write a number, as in {}=0.7", quote(name)))
 }
 
 /// Explains an evaluation text that is not there.

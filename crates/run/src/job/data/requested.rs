@@ -2,8 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
+use neuroshard_base::shell::quote;
 use neuroshard_data as data;
 use neuroshard_data::{Options, TextOptions, WeightedDir};
 use neuroshard_train::train::Disclosure;
@@ -16,7 +18,7 @@ use super::{HubSelection, LocatedText, cache, check_text_options, names, options
 use crate::config::{GivenSettings, RunConfig, Settings};
 use crate::job::conversion::ParentModel;
 use crate::job::model::run_of;
-use crate::job::request::Length;
+use crate::job::request::{Length, invalid_weight};
 use crate::job::{Error, PreparationLevel, Request};
 
 impl Request {
@@ -67,6 +69,11 @@ impl Request {
     /// Finds the corpora in `data` for a federation, checks their formats, and downloads what they
     /// need from the Hub.
     pub fn locate_texts(&self) -> Result<Vec<LocatedText>, Error> {
+        for argument in &self.data {
+            if let Some(problem) = invalid_weight(argument) {
+                return Err(Diagnostic::new(format!("{} {problem}", quote(argument))).into());
+            }
+        }
         let corpora = if self.data.is_empty() { Vec::new() } else { self.corpora()? };
         self.locate_corpora(&corpora)
     }
