@@ -78,16 +78,17 @@ impl OfferConfig {
 
 impl OfferedText {
     /// The one text of a proposal, whose weight may be 0. It has `weight` unless its name has one.
+    /// A `weight` of 1 is only the default for a new corpus.
     pub fn locate(mut config: OfferConfig, weight: u32, ledger: &Ledger) -> Result<Self, Error> {
-        let mut weight = f64::from(weight);
+        let mut weight = (weight != 1).then_some(f64::from(weight));
         for argument in &mut config.data {
             let (name, own) = split_weight(argument);
-            weight = own.unwrap_or(weight);
+            weight = own.or(weight);
             *argument = name.to_owned();
         }
         let missing = || Error::invalid(&named("data"), "names no text");
         let mut offered = config.locate(ledger)?.pop().ok_or_else(missing)?;
-        offered.requested.weight = Some(weight);
+        offered.requested.weight = weight;
         Ok(offered)
     }
 
@@ -136,6 +137,17 @@ impl OfferedText {
         };
         downloads.verify(&change)?;
         Ok((change, view))
+    }
+
+    /// Refuses a `change` that would only put a corpus back to the default weight.
+    pub fn check_is_meant(&self, change: &DataChange, ledger: &Ledger) -> Result<(), Error> {
+        let (&DataChange::Weight { bundle, .. }, None) = (change, self.requested.weight) else {
+            return Ok(());
+        };
+        let name = ledger.charter().corpora.find(bundle).map_or("", |corpus| &corpus.name);
+        let problem = format!("the federation has this text already, as the corpus {name}");
+        let remedy = named("corpus").with(format_args!("{name}=WEIGHT"));
+        Err(Diagnostic::new(problem).with_remedy(format!("{remedy} changes its weight")).into())
     }
 
     fn weight(&self) -> f64 {
