@@ -262,6 +262,27 @@ fn a_new_model_and_its_budget_suit_the_text() {
 }
 
 #[test]
+fn a_budget_that_is_fitted_to_the_text_has_the_recipe_of_one_that_is_given() {
+    let temp = tempfile::tempdir().unwrap();
+    let words = Vec::from_iter((1..=250_000).map(|number| format!("word{number} ")));
+    fs::write(temp.path().join("text.txt"), words.concat()).unwrap();
+    let create = |name: &str, flags: &[&str]| {
+        let create = ["federation", "create", "text.txt", "--size=4m", "--no-start", "--dir", name];
+        run_in(temp.path(), &[&create, flags].concat()).ok();
+        let genesis = fs::read_to_string(temp.path().join(name).join("genesis.toml")).unwrap();
+        genesis.parse::<toml::Table>().unwrap()
+    };
+    let fitted = create("a", &[]);
+    assert_eq!(fitted["optim"]["kind"].as_str(), Some("muon"), "{fitted}");
+    let factors = ["steps", "batch_sequences", "seq_len"].map(|key| &fitted["train"][key]);
+    let tokens: i64 = factors.iter().map(|factor| factor.as_integer().unwrap()).product();
+    let given = create("b", &[&format!("--tokens={tokens}")]);
+    for section in ["train", "optim", "outer"] {
+        assert_eq!(fitted[section], given[section]);
+    }
+}
+
+#[test]
 fn defaults_adapt_to_explicit_settings() {
     let _transcript = Transcript::start();
     let temp = tempfile::tempdir().unwrap();

@@ -1,7 +1,7 @@
 //! The budget of a federation that is fitted to its text.
 
 use neuroshard_data::Manifest;
-use neuroshard_diloco::genesis::{ENOUGH_ROUNDS, Genesis};
+use neuroshard_diloco::genesis::{ENOUGH_ROUNDS, Genesis, SHORTEST_ROUND};
 
 use crate::config::Layer;
 use crate::config::defaults::{FINE_TUNING_EPOCHS, MAX_EPOCHS};
@@ -22,12 +22,18 @@ pub(super) fn fit(usual: &Genesis, text: &Manifest, is_trained: bool) -> Layer {
         return settings;
     }
     let tokens = epoch.saturating_mul(if is_trained { FINE_TUNING_EPOCHS } else { MAX_EPOCHS });
-    let steps = ENOUGH_ROUNDS * usual.outer.inner_steps;
-    let affordable = tokens / steps / usual.total_shares().max(1) / usual.train.seq_len as u64;
+    let batches = if is_trained {
+        (ENOUGH_ROUNDS * usual.outer.inner_steps).saturating_mul(usual.total_shares().max(1))
+    } else {
+        FEWEST_STEPS * usual.total_shares().max(4)
+    };
+    let affordable = tokens / batches / usual.train.seq_len as u64;
     let sequences = 1 << affordable.max(MIN_BATCH_SEQUENCES).ilog2();
     settings.insert("train.tokens", tokens as f64);
-    // A longer run than usual gets the batch that suits its budget.
-    if tokens < usual_tokens || text.is_masked() {
+    // A longer run than usual gets the batch that suits its budget, and so does a new model.
+    let is_limited =
+        if is_trained { tokens < usual_tokens } else { sequences < usual.train.batch_sequences };
+    if is_limited || text.is_masked() {
         settings.insert("train.batch_sequences", usual.train.batch_sequences.min(sequences));
     }
     settings
@@ -41,3 +47,6 @@ pub(super) fn tokens_for_epochs(text: &Manifest, epochs: f64) -> f64 {
 }
 
 const MIN_BATCH_SEQUENCES: u64 = 2;
+/// For each of at least four members. A new model learns more from a few short rounds than from a
+/// batch that is too small for Muon.
+const FEWEST_STEPS: u64 = 20 * SHORTEST_ROUND;
