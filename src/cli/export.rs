@@ -95,7 +95,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if let Some(found) = FoundExport::find(&args.out)?
         && let Some(why) = ExportAudit::new(found)?.obstacle()?
     {
-        tracing::warn!("no audit of this export on other hardware can pass, because {why}");
+        tracing::warn!("no independent audit of this export can pass, because {why}");
     }
     if !args.json {
         print_summary(args, &model, &manifest, summary, out)?;

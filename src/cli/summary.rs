@@ -303,8 +303,7 @@ pub fn print_ending(
         _ => format!("Trained up to step {step} in {time}."),
     }));
     if let Some((first, last)) = first.zip(outcome.loss) {
-        let text =
-            format!("{last:.4} at step {step}; it was {:.4} at step {}", first.loss, first.step);
+        let text = format!("{last:.4} at step {step}{}", first_loss(first.loss, first.step));
         lines.push(result("training loss", text));
     }
     if outcome.is_finished() {
@@ -418,3 +417,8 @@ fn mib(bytes: u64) -> String {
 
 pub const SYNCHRONOUS_SAVING: &str =
     "synchronous: there is no memory for a copy, so training pauses for each checkpoint";
+
+/// What follows the last training loss. A private step has none if its Poisson sample is empty.
+pub fn first_loss(loss: f64, step: u64) -> String {
+    if loss.is_nan() { String::new() } else { format!("; it was {loss:.4} at step {step}") }
+}

@@ -382,5 +382,8 @@ fn a_gguf_file_does_not_depend_on_its_name() {
 
 /// Runs `export`, and returns whether it says that no audit can pass.
 fn warns_of_audit(dir: &Path, arguments: &str) -> bool {
-    run(dir, &format!("export {arguments}")).ok().stderr.contains("no audit of this export")
+    run(dir, &format!("export {arguments}"))
+        .ok()
+        .stderr
+        .contains("no independent audit of this export")
 }

@@ -133,8 +133,8 @@ fn print(read: &ReadRun, has_pool: bool, out: &mut Stdout) -> Result<(), Failure
     if let Some((first, last)) = status.first_step.zip(status.last_step)
         && has_losses(status)
     {
-        let start = format!("{:.4} at step {}", first.loss, first.step);
-        row(out, "loss", format_args!("{:.4} at step {}; it was {start}", last.loss, last.step))?;
+        let start = crate::cli::summary::first_loss(first.loss, first.step);
+        row(out, "loss", format_args!("{:.4} at step {}{start}", last.loss, last.step))?;
     }
     if let Some(eval) = status.last_eval.filter(|_| has_losses(status)) {
         let error = eval.loss_se.map(|error| format!(" ± {error:.4}")).unwrap_or_default();

@@ -386,7 +386,7 @@ impl OptimizerRules<'_> {
         optim.finetune_from.is_none() && self.dims.lora.is_none()
     }
 
-    /// Whether the run takes the constants that docs/train/differential-privacy.md evaluates.
+    /// Whether the run takes the constants of private training.
     fn has_private_recipe(&self) -> bool {
         self.is_private && self.dims.lora.is_none()
     }
@@ -465,7 +465,7 @@ const INHERITED: &str = "It is the parent's.";
 pub(super) const GROWS: &str =
     "The model grows, and new layers need a long phase at the peak rate.";
 pub(super) const DECAYS_AT_END: &str = "The rate decays only in the last optim.decay_steps.";
-const PRIVATE: &str = "Private training was evaluated with this value.";
+const PRIVATE: &str = "Private training takes a constant value.";
 /// The least and the most weights in the blocks of a small model.
 const SMALL_MODEL_PARAMETERS: (u64, u64) = (1_000_000, 10_000_000);
 /// The best learning rate grows with this power of the batch size.
