@@ -22,18 +22,15 @@ pub(super) fn fit(usual: &Genesis, text: &Manifest, is_trained: bool) -> Layer {
         return settings;
     }
     let tokens = epoch.saturating_mul(if is_trained { FINE_TUNING_EPOCHS } else { MAX_EPOCHS });
-    let batches = if is_trained {
-        (ENOUGH_ROUNDS * usual.outer.inner_steps).saturating_mul(usual.total_shares().max(1))
-    } else {
-        FEWEST_STEPS * usual.total_shares().max(4)
-    };
-    let affordable = tokens / batches / usual.train.seq_len as u64;
+    let steps = ENOUGH_ROUNDS * usual.outer.inner_steps;
+    let affordable = tokens / steps / usual.total_shares().max(1) / usual.train.seq_len as u64;
     let sequences = 1 << affordable.max(MIN_BATCH_SEQUENCES).ilog2();
     settings.insert("train.tokens", tokens as f64);
-    // A longer run than usual gets the batch that suits its budget, and so does a new model.
-    let is_limited =
-        if is_trained { tokens < usual_tokens } else { sequences < usual.train.batch_sequences };
-    if is_limited || text.is_masked() {
+    // A longer run than usual gets the batch that suits its budget. So does a new model, which may
+    // take half of the usual one, unless that would leave it too few steps.
+    let batches = FEWEST_STEPS * usual.total_shares().max(4);
+    let has_enough_steps = !is_trained && tokens / batches >= usual.tokens_per_batch() / 2;
+    if tokens < usual_tokens && !has_enough_steps || text.is_masked() {
         settings.insert("train.batch_sequences", usual.train.batch_sequences.min(sequences));
     }
     settings
@@ -47,6 +44,6 @@ pub(super) fn tokens_for_epochs(text: &Manifest, epochs: f64) -> f64 {
 }
 
 const MIN_BATCH_SEQUENCES: u64 = 2;
-/// For each of at least four members. A new model learns more from a few short rounds than from a
-/// batch that is too small for Muon.
+/// For each of at least four members. A new model learns more from so few short rounds than from a
+/// batch that is too small for Muon (docs/evidence/benchmarks.md).
 const FEWEST_STEPS: u64 = 20 * SHORTEST_ROUND;
