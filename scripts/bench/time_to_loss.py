@@ -1,16 +1,18 @@
 """Compares the time to one held-out loss: NeuroShard with its defaults, and PyTorch tuned. See bench_peers.sh.
 
-All sides train the same Llama on the same tokens. The end of each file is held out. The target is the loss that NeuroShard
+All sides train a model of the same size on the same tokens: a Llama, or with nanochat's recipe its own architecture.
+The end of each file is held out. The target is the loss that NeuroShard
 reaches with --tokens. The learning rate decays to zero, so a run that is cut short says little: each peer trains complete
 runs, doubling or halving its tokens until two of them enclose the target, and the time between them is interpolated on
 logarithmic axes.
 
 Our time is that of the whole process, with its start and its checkpoint. A peer's is that of its steps only, and its compile
 time is listed apart. The peers use torch.compile, fused AdamW, and bf16 autocast where the CPU has bf16 instructions.
-Nothing else may run meanwhile. With the defaults, this takes about 30 minutes on two cores.
+Nothing else may run meanwhile. With the defaults, this takes about 45 minutes on two cores.
 """
 
 import argparse
+import copy
 import json
 import math
 import os
@@ -19,6 +21,8 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
+from typing import Any
 
 from peers import BINARY, MODELS, QUIET, TARGET, busy_seconds, cpu, llama
 
@@ -27,10 +31,13 @@ PEERS = {
     "adamw": dict(batch=4, lr=1.2e-3, embedding_lr=0.06, head_lr=3e-3, beta1=0.8, beta2=0.99, warmup=0.1, hold=0.4),
     "muon": dict(batch=8, lr=4.5e-3, embedding_lr=0.08, head_lr=4.5e-3, beta1=0.7, beta2=0.999, warmup=0.02, hold=0.0, momentum=0.9,
                  ns_steps=2),
+    "nanochat": dict(batch=8, lr=0.03, embedding_lr=0.3, head_lr=8e-3, scalar_lr=0.05, warmup=0.02, hold=0.35, momentum=0.9,
+                     weight_decay=0.1),
 }
 # docs/internals/arithmetic.md, section 11.1.
 TWO_STEPS = [(6.9295, -18.4579, 12.9008), (2.6844, -1.9320, 0.4213)]
-NAMES = {"ours": "NeuroShard, defaults", "adamw": "PyTorch, tuned AdamW", "muon": "PyTorch, tuned Muon"}
+NAMES = {"ours": "NeuroShard, defaults", "adamw": "PyTorch, tuned AdamW", "muon": "PyTorch, tuned Muon",
+         "nanochat": "PyTorch, nanochat's recipe, tuned"}
 HELD_OUT_SHARE = 1 / 64
 SEQ_LEN = 256
 MOST_RUNS = 5
@@ -127,12 +134,33 @@ def optimizers(side, net, settings):
                              adjust_lr_fn="match_rms_adamw", **shared)]
 
 
+def llama_step(side: str, net: Any, steps: int) -> Callable[[], None]:
+    """What follows each backward pass of a Llama, in a run of `steps`."""
+    import torch
+
+    settings = PEERS[side]
+    warmup = max(1, int(steps * settings["warmup"]))
+    decay = max(1, min(steps - warmup, steps * (1 - settings["hold"])))
+    factor = lambda step: min((step + 1) / warmup, 1, (steps - step) / decay)
+    schedules = [torch.optim.lr_scheduler.LambdaLR(optimizer, factor) for optimizer in optimizers(side, net, settings)]
+
+    def step() -> None:
+        torch.nn.utils.clip_grad_norm_(net.parameters(), 1.0)
+        for schedule in schedules:
+            schedule.optimizer.step()
+            schedule.step()
+
+    return step
+
+
 def train_peer(args, corpus, tokens, side):
+    import nanochat
     import torch
 
     torch.set_num_threads(args.threads)
     torch.manual_seed(args.seed)
-    settings, net = PEERS[side], llama(args.model)
+    settings = PEERS[side]
+    net = nanochat.Model(MODELS[args.model]) if side == "nanochat" else llama(args.model)
     batch = int(settings["batch"])
     steps, sequences = math.ceil(tokens / (batch * SEQ_LEN)), corpus.train.unfold(0, SEQ_LEN + 1, SEQ_LEN)
     order = torch.cat([torch.randperm(len(sequences)) for _ in range(math.ceil(steps * batch / len(sequences)))])
@@ -142,22 +170,24 @@ def train_peer(args, corpus, tokens, side):
             logits = net(input_ids=rows[:, :-1]).logits
         return torch.nn.functional.cross_entropy(logits.flatten(0, 1).float(), rows[:, 1:].flatten())
 
+    def new_step() -> Callable[[], None]:
+        if side == "nanochat":
+            return nanochat.Optimizer(net, settings, steps, torch.bfloat16 if HAS_BF16 else torch.float32).step
+        return llama_step(side, net, steps)
+
+    # A step that is undone compiles everything.
+    initial = copy.deepcopy(net.state_dict())
     start, compiled = time.perf_counter(), torch.compile(loss_of, dynamic=False)
     compiled(sequences[order[:batch]]).backward()
+    new_step()()
     net.zero_grad()
+    net.load_state_dict(initial)
     compile_seconds = time.perf_counter() - start
 
-    warmup = max(1, int(steps * settings["warmup"]))
-    decay = max(1, min(steps - warmup, steps * (1 - settings["hold"])))
-    factor = lambda step: min((step + 1) / warmup, 1, (steps - step) / decay)
-    schedules = [torch.optim.lr_scheduler.LambdaLR(optimizer, factor) for optimizer in optimizers(side, net, settings)]
-    start = time.perf_counter()
+    step, start = new_step(), time.perf_counter()
     for rows in order[:steps * batch].split(batch):
         compiled(sequences[rows]).backward()
-        torch.nn.utils.clip_grad_norm_(net.parameters(), 1.0)
-        for schedule in schedules:
-            schedule.optimizer.step()
-            schedule.step()
+        step()
         net.zero_grad()
     seconds = time.perf_counter() - start
     return {"seconds": seconds, "compile_seconds": compile_seconds, "bits_per_byte": corpus.bits_per_byte(net)}
@@ -226,7 +256,7 @@ def main():
     parser.add_argument("--model", default="nano", choices=["nano", "tiny"], help="the peers are tuned for nano only")
     parser.add_argument("--tokens", type=float, default=8e5, help="length of our run that sets the target")
     parser.add_argument("--threads", type=int, default=len(os.sched_getaffinity(0)))
-    parser.add_argument("--peers", nargs="+", choices=PEERS, default=list(PEERS), help="PyTorch's optimizers; default: both")
+    parser.add_argument("--peers", nargs="+", choices=PEERS, default=list(PEERS), help="default: all")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--set", action="append", default=[], metavar="PEER.KEY=VALUE", help="such as adamw.lr=2e-3")
     parser.add_argument("--ours", action="append", default=[], metavar="SECTION.KEY=VALUE", help="for tuning: a setting of ours")

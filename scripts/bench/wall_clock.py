@@ -14,6 +14,7 @@ needs root, and two cores that do nothing else. --link also needs what scripts/l
 `alone` runs `neuroshard train` for each budget. It never waits, so its time is its CPU time divided by the same share.
 
 `synchronous` trains with the batches of all members of such a federation in every step, which is the most that they could learn.
+It is not needed if `alone` has taken that batch for the same budget.
 
 All append to RESULTS, a file of JSON lines. `table` prints them, with the speedup: the time that one member needs alone
 for the federation's held-out loss, divided by the federation's time to its last round. It is the product of three numbers:
@@ -36,6 +37,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -177,7 +179,7 @@ def together(args):
         record(args, directories[0], members=len(MEMBERS), tokens=args.tokens, link=link, label=args.label, **settings, **times)
 
 
-def train(args: argparse.Namespace, tokens: str, *settings: str, **fields: int) -> None:
+def train(args: argparse.Namespace, tokens: str, *settings: str, **fields: bool) -> None:
     with tempfile.TemporaryDirectory() as work:
         run = Path(work, "run")
         command = [PROGRAM, "train", args.dataset, "--size", args.size, "--tokens", tokens, "--out", run, ONE_THREAD,
@@ -186,7 +188,9 @@ def train(args: argparse.Namespace, tokens: str, *settings: str, **fields: int) 
             _, status, usage = os.wait4(subprocess.Popen(command, stdout=log, stderr=log).pid, 0)
         if status != 0:
             sys.exit(Path(work, "log").read_text()[-3000:])
-        record(args, run, members=1, tokens=tokens, seconds=round((usage.ru_utime + usage.ru_stime) / SHARE, 1), **fields)
+        batch = tomllib.loads((run / "config.toml").read_text())["train"]["batch_sequences"]
+        seconds = round((usage.ru_utime + usage.ru_stime) / SHARE, 1)
+        record(args, run, members=1, tokens=tokens, batch_sequences=batch, seconds=seconds, **fields)
 
 
 def alone(args):
@@ -201,7 +205,7 @@ def synchronous(args: argparse.Namespace) -> None:
     if not batches:
         sys.exit("run `together` with the same arguments first, since its batch is needed")
     for batch in sorted(batches):
-        train(args, args.tokens, f"train.batch_sequences={batch}", synchronous_batch=batch)
+        train(args, args.tokens, f"train.batch_sequences={batch}", is_synchronous=True)
 
 
 def total_batch(federation: Result) -> int:
@@ -218,9 +222,9 @@ def token_count(run: Result) -> float:
 
 def cost_alone(runs: list[Result], loss: float) -> tuple[float, float] | None:
     """The tokens and the time that one member needs for `loss`, or `None` if no two of its `runs` enclose that."""
-    runs = sorted((run for run in runs if run["members"] == 1 and "synchronous_batch" not in run), key=token_count)
+    runs = sorted((run for run in runs if run["members"] == 1 and "is_synchronous" not in run), key=token_count)
     for short, long in zip(runs, runs[1:]):
-        if short["loss"] >= loss > long["loss"]:
+        if short["loss"] >= loss >= long["loss"] and short["loss"] > long["loss"]:
             # The loss falls with the logarithm of both.
             position = (short["loss"] - loss) / (short["loss"] - long["loss"])
             return (token_count(short) * (token_count(long) / token_count(short)) ** position,
@@ -231,7 +235,7 @@ def cost_alone(runs: list[Result], loss: float) -> tuple[float, float] | None:
 def factors(results: list[Result], federation: Result) -> list[str]:
     """The ceiling, the learning, a member's speed, and their product."""
     runs = [run for run in results if all(run[key] == federation[key] for key in ["dataset", "size"])]
-    alike = {"tokens": federation["tokens"], "synchronous_batch": total_batch(federation)}
+    alike = {"members": 1, "tokens": federation["tokens"], "batch_sequences": total_batch(federation)}
     losses = [run["loss"] for run in runs if alike.items() <= run.items()]
     needed = cost_alone(runs, federation["loss"])
     at_best = cost_alone(runs, sum(losses) / len(losses)) if losses else None
