@@ -37,7 +37,7 @@ pub struct Changes {
     pub rollback: Option<u64>,
     /// A text that this member offers, named as for a run, and its weight unless the name ends with
     /// `=WEIGHT`. All members can then read it. If the federation has it already, this changes its
-    /// weight, which must then be another than 1 or be in the name; 0 removes it.
+    /// weight, and 0 removes it. Only `=1` in the name sets it back to 1.
     pub data: Option<(PathBuf, u32)>,
     /// How the raw files of `data` are read.
     pub text: TextOptions,

@@ -140,7 +140,7 @@ impl OfferedText {
     }
 
     /// Refuses a `change` that would only put a corpus back to the default weight.
-    pub fn check_is_meant(&self, change: &DataChange, ledger: &Ledger) -> Result<(), Error> {
+    pub fn refuse_duplicate(&self, change: &DataChange, ledger: &Ledger) -> Result<(), Error> {
         let (&DataChange::Weight { bundle, .. }, None) = (change, self.requested.weight) else {
             return Ok(());
         };

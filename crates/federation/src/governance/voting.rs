@@ -94,7 +94,7 @@ impl NodeDir {
             check_may_offer(&view, &amendment)?;
             let downloads = Downloads { dir: self, stop, observer: &observer };
             let (change, view) = text.to_change(&downloads)?;
-            text.check_is_meant(&change, &view.ledger)?;
+            text.refuse_duplicate(&change, &view.ledger)?;
             amendment.data = change;
             return Ballot::draft(&view, amendment);
         }

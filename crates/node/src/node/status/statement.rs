@@ -145,12 +145,11 @@ impl NodeStatus {
 
     /// Whether an update of a private member has counted, or one is a member and may have.
     pub fn has_private_work(&self) -> bool {
-        match self.statement.as_ref().and_then(|statement| statement.tokens) {
-            _ if self.work.private_tokens > 0 => true,
-            Some(tokens) if tokens.private > 0 => true,
+        let totals = self.statement.as_ref().and_then(|statement| statement.tokens);
+        self.work.private_tokens > 0
+            || totals.is_some_and(|tokens| tokens.private > 0)
             // The weights on the disk can be a round ahead of this status.
-            _ => self.members.iter().any(|member| member.is_private),
-        }
+            || self.members.iter().any(|member| member.is_private)
     }
 
     /// The sentence and the command with which a statement ends: it adapts the model to this
