@@ -258,6 +258,8 @@ def refresh(browser, first, second, final):
 def follow(browser, publish_next):
     """Acts like a reader, and checks that the next version, which adds a banner, does not disturb them."""
     browser.wait("the reader has settled", """(() => {
+      // The hardest moment is between the start of a reload and its end.
+      if (location.protocol === 'file:') reload();
       const details = document.querySelector('#details details');
       details.open = true;
       getSelection().selectAllChildren(details.querySelector('dt'));

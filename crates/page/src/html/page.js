@@ -7,8 +7,15 @@ const isLive = () => 'periodMs' in main.dataset;
 const periodMs = () => Math.min(Math.max(Number(main.dataset.periodMs), 200), 3600e3);
 const patienceMs = () => Math.max(3 * periodMs(), 5000);
 
+let storage;
+try {
+  storage = sessionStorage;
+} catch {
+  // A browser that blocks cookies has none, and then a reload loses the reader's place.
+}
 // What this tab knew before it reloaded a file.
-const saved = history.state ?? {};
+const saved = JSON.parse(storage?.getItem(location.pathname) ?? '{}');
+storage?.removeItem(location.pathname);
 // How far this clock is ahead of the writer's. No page arrives before it is written, so each gives
 // an upper bound, which is tight once the page has been seen to change. Until then, the web server's
 // clock or this one stands in for the writer's.
@@ -107,9 +114,15 @@ function nodeAt([id, ...indices]) {
 
 // A script may not read a file, so the browser has to load it again.
 function reload() {
+  // The reader can still act while the next version loads.
+  addEventListener('pagehide', save);
+  location.reload();
+}
+
+function save() {
   const selection = getSelection();
   const scrolled = [...main.querySelectorAll('[tabindex]')].filter((box) => box.scrollTop || box.scrollLeft);
-  history.replaceState({
+  storage?.setItem(location.pathname, JSON.stringify({
     clock,
     open: [...main.querySelectorAll('details[open]')].map((details) => details.id),
     scroll: [scrollX, scrollY],
@@ -117,8 +130,7 @@ function reload() {
     focus: pathTo(document.activeElement),
     selection: selection.isCollapsed ? null
       : [pathTo(selection.anchorNode), selection.anchorOffset, pathTo(selection.focusNode), selection.focusOffset],
-  }, '');
-  location.reload();
+  }));
 }
 
 function restore({ open, scroll, boxes, focus, selection }) {
@@ -126,7 +138,6 @@ function restore({ open, scroll, boxes, focus, selection }) {
   for (const [path, left, top] of boxes) nodeAt(path)?.scrollTo?.(left, top);
   nodeAt(focus)?.focus?.({ preventScroll: true });
   scrollTo(...scroll);
-  history.replaceState(null, '');
   try {
     const [anchor, anchorOffset, end, endOffset] = selection;
     getSelection().setBaseAndExtent(nodeAt(anchor), anchorOffset, nodeAt(end), endOffset);
