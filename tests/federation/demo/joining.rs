@@ -30,14 +30,18 @@ impl Federation {
         History::new(&self.path(index).join(SPOOL).join("history"))
     }
 
+    /// Waits until a node has written its first member list, which has its address.
+    fn wait_until_running(&self, index: usize) {
+        self.wait("a list of members", |this| MemberList::read(&this.path(index)).is_some());
+    }
+
     /// Returns the path of a file with an invitation.
     pub(super) fn invite(&self, index: usize) -> String {
         self.invite_with(index, &[])
     }
 
     fn invite_with(&self, index: usize, args: &[&str]) -> String {
-        // Its first member list has its address.
-        self.wait("a list of members", |this| MemberList::read(&this.path(index)).is_some());
+        self.wait_until_running(index);
         let text = ok(&[&["federation", "invite", "--yes", &self.dir(index)], args].concat());
         save_invitation(self.temp.path(), &text)
     }
@@ -64,6 +68,7 @@ impl Federation {
     /// Has the first of the `validators` propose an amendment, and the others vote for it.
     pub(super) fn pass_amendment(&self, validators: &[usize], args: &[&str]) {
         let dir = self.dir(validators[0]);
+        self.wait_until_running(validators[0]);
         let printed = ok(&[&["federation", "propose", "--yes", &dir], args].concat());
         let id = printed.split_whitespace().nth(1).unwrap();
         for index in &validators[1..] {
