@@ -5,8 +5,8 @@ use std::path::Path;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_view::report::read_page;
-use serde_json::Value;
+use neuroshard_view::report::{Verdict, read_page, read_runs};
+use serde_json::{Value, json};
 
 use crate::chat_data::in_letters;
 use crate::process::{Ran, metrics};
@@ -59,6 +59,29 @@ fn a_run_that_overfits_says_so_and_advises_no_more_training() {
     let temp = with_text();
     let line = format!("train text.txt --out run --steps 800 --set train.stop_after=600 {TINY}");
     assert_setback(temp.path(), "run", run(temp.path(), &line), "by heart");
+}
+
+#[test]
+fn a_run_that_beats_its_parent_is_learning_although_it_knows_its_text_better() {
+    let verdict = |held_out: [f64; 4]| {
+        let temp = tempfile::tempdir().unwrap();
+        let mut lines = Vec::new();
+        for step in 0..=150 {
+            if step > 0 {
+                lines.push(json!({"kind": "step", "step": step, "loss": 1.9, "lr": 0.0}));
+            }
+            if step % 50 == 0 {
+                lines.push(json!({"kind": "eval", "step": step, "loss": held_out[step / 50]}));
+            }
+        }
+        let lines = String::from_iter(lines.iter().map(|line| format!("{line}\n")));
+        fs::write(temp.path().join("metrics.jsonl"), lines).unwrap();
+        fs::write(temp.path().join("config.toml"), "train.steps = 150").unwrap();
+        read_runs(&[temp.path().to_owned()]).unwrap()[0].judgment().verdict
+    };
+    assert_eq!(verdict([2.775, 2.717, 2.677, 2.657]), Verdict::Learning);
+    assert_eq!(verdict([2.775, 2.776, 2.775, 2.775]), Verdict::Overfitting);
+    assert!(verdict([2.775, 2.617, 2.677, 2.727]).is_bad());
 }
 
 #[test]

@@ -277,7 +277,9 @@ impl<'a> Losses<'a> {
     fn gap(&self, last: &EvalRecord) -> Option<Judgment> {
         let earlier = self.evals.iter().rev().nth(1).map(|eval| eval.loss);
         let earlier = earlier.or((self.origin == Origin::Parent).then_some(self.start));
-        let improves = earlier.is_some_and(|earlier| earlier > RISE * last.loss);
+        // A parent that has read the text already brings the gap along.
+        let improves = earlier.is_some_and(|earlier| earlier > RISE * last.loss)
+            || self.origin == Origin::Parent && self.has_fallen(last);
         let is_wide = training_at(self.run, last.step) < WIDE_GAP_SHARE * last.loss;
         (is_wide && self.repeats_text() && !improves && !self.is_short()).then(|| {
             let now = format_nats(last.loss);
