@@ -50,8 +50,6 @@ PERIOD_US = 20_000
 ONE_THREAD = "--set=device.threads=1"
 # Every packet passes the link of its sender and that of its receiver.
 LINK = ["delay=12.5", "rate=100"]
-# Nodes draw a span in the blocks after its end, and write their status twice a second.
-LAST_DRAWS_S = 2
 # The longest time without a new block.
 PATIENCE_S = 900
 CGROUPS_V1 = Path("/sys/fs/cgroup/cpu")
@@ -137,7 +135,8 @@ def watch(members):
         if any(audit["replaying"] or audit["disputes"] for status in statuses for audit in status["audits"]["open"]):
             audits_end = now
         has_model = statuses[0]["outer_state"] and statuses[0]["next_round"] == statuses[0]["round"]
-        if has_model and now >= audits_end + LAST_DRAWS_S:
+        # A span can be drawn until it has settled.
+        if has_model and statuses[0]["audits"]["running_spans"] + statuses[0]["audits"]["ended_spans"] == 0:
             break
     replays = [replay for member in members for replay in member.replays]
     parts = {
@@ -271,7 +270,8 @@ def toy(args):
         script = lambda *arguments: subprocess.check_output([sys.executable, __file__, *arguments], text=True)
         inputs = [results, dataset, "1m", "--set=train.seq_len=16", "--set=train.batch_sequences=2", "--set=train.eval_sequences=2"]
         # Every span is audited, so that there are replays to find.
-        script("together", *inputs[:3], "2560", *inputs[3:], "--link", "--set=federation.audit_percent=100")
+        audits = ["--set=federation.audit_percent=100", "--set=federation.draw_window_s=3"]
+        script("together", *inputs[:3], "2560", *inputs[3:], "--link", *audits)
         script("alone", *inputs[:3], "32", "10k", *inputs[3:])
         script("synchronous", *inputs[:3], "2560", *inputs[3:])
         printed = script("table", results)

@@ -75,7 +75,7 @@ mount --bind "$NETLAB/hosts" /etc/hosts
 
 "$NETSIM" run "$NETLAB/ctl.sock" "${NETLAB_SECS:-300}" "${hosts[@]}" > "$NETLAB/netsim.log" 2>&1 &
 for _ in $(seq 100); do
-  grep -q ready "$NETLAB/netsim.log" && break
+  grep -qs ready "$NETLAB/netsim.log" && break
   sleep 0.05
 done
 grep -q ready "$NETLAB/netsim.log" || { cat "$NETLAB/netsim.log" >&2; exit 1; }
