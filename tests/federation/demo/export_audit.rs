@@ -123,12 +123,31 @@ fn an_export_passes_only_with_the_auditors_inputs_and_with_every_choice_printed(
     federation.wait_until_finished(128);
     federation.publish();
 
+    federation.expect(0, "train first.txt --from m0 --out adapted --steps 2");
+    federation.expect(0, "export adapted adapted-hf");
+
     only_the_auditor_names_inputs(&federation);
     every_file_of_the_export_is_computed_again(&federation);
     every_file_of_the_archive_is_checked(&federation);
     no_replay_reads_a_cancelled_round(&mut federation);
     every_amendment_is_printed(&mut federation);
+    an_adapted_model_is_audited_from_the_round_that_it_began_with(&federation);
     no_sample_skips_private_spans(&mut federation);
+}
+
+fn an_adapted_model_is_audited_from_the_round_that_it_began_with(federation: &Federation) {
+    for parent in ["./m0", "./archive"] {
+        let report = federation.audit(0, &format!("./adapted-hf --data first.txt --from {parent}"));
+        assert_eq!(facts(&report, "start"), ["the parent, after 2 rounds"]);
+    }
+    let (code, printed) = federation.run("audit ./adapted-hf --data first.txt --from ./export");
+    assert!(code != 0 && printed.contains("name that federation's archive"), "{printed}");
+    assert!(!printed.contains("FAILED"), "{printed}");
+
+    // Nor does a member's saved page say where its directory is.
+    federation.expect(0, "status m0 --out m0.html");
+    let page = fs::read_to_string(federation.file("m0.html")).unwrap();
+    assert!(page.contains("train --from m0 ") && !page.contains(&federation.dir(0)));
 }
 
 fn only_the_auditor_names_inputs(federation: &Federation) {
@@ -228,6 +247,9 @@ fn every_file_of_the_archive_is_checked(federation: &Federation) {
     assert_ne!(federation.run("export mirror swapped").0, 0);
     let inputs = "--data mirror first.txt --from hf --trust mirror/genesis.toml";
     federation.audit(2, &format!("export {inputs}"));
+    // The adapted model is older than the private work, which its parent's totals cannot show.
+    let report = federation.audit(2, "./adapted-hf --data first.txt --from ./m0");
+    assert!(report.to_string().contains("may have come later"), "{report:#}");
 }
 
 /// Nobody signs such a record, so an author could choose the state that the next span starts from.

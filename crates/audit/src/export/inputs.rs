@@ -10,8 +10,8 @@ use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{
-    ConvertedRun, Error, Model, ModelError, ModelOptions, TOKENIZER_FILE, check_vocab,
-    likely_options, plan_for, tokenizer_file,
+    ConvertedRun, Error, MemberWeights, Model, ModelError, ModelOptions, TOKENIZER_FILE,
+    check_vocab, likely_options, plan_for, tokenizer_file,
 };
 use neuroshard_train::parallel;
 use neuroshard_train::train::Parent;
@@ -126,9 +126,10 @@ impl<'a> InputSearch<'a> {
             plan = plan.after(&SavedCheckpoint::open_groups(path, &[])?)?;
         }
         // No job has trained an imported model. Its plan has only the defaults of whichever
-        // release converted it, and no step depends on them.
+        // release converted it, and no step depends on them. The same holds for a federation's
+        // model, whose plan also names the corpora of today.
         if let (0, Some(found), Some(claimed)) = (index, plan.parent, stage.parent_state())
-            && self.parent.as_ref().is_some_and(Model::is_hugging_face)
+            && self.parent.as_ref().is_some_and(|it| it.is_hugging_face() || it.rounds().is_some())
         {
             plan = plan.with_parent(Parent { plan: claimed.plan, ..found });
         }
@@ -155,8 +156,9 @@ impl<'a> InputSearch<'a> {
         };
         let claimed = self.run.parent.as_deref().filter(|_| self.skipped == 0);
         let Some(name) = find_parent(self.named, claimed, report)? else { return Ok(()) };
-        let member_weights =
-            neuroshard_run::job::MemberWeights::for_parent(&self.audit.manifest.lineage);
+        let rounds = self.run.parent_rounds.filter(|_| self.skipped == 0);
+        let last = MemberWeights::for_parent(&self.audit.manifest.lineage);
+        let member_weights = rounds.map_or(last, MemberWeights::AfterRounds);
         let options = ModelOptions { step: Some(step), member_weights, ..ModelOptions::default() };
         self.parent = match Model::open_as_recorded(&name, &options) {
             Err(ModelError::NoSuchStep(..)) => {
@@ -174,9 +176,19 @@ impl<'a> InputSearch<'a> {
             opened => Some(opened?),
         };
         // The author has chosen among the checkpoints of a run.
-        match self.parent.as_ref().is_some_and(Model::is_hugging_face) {
-            true => report.fact("start", "the parent"),
-            false => report.fact("start", format!("the parent, after its step {step}")),
+        match (self.parent.as_ref().is_some_and(Model::is_hugging_face), rounds) {
+            (true, Some(rounds)) => {
+                let reason = format!(
+                    "the run began with a federation's model after {rounds} rounds, not with an \
+                     export; name that federation's archive, or a member's directory"
+                );
+                return Err(Error::invalid(&naming::named("from"), reason));
+            }
+            (true, None) => report.fact("start", "the parent"),
+            (false, _) => match self.parent.as_ref().and_then(Model::rounds) {
+                Some(rounds) => report.fact("start", format!("the parent, after {rounds} rounds")),
+                None => report.fact("start", format!("the parent, after its step {step}")),
+            },
         }
         // A later checkpoint of the same run has the same tokenizer.
         self.parent_tokenizer = tokenizer_file(&name).ok();

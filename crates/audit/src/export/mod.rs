@@ -320,8 +320,11 @@ impl ExportAudit {
         write: impl FnOnce(&Path, ExportManifest) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let claimed = &self.manifest;
-        let lineage = claimed.with_stated_convictions(lineage);
-        if claimed.lineage != lineage {
+        let mut lineage = claimed.with_stated_convictions(lineage);
+        if claimed.may_predate(&lineage) {
+            report.not_checked("the lineage", NEWER_TOTALS, None);
+            lineage.clone_from(&claimed.lineage);
+        } else if claimed.lineage != lineage {
             report.different("the lineage", "the manifest's is not the model's");
         }
         let scratch = ConvertedRun::create()?;
@@ -412,6 +415,8 @@ fn describe_format(manifest: &ExportManifest) -> String {
 const FILES: &str = "the files";
 const TENSORS: &str = "the tensors";
 const OTHER_WRITER: &str = "an older release wrote them, and this one writes other bytes";
+const NEWER_TOTALS: &str = "the parent's federation now counts more work of volunteers or private \
+                            members, which may have come later";
 const PRIVATE: &str = "its steps were private, and nobody can replay them without their data and \
                        their noise";
 const ONE_FILE: &str = "This covers one file. llama.cpp also reads those beside it, if it is given \

@@ -15,6 +15,9 @@ pub enum MemberWeights {
     Newest,
     /// The newest that are there: `--unchecked`.
     Unchecked,
+    /// Those after so many rounds, clean or not, for an audit that compares their hash itself.
+    #[doc(hidden)]
+    AfterRounds(u64),
 }
 
 impl MemberWeights {

@@ -193,6 +193,21 @@ impl ExportManifest {
             self.lineage.has_private_work || derived.has_private_work && must_state;
         Lineage { convictions: stated.clone(), has_private_work, ..derived }
     }
+
+    /// Whether its run began with a federation's model, and the `derived` lineage has only more
+    /// work of volunteers or private members. A federation knows just today's totals of those.
+    pub fn may_predate(&self, derived: &Lineage) -> bool {
+        let stated = &self.lineage;
+        let grown = Lineage {
+            volunteer_updates: stated.volunteer_updates.max(derived.volunteer_updates),
+            anonymous_updates: stated.anonymous_updates.max(derived.anonymous_updates),
+            has_private_work: stated.has_private_work || derived.has_private_work,
+            ..stated.clone()
+        };
+        matches!(&self.origin, ModelOrigin::Run(run) if run.parent_rounds.is_some())
+            && derived != stated
+            && *derived == grown
+    }
 }
 
 impl ChainSummary {

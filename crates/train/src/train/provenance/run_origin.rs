@@ -33,6 +33,9 @@ pub struct RunOrigin {
     /// The [`public_name`] of the model that its first stage began with. The log of that stage has
     /// the hash of its state.
     pub parent: Option<String>,
+    /// If that model was a federation's, the rounds that it had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent_rounds: Option<u64>,
     /// The step that was exported.
     pub step: u64,
     /// The state after that step.
@@ -66,7 +69,8 @@ impl ModelOrigin {
             return Ok(Self::Federation(origin));
         }
         let config = read_sections(&manifest.config).map_err(|it| malformed(it.to_string()))?;
-        let parent = config.get("run").and_then(|run| public_name(run.get("parent")?.as_str()?));
+        let origin = config.get("run").and_then(|run| run.get("parent")?.as_str());
+        let parent = origin.and_then(public_name);
         let Some(data) = public_data(saved, moved_data)? else {
             return Ok(Self::Private { parent });
         };
@@ -80,6 +84,7 @@ impl ModelOrigin {
             dataset_weights: dataset_weights(&data),
             datasets,
             parent,
+            parent_rounds: origin.and_then(rounds_in),
             step: manifest.progress.step,
             state: saved.state_roots(),
             log: read_log(saved)?,
@@ -148,6 +153,7 @@ impl RunOrigin {
     fn add_earlier_stages(&mut self, saved: &SavedCheckpoint) -> Result<(), Error> {
         if let Some(record) = StageRecord::read(saved)?.filter(|it| !it.earlier.is_empty()) {
             self.parent = record.parent.as_deref().and_then(public_name);
+            self.parent_rounds = record.parent_rounds;
             self.earlier_stages = record.earlier;
         } else if let Some(json) = saved.attachment(StageRecord::SIZES_FILE)? {
             let path = saved.path().join(StageRecord::SIZES_FILE);
@@ -291,6 +297,11 @@ pub fn public_name(origin: &str) -> Option<String> {
             && commit.bytes().all(|it| it.is_ascii_hexdigit())
     };
     origin.splitn(2, '+').all(is_pinned).then(|| origin.to_owned())
+}
+
+/// The rounds in an `origin` that names a federation's model: `DIR after N rounds`.
+fn rounds_in(origin: &str) -> Option<u64> {
+    origin.strip_suffix(" rounds")?.rsplit_once(" after ")?.1.parse().ok()
 }
 
 /// The tables of a stored config file, without their retired keys.

@@ -34,6 +34,9 @@ pub struct StageRecord {
     mixture: MixtureIdentity,
     /// The [`public_name`](super::public_name) of the model that the `earlier` stages began with.
     pub(super) parent: Option<String>,
+    /// If that model was a federation's, the rounds that it had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) parent_rounds: Option<u64>,
     /// Oldest first.
     pub(super) earlier: Vec<Stage>,
 }
@@ -124,7 +127,8 @@ impl StageRecord {
         for dataset in earlier.iter_mut().flat_map(|stage| &mut stage.datasets) {
             *dataset = without_corpus_name(dataset);
         }
-        let record = Self { parent: run.parent, earlier, ..first.clone() };
+        let parent_rounds = run.parent_rounds;
+        let record = Self { parent: run.parent, parent_rounds, earlier, ..first.clone() };
         let is_valid = record.earlier.iter().all(|stage| stage.find_problem().is_none());
         if is_valid && record.earlier.len() < MAX_STAGES && record.to_json().len() <= MAX_BYTES {
             return Ok(record);

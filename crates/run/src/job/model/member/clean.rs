@@ -48,6 +48,26 @@ pub fn last_clean_rounds(
     Ok(Some(first..last))
 }
 
+/// The rounds that lead from one of the `snapshots` to the weights after `rounds` of the `end` that
+/// are here, as far as `has_round`. `None` if those are the newest weights.
+pub(super) fn rounds_up_to(
+    rounds: u64,
+    end: u64,
+    snapshots: &[u64],
+    has_round: impl Fn(u64) -> bool,
+) -> Result<Option<Range<u64>>, Error> {
+    if rounds == end {
+        return Ok(None);
+    }
+    let first = snapshots.iter().copied().filter(|it| *it <= rounds).max().unwrap_or(0);
+    if rounds < end && (first..rounds).all(has_round) {
+        return Ok(Some(first..rounds));
+    }
+    Err(Diagnostic::new(format!("this history does not have the weights after {rounds} rounds"))
+        .with_remedy("name the federation's archive, or a member that keeps one")
+        .into())
+}
+
 /// The newest of the `snapshots` that is clean, and from which the weights before round `end` have
 /// come. 0 stands for the initial weights.
 pub fn last_clean_snapshot(known: &ModelHistory, end: u64, snapshots: &[u64]) -> u64 {
@@ -74,7 +94,7 @@ pub fn inherited_convictions(
 impl MemberWeights {
     /// Refuses weights with this `problem`, unless the user has asked for them.
     pub(super) fn tolerate(self, problem: String, remedy: &str) -> Result<(), Error> {
-        if self == Self::Unchecked {
+        if matches!(self, Self::Unchecked | Self::AfterRounds(_)) {
             tracing::warn!("{problem}");
             return Ok(());
         }
@@ -91,6 +111,15 @@ mod tests {
     use neuroshard_base::crypto::PeerId;
 
     use super::*;
+
+    #[test]
+    fn earlier_weights_need_a_snapshot_and_every_round_since() {
+        let find = |rounds| rounds_up_to(rounds, 20, &[4, 12, 16], |round| round >= 12).ok();
+        assert_eq!(find(20), Some(None));
+        assert_eq!(find(15), Some(Some(12..15)));
+        assert_eq!(find(4), Some(Some(4..4)));
+        assert_eq!([3, 5, 21].map(find), [None, None, None]);
+    }
 
     #[test]
     fn the_last_clean_weights_avoid_undone_rounds_and_are_never_merely_the_initial_ones() {

@@ -21,7 +21,7 @@ use neuroshard_node::node::{ChainFile, ChainFileError, NodeStatus, SPOOL};
 use neuroshard_protocol::{BlobRef, ClosedRound, Ledger, LedgerEvent, ModelHistory, SnapshotRef};
 
 use super::chain::verify_chain;
-use super::clean::last_clean_rounds;
+use super::clean::{last_clean_rounds, rounds_up_to};
 use crate::job::{ChainError, Error, FederationError, MemberWeights};
 
 /// The name of the chain in an archive.
@@ -124,6 +124,7 @@ impl ModelLoader<'_> {
     ) -> Result<Option<Range<u64>>, Error> {
         match self.weights {
             MemberWeights::LastClean => last_clean_rounds(known, end, snapshots, has_round),
+            MemberWeights::AfterRounds(rounds) => rounds_up_to(rounds, end, snapshots, has_round),
             MemberWeights::Newest if !known.false_work(end).is_empty() => {
                 tracing::warn!(
                     "these weights have an update that was proven false; an export gets the last \
