@@ -188,8 +188,13 @@ impl NodeDir {
     /// The commands that the status suggests, for any working directory.
     #[doc(hidden)]
     pub fn start_commands(&self) -> StartCommands {
-        let dir = self.path.canonicalize().unwrap_or_else(|_| self.path.clone());
-        let dir = dir.display().to_string();
+        Self::new(self.path.canonicalize().unwrap_or_else(|_| self.path.clone())).typed_commands()
+    }
+
+    /// The same with the directory as it was typed, for a page that others may get.
+    #[doc(hidden)]
+    pub fn typed_commands(&self) -> StartCommands {
+        let dir = self.path.display().to_string();
         StartCommands {
             node: command_line(["federation", "start", &dir]),
             join: command_line(["join", "FILE", "--dir", &dir]),

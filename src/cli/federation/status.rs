@@ -9,7 +9,7 @@ use neuroshard_diloco::history::History;
 use neuroshard_page::{Page, RoundCell};
 use neuroshard_pool::network::{LeaderStatus, Removal};
 use neuroshard_run::job::{list_directory, read_genesis};
-use neuroshard_view::dashboard::FederationRecord;
+use neuroshard_view::dashboard::{FederationRecord, VolunteerView};
 use neuroshard_volunteer::VolunteerDir;
 use serde_json::json;
 
@@ -58,9 +58,12 @@ pub fn page(dir: &Path, kind: PathKind) -> Result<Option<Page>, Failure> {
 
 fn member_page(dir: &Path) -> Result<Page, Failure> {
     let record = FederationRecord::read(dir)?;
+    let commands = NodeDir::new(dir).typed_commands();
     Ok(match VolunteerDir::open(dir) {
-        Some(volunteer) => record.volunteer_page(&volunteer.view(), unix_time()),
-        None => record.member_page(&NodeDir::new(dir).start_commands(), unix_time()),
+        Some(volunteer) => {
+            record.volunteer_page(&VolunteerView { commands, ..volunteer.view() }, unix_time())
+        }
+        None => record.member_page(&commands, unix_time()),
     })
 }
 

@@ -52,8 +52,7 @@ impl FederationRecord {
             let fraud = self.fraud(conviction);
             let Some(file) = self.proof_file(conviction) else { return fraud };
             let Ok(bytes) = files::read_regular(&file.path, room) else {
-                let path = std::path::absolute(&file.path).unwrap_or(file.path);
-                let command = format!("neuroshard verify {}", quote(path));
+                let command = format!("neuroshard verify {}", quote(&file.path));
                 return FraudBanner { proof: None, command: Some(command), ..fraud };
             };
             room -= bytes.len() as u64;

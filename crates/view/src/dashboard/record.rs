@@ -7,8 +7,8 @@ use neuroshard_base::files;
 use neuroshard_base::json_lines::LineCursor;
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, RunDir};
 use neuroshard_node::node::{
-    Curves, Error, HELDOUT_LOSS, LEARNING_RATE, NodeStatus, SOURCE_LOSS, THROUGHPUT, TRAINING_LOSS,
-    WORK_FILE, WorkHistory,
+    Curves, Error, HELDOUT_LOSS, LEARNING_RATE, NodeStatus, PROOFS, SOURCE_LOSS, THROUGHPUT,
+    TRAINING_LOSS, WORK_FILE, WorkHistory,
 };
 use neuroshard_page::{Axis, Chart, Sample, SampleLog, Scale, Series};
 
@@ -34,7 +34,12 @@ impl FederationRecord {
     /// # Errors
     /// If no node has run there, or if its logs cannot be read.
     pub fn read(dir: &Path) -> Result<Self, Error> {
-        let status = read_status(dir)?;
+        let mut status = read_status(dir)?;
+        // The node has noted absolute paths, which a saved page must not show.
+        for proof in status.convictions.iter_mut().filter_map(|it| it.proof.as_mut()) {
+            let name = Path::new(&proof.path).file_name().unwrap_or_default();
+            proof.path = dir.join(PROOFS).join(name).display().to_string();
+        }
         let mut record = Self::new(dir, status);
         record.read_logs()?;
         Ok(record)

@@ -115,7 +115,7 @@ impl Outcome {
                 ..EvalRecord::default()
             });
         }
-        let page = record.member_page(&NodeDir::new(host).start_commands(), unix_time());
+        let page = record.member_page(&NodeDir::new(host).typed_commands(), unix_time());
         Ok(files::replace(path, page.render().as_bytes())?)
     }
 
