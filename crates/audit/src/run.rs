@@ -238,7 +238,8 @@ impl RunAudit {
             self.receipts.head.step + 1..=self.receipts.before(self.receipts.segments.len()).0;
         if all != self.steps() && self.options.segments == Segments::All {
             let skipped = describe_steps(*all.start()..=self.steps().start() - 1);
-            report.not_checked(skipped, "there is no checkpoint before them", None);
+            let why = "there is no checkpoint before them. The audit of an export needs none";
+            report.not_checked(skipped, why, None);
         } else if all != self.steps() && self.options.segments == Segments::Random {
             let every = named("Segments::All").to_string();
             report.not_checked("the other steps", "this is a spot check", Some(every));

@@ -305,9 +305,12 @@ impl<'a> Losses<'a> {
             return judge(verdict, format!("It has no held-out loss{yet}. {text}"));
         };
         let now = format_nats(last.loss);
-        let then = if self.origin == Origin::Parent { "its parent's " } else { "" };
+        let then = match self.origin {
+            Origin::Parent => "its parent's",
+            Origin::Random | Origin::Unknown => "a first training loss of",
+        };
         let when = (last.step < self.run.step()).then(|| format!(" after step {}", last.step));
-        let change = format!("from {then}{start} to {now}{}", when.unwrap_or_default());
+        let change = format!("from {then} {start} to {now}{}", when.unwrap_or_default());
         if self.has_fallen(last) {
             return judge(Verdict::Learning, format!("The held-out loss has fallen {change}."));
         }
