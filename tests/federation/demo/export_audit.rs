@@ -247,9 +247,6 @@ fn every_file_of_the_archive_is_checked(federation: &Federation) {
     assert_ne!(federation.run("export mirror swapped").0, 0);
     let inputs = "--data mirror first.txt --from hf --trust mirror/genesis.toml";
     federation.audit(2, &format!("export {inputs}"));
-    // The adapted model is older than the private work, which its parent's totals cannot show.
-    let report = federation.audit(2, "./adapted-hf --data first.txt --from ./m0");
-    assert!(report.to_string().contains("may have come later"), "{report:#}");
 }
 
 /// Nobody signs such a record, so an author could choose the state that the next span starts from.
@@ -321,4 +318,7 @@ fn no_sample_skips_private_spans(federation: &mut Federation) {
     let private = spans.find(|span| span["is_private"] == true).expect("no sample leaves it out");
     assert!(private["replay"]["not_checked"].is_string(), "{private}");
     federation.audit(2, &format!("export {inputs}"));
+    // The adapted model is older than the private work, which its parent's totals cannot show.
+    let report = federation.audit(2, "./adapted-hf --data first.txt --from ./m0");
+    assert!(report.to_string().contains("may have come later"), "{report:#}");
 }
