@@ -191,7 +191,7 @@ impl NodeDir {
         Self::new(self.path.canonicalize().unwrap_or_else(|_| self.path.clone())).typed_commands()
     }
 
-    /// The same with the directory as it was typed, for a page that others may get.
+    /// The same with the path as it was given, for a page that others may get.
     #[doc(hidden)]
     pub fn typed_commands(&self) -> StartCommands {
         let dir = self.path.display().to_string();

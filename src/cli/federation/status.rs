@@ -57,6 +57,7 @@ pub fn page(dir: &Path, kind: PathKind) -> Result<Option<Page>, Failure> {
 }
 
 fn member_page(dir: &Path) -> Result<Page, Failure> {
+    let dir = &neuroshard_view::report::relative_to_here(dir);
     let record = FederationRecord::read(dir)?;
     let commands = NodeDir::new(dir).typed_commands();
     Ok(match VolunteerDir::open(dir) {

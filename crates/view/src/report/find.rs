@@ -91,7 +91,7 @@ pub fn run_names(dirs: &[PathBuf]) -> Vec<String> {
 }
 
 /// `path` as seen from the current directory, if they are in the same tree below the root.
-pub(super) fn relative_to_here(path: &Path) -> PathBuf {
+pub fn relative_to_here(path: &Path) -> PathBuf {
     let here = std::env::current_dir().unwrap_or_default();
     let common = path.components().zip(here.components()).take_while(|(a, b)| a == b).count();
     if common < 2 || path.is_relative() {

@@ -24,7 +24,7 @@ mod training;
 use std::path::PathBuf;
 
 pub use advice::{Advice, Suggestion};
-pub use find::{find_runs, run_names};
+pub use find::{find_runs, relative_to_here, run_names};
 pub use judgment::{Judgment, Verdict};
 pub use live::{LivePage, live_page_path};
 use neuroshard_base::diagnostic::Diagnostic;

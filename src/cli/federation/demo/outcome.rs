@@ -102,6 +102,7 @@ impl Outcome {
     /// The member's own sample and loss are some rounds old, so the page gets those of the report.
     fn save_page(&self, host: &Path, path: &Path) -> Result<(), Failure> {
         SampleLog::record(host, self.sample.clone())?;
+        let host = &neuroshard_view::report::relative_to_here(host);
         let mut record = FederationRecord::read(host)?;
         if let Some(Evaluation { loss, loss_se, tokens, sequences, .. }) = self.evaluation {
             record.add_evaluation(EvalRecord {
