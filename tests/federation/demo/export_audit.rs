@@ -140,12 +140,14 @@ fn an_adapted_model_is_audited_from_the_round_that_it_began_with(federation: &Fe
         let report = federation.audit(0, &format!("./adapted-hf --data first.txt --from {parent}"));
         assert_eq!(facts(&report, "start"), ["the parent, after 2 rounds"]);
     }
-    let (code, printed) = federation.run("audit ./adapted-hf --data first.txt --from ./export");
-    assert!(code != 0 && printed.contains("name that federation's archive"), "{printed}");
-    assert!(!printed.contains("FAILED"), "{printed}");
+    for parent in ["", "--from ./export", "--from ./adapted"] {
+        let printed =
+            federation.expect(2, &format!("audit ./adapted-hf --data first.txt {parent}"));
+        assert!(printed.contains("that federation's archive"), "{printed}");
+    }
 
     // Nor does a member's saved page say where its directory is.
-    federation.expect(0, "status m0 --out m0.html");
+    federation.expect(0, &format!("status {} --out m0.html", federation.dir(0)));
     let page = fs::read_to_string(federation.file("m0.html")).unwrap();
     assert!(page.contains("train --from m0 ") && !page.contains(&federation.dir(0)));
 }
@@ -320,5 +322,5 @@ fn no_sample_skips_private_spans(federation: &mut Federation) {
     federation.audit(2, &format!("export {inputs}"));
     // The adapted model is older than the private work, which its parent's totals cannot show.
     let report = federation.audit(2, "./adapted-hf --data first.txt --from ./m0");
-    assert!(report.to_string().contains("may have come later"), "{report:#}");
+    assert_eq!(report["settled_by"], json!(["--from EARLIER_ARCHIVE"]), "{report:#}");
 }

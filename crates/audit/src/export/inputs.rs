@@ -10,8 +10,8 @@ use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{
-    ConvertedRun, Error, MemberWeights, Model, ModelError, ModelOptions, TOKENIZER_FILE,
-    check_vocab, likely_options, plan_for, tokenizer_file,
+    ConvertedRun, Error, MemberWeights, Model, ModelError, ModelOptions, ModelSource,
+    TOKENIZER_FILE, check_vocab, likely_options, plan_for, tokenizer_file,
 };
 use neuroshard_train::parallel;
 use neuroshard_train::train::Parent;
@@ -155,8 +155,20 @@ impl<'a> InputSearch<'a> {
             return Ok(());
         };
         let claimed = self.run.parent.as_deref().filter(|_| self.skipped == 0);
-        let Some(name) = find_parent(self.named, claimed, report)? else { return Ok(()) };
         let rounds = self.run.parent_rounds.filter(|_| self.skipped == 0);
+        let federation = rounds.map(|it| format!("a federation's model after {it} rounds"));
+        if let Some(model) = federation.as_ref().filter(|_| self.named.from.is_none()) {
+            report.fact("start", format!("{model}, which is in that federation's archive"));
+        }
+        let Some(name) = find_parent(self.named, claimed, report)? else { return Ok(()) };
+        if let Some(model) = federation
+            && !matches!(ModelSource::resolve(&name)?, ModelSource::Member)
+        {
+            let reason = format!(
+                "the first stage began with {model}; name that federation's archive, or a member"
+            );
+            return Err(Error::invalid(&naming::named("from"), reason));
+        }
         let last = MemberWeights::for_parent(&self.audit.manifest.lineage);
         let member_weights = rounds.map_or(last, MemberWeights::AfterRounds);
         let options = ModelOptions { step: Some(step), member_weights, ..ModelOptions::default() };
@@ -176,19 +188,11 @@ impl<'a> InputSearch<'a> {
             opened => Some(opened?),
         };
         // The author has chosen among the checkpoints of a run.
-        match (self.parent.as_ref().is_some_and(Model::is_hugging_face), rounds) {
-            (true, Some(rounds)) => {
-                let reason = format!(
-                    "the run began with a federation's model after {rounds} rounds, not with an \
-                     export; name that federation's archive, or a member's directory"
-                );
-                return Err(Error::invalid(&naming::named("from"), reason));
-            }
-            (true, None) => report.fact("start", "the parent"),
-            (false, _) => match self.parent.as_ref().and_then(Model::rounds) {
-                Some(rounds) => report.fact("start", format!("the parent, after {rounds} rounds")),
-                None => report.fact("start", format!("the parent, after its step {step}")),
-            },
+        let is_import = self.parent.as_ref().is_some_and(Model::is_hugging_face);
+        match self.parent.as_ref().and_then(Model::rounds) {
+            Some(rounds) => report.fact("start", format!("the parent, after {rounds} rounds")),
+            None if is_import => report.fact("start", "the parent"),
+            None => report.fact("start", format!("the parent, after its step {step}")),
         }
         // A later checkpoint of the same run has the same tokenizer.
         self.parent_tokenizer = tokenizer_file(&name).ok();

@@ -322,7 +322,8 @@ impl ExportAudit {
         let claimed = &self.manifest;
         let mut lineage = claimed.with_stated_convictions(lineage);
         if claimed.may_predate(&lineage) {
-            report.not_checked("the lineage", NEWER_TOTALS, None);
+            let earlier = named("from").with("EARLIER_ARCHIVE").to_string();
+            report.not_checked("the lineage", NEWER_TOTALS, Some(earlier));
             lineage.clone_from(&claimed.lineage);
         } else if claimed.lineage != lineage {
             report.different("the lineage", "the manifest's is not the model's");

@@ -62,8 +62,12 @@ pub fn license_metadata(card: &[u8]) -> Vec<u8> {
 
 fn describe_run(run: &RunOrigin) -> Vec<String> {
     let planned = |key| run.planned(key);
+    let kind = match run.parent_rounds {
+        Some(rounds) => format!("a federation's model after {rounds} rounds,"),
+        None => "a parent model".to_owned(),
+    };
     let start = match run.parent_state() {
-        Some(parent) => format!("a parent model with the state hash `{}`", parent.state),
+        Some(parent) => format!("{kind} with the state hash `{}`", parent.state),
         None => "random weights".to_owned(),
     };
     let mut facts = vec![
