@@ -45,5 +45,5 @@ pub(super) fn tokens_for_epochs(text: &Manifest, epochs: f64) -> f64 {
 
 const MIN_BATCH_SEQUENCES: u64 = 2;
 /// For each of at least four members. A new model learns more from so few short rounds than from a
-/// batch that is too small for Muon (docs/evidence/benchmarks.md).
+/// batch that is too small for Muon (docs/internals/default-hyperparameters.md).
 const FEWEST_STEPS: u64 = 20 * SHORTEST_ROUND;
