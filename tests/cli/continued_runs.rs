@@ -5,6 +5,7 @@ use std::path::Path;
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::metrics::RunDir;
+use neuroshard_formats::checkpoint::list_steps;
 use neuroshard_view::report::{Verdict, read_page, read_runs};
 use serde_json::{Value, json};
 
@@ -153,6 +154,20 @@ fn a_continued_run_is_judged_against_its_parent() {
     run(dir, "status child --out page.html").ok();
     let page = fs::read_to_string(dir.join("page.html")).unwrap();
     assert!(!page.contains(dir.to_str().unwrap()), "{page}");
+}
+
+#[test]
+fn a_continued_run_keeps_what_the_audit_of_all_its_steps_needs() {
+    let temp = with_text();
+    let dir = temp.path();
+    run(dir, &format!("train text.txt --out parent --steps 2 {TINY}")).ok();
+    run(dir, "export parent hf").ok();
+    let more = "--steps 12 --set train.checkpoint_every=2 --set device.threads=1";
+    for (name, parent) in [("stage", "parent"), ("tuned", "./hf")] {
+        run(dir, &format!("train text.txt --from {parent} --out {name} {more}")).ok();
+        assert!(list_steps(&dir.join(name).join("checkpoints")).unwrap().len() <= 5);
+        run(dir, &format!("audit {name}")).ok();
+    }
 }
 
 #[test]

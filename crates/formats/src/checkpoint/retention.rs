@@ -10,7 +10,7 @@ use super::{Error, is_pinned, list_steps, path_for_step};
 ///
 /// A spot check finds a faulty rank some time after its first error. So besides the newest
 /// checkpoints, a few older ones stay until two checks after a newer one have passed. The best
-/// one stays too, and so does each that is [pinned](super::pin).
+/// one stays too, and so do the first of a run with a parent, and each [pinned](super::pin) one.
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
     /// How many of the newest stay. 0: all. 1: none stays for spot checks, to save disk space.
@@ -23,12 +23,14 @@ pub struct Retention {
     pub can_start_over: bool,
     /// The step of the checkpoint with the lowest held-out loss.
     pub best: Option<u64>,
+    /// The step of the checkpoint that the run began with, if an audit of all steps needs that.
+    pub first: Option<u64>,
 }
 
 impl Retention {
     /// Keeps only the newest `keep` checkpoints; 0: all.
     pub fn newest(keep: usize) -> Self {
-        Self { keep, check_every: 0, save_every: 0, can_start_over: false, best: None }
+        Self { keep, check_every: 0, save_every: 0, can_start_over: false, best: None, first: None }
     }
 
     /// The last step that counts as verified after `done` steps without a fault.
@@ -54,7 +56,7 @@ impl Retention {
     pub fn prune(&self, checkpoints: &Path) -> Result<(), Error> {
         for step in self.unneeded(&list_steps(checkpoints)?) {
             let path = path_for_step(checkpoints, step);
-            if self.best != Some(step) && !is_pinned(&path)? {
+            if ![self.best, self.first].contains(&Some(step)) && !is_pinned(&path)? {
                 files::retire_dir(&path)?;
             }
         }
@@ -65,7 +67,7 @@ impl Retention {
     pub fn finish(&self, checkpoints: &Path) -> Result<(), Error> {
         remove_suspects(checkpoints)?;
         files::remove_file(&checkpoints.join(VERIFIED))?;
-        Self { best: self.best, ..Self::newest(self.keep) }.prune(checkpoints)
+        Self { best: self.best, first: self.first, ..Self::newest(self.keep) }.prune(checkpoints)
     }
 
     /// Moves the checkpoints after step `verified` to `suspect/`, replacing its contents. The
@@ -144,11 +146,10 @@ mod tests {
                 std::fs::create_dir(path_for_step(dir.path(), step)).unwrap();
             }
             let retention = Retention {
-                keep: 3,
                 check_every: 100,
                 save_every: 580,
                 can_start_over,
-                best: None,
+                ..Retention::newest(3)
             };
             assert_eq!(retention.roll_back(&dir.path().join("purged"), 0).is_ok(), can_start_over);
             for &(done, expected) in faults {
@@ -163,11 +164,10 @@ mod tests {
         for can_start_over in [false, true] {
             for (interval, most) in [(1, 6), (7, 6), (20, 6), (70, 6), (100, 3), (1000, 3)] {
                 let retention = Retention {
-                    keep: 3,
                     check_every: 100,
                     save_every: interval,
                     can_start_over,
-                    best: None,
+                    ..Retention::newest(3)
                 };
                 let mut steps = if can_start_over { vec![] } else { vec![0] };
                 for step in (interval..5000).step_by(interval as usize) {

@@ -74,12 +74,16 @@ pub struct FaultPolicy {
 impl RunSetup<'_> {
     /// Which checkpoints the run keeps.
     pub fn retention(&self) -> Retention {
+        let keep = self.plan.train.keep_checkpoints;
+        // Nobody can audit a private run, and one that keeps a single checkpoint is short of space.
+        let needs_first = !self.has_random_start && !self.plan.privacy.is_on() && keep != 1;
         Retention {
-            keep: self.plan.train.keep_checkpoints,
+            keep,
             check_every: self.plan.parallel.compare_every,
             save_every: self.plan.train.checkpoint_every,
             can_start_over: self.has_random_start && self.plan.parent.is_none(),
             best: None,
+            first: self.plan.parent.filter(|_| needs_first).map(|parent| parent.step),
         }
     }
 }
