@@ -151,7 +151,10 @@ fn the_key_alone_is_enough_to_return_and_to_spend_the_pay() {
         Vec::from_iter(names.filter(|name| !kind.is_own(name)))
     };
     assert_eq!(unlisted(&ada.dir(), DirectoryKind::Volunteer), ["notes.txt"]);
-    assert_eq!(unlisted(&federation.path(0), DirectoryKind::Member), [""; 0]);
+    // The host still runs, so it may be replacing a file right now.
+    federation.wait("the host has only listed files", |this| {
+        unlisted(&this.path(0), DirectoryKind::Member).is_empty()
+    });
 
     // On another machine, the key has its personal address and its pay, even without a place.
     let moved = Owner::new(&federation, "moved");
