@@ -164,7 +164,7 @@ impl Outcome {
     /// The same two numbers that the saved page has.
     fn describe_losses(&self) -> Option<ScreenLine> {
         let mut text = format!("{} on held-out text", format_loss(self.evaluation?.loss));
-        // Earlier losses belong to weights that were rolled back.
+        // Earlier losses are of weights that were rolled back, or of other data.
         let since = self.status.as_ref().map_or(0, |status| status.losses.since);
         let rounds = self.status.iter().flat_map(|status| &status.rounds);
         let rounds = rounds.filter(|round| round.round >= since);

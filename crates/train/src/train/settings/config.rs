@@ -135,9 +135,9 @@ pub struct Config {
     #[schemars(extend("without_effect" = "a checkpoint changes no weight"))]
     pub checkpoint_every_s: Option<u64>,
     /// How many of the latest checkpoints to keep. 0: all. With 2 or more, up to three older ones
-    /// stay until spot checks have verified a newer one (`parallel.compare_every`), and a run with
-    /// a parent keeps its first for audits. The one with the lowest held-out loss stays too, and so
-    /// does each that another run began with.
+    /// stay until spot checks have verified a newer one (`parallel.compare_every`), and an
+    /// auditable run with a parent keeps its first. The one with the lowest held-out loss stays
+    /// too, and so does each that another run began with.
     #[schemars(extend("without_effect" = "a checkpoint changes no weight"))]
     #[schemars(extend("plain_runs_only" = true))]
     pub keep_checkpoints: usize,
