@@ -25,6 +25,12 @@ for argument in "$@"; do
   fi
 done
 
+# The build would install the compiler too, but silently, and without the g++ and pip that this may need.
+if [ -z "${NVCC:-}" ] && has_nvidia_driver; then
+  echo "There is an NVIDIA driver, so the build includes the GPU kernels. NVCC=none leaves them out."
+  scripts/setup-cuda.sh || echo "Going on without them: the demo needs no GPU." >&2
+fi
+
 # scripts/test.sh reuses this build. A first build is faster without incremental state.
 CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} cargo build --locked
 echo "Ctrl-C stops all members; ./scripts/quickstart.sh --resume continues"

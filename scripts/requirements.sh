@@ -73,6 +73,12 @@ require_pip() {
   fi
 }
 
+# Whether this machine has NVIDIA's driver. A login node may have only its files, and WSL has no device.
+has_nvidia_driver() {
+  command -v nvidia-smi >/dev/null || [ -e /dev/nvidiactl ] || [ -e /usr/lib/wsl/lib/libcuda.so.1 ] ||
+    [[ $(PATH=$PATH:/sbin ldconfig -p 2>/dev/null) = *libcuda.so.1* ]]
+}
+
 has_rust_targets() {
   local triple
   for triple in "$@"; do [ -d "$(rustc --print target-libdir --target "$triple")" ] || return 1; done
@@ -133,9 +139,13 @@ test_program() {
   if [ -n "${NEUROSHARD_TESTS:-}" ]; then
     ls "$NEUROSHARD_TESTS/$1"
   else
-    cargo build --locked --test "$1" --message-format=json-render-diagnostics |
-      grep -oP '"executable":"\K[^"]*/deps/'"$1"'-[^"]*'
+    cargo build --locked --test "$1" --message-format=json-render-diagnostics | test_executable "$1"
   fi
+}
+
+# test_executable NAME: prints the path that cargo's JSON messages on standard input give for an integration test.
+test_executable() {
+  grep -F '"kind":["test"]' | grep -F "\"name\":\"$1\"" | grep -oP '"executable":"\K[^"]*'
 }
 
 # ignored_test EXECUTABLE NAME: runs one test that plain `cargo test` ignores. A name that matches no test fails.

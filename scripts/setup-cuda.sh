@@ -2,9 +2,22 @@
 # Installs the tools that compile and inspect CUDA kernels into target/cuda, from PyPI: NVRTC, CUDA's headers and
 # the disassemblers (about 100 MB to download, 150 MB on disk). Needs no root, no GPU, no driver.
 # Does nothing if they are installed.
+#
+# build.rs runs it as `setup-cuda.sh --for-build TARGET`. It then installs into TARGET/cuda, only where there is an NVIDIA
+# driver, and installs no packages of the system.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/requirements.sh
+
+case "$#:${1:-}" in
+  0:) target=target ;;
+  2:--for-build)
+    has_nvidia_driver || exit 0
+    target=$2
+    install_packages() { return 1; }
+    ;;
+  *) echo "usage: $0" >&2; exit 2 ;;
+esac
 
 # 12.8 is the newest CUDA whose output runs on every driver that we support: docs/internals/write-a-kernel.md, "Compilers and drivers".
 NVRTC=12.8.93
@@ -20,10 +33,15 @@ WHEELS=(
   nvidia-cuda-cuobjdump==13.2.86
   nvidia-cuda-nvdisasm==13.2.86
 )
-FOLDER=target/cuda
+FOLDER=$target/cuda
 COMPILER=$FOLDER/nvrtc-compiler
 STAMP=$FOLDER/installed
 wanted="${WHEELS[*]} $(cksum <scripts/cuda/nvrtc-compiler.cc)"
+
+# Two builds may start at once.
+mkdir -p "$target"
+exec 8>"$FOLDER.lock"
+if command -v flock >/dev/null; then flock 8 || true; fi
 
 if [ -f "$STAMP" ] && [ "$(cat "$STAMP")" = "$wanted" ] && "$COMPILER" --version >/dev/null 2>&1; then
   echo "CUDA compiler: $COMPILER is already installed"
@@ -32,7 +50,6 @@ fi
 
 require_pip
 require_cxx
-mkdir -p target
 fresh=$FOLDER.new
 for attempt in 1 2 3 4; do
   rm -rf "$fresh"
@@ -57,6 +74,6 @@ g++ -std=c++17 -Wall -Wextra scripts/cuda/nvrtc-compiler.cc -o "$fresh/nvrtc-com
 rm -rf "$FOLDER"
 mv "$fresh" "$FOLDER"
 echo "$wanted" >"$STAMP"
-# build.rs looks for a compiler again when its own time stamp changes.
-touch build.rs
+# build.rs looks for a compiler again when its own time stamp changes. One that is running would be run twice.
+[ $# != 0 ] || touch build.rs
 echo "CUDA compiler: installed $COMPILER"

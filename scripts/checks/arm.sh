@@ -65,7 +65,7 @@ start() { "${@:2}" >>"$work/$1.log" 2>&1 & }
 # arm_tests NAME ARGUMENTS...: runs a test executable under qemu. At least one test must pass.
 arm_tests() {
   local tests
-  tests=$(grep -o "\"executable\":\"[^\"]*/deps/$1-[^\"]*" "$work/built.json" | cut -d'"' -f4)
+  tests=$(test_executable "$1" <"$work/built.json")
   "${QEMU[@]}" "$tests" "${@:2}" >"$work/$1.log" 2>&1 && grep '^test result: ok. [1-9]' "$work/$1.log"
 }
 

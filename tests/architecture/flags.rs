@@ -11,6 +11,7 @@ const PROGRAMS: &[&str] = &["neuroshard ", "srun ", "cargo "];
 const EXEMPT: &[(&str, &str, &str)] = &[
     ("/", "-worker", "the argument that starts a child process"),
     ("/self_test/", "", "the self-test runs this program and nvidia-smi"),
+    ("/cuda/compiler.rs", "", "the flags of nvcc"),
     ("/collective/", "--mpi=", "a flag of srun"),
     ("/device_links.rs", "--gpus-per-node", "a flag of sbatch"),
     ("/service.rs", "", "the flags of systemctl, and a unit that runs this program"),

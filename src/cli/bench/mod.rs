@@ -2,7 +2,6 @@
 //! On several ranks, it times their collectives instead.
 
 mod collectives;
-mod counts;
 mod equal;
 mod subject;
 mod sweep;
@@ -17,10 +16,11 @@ use std::time::Duration;
 
 use neuroshard_base::files::{self, StagedFile};
 use neuroshard_collective::agree;
+use neuroshard_kernels::backend::Unavailable;
+use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::cases::equal::further_cases;
 use neuroshard_kernels::cases::{Case, Selection};
-use neuroshard_kernels::ops::Precision;
-use neuroshard_run::job::COUNTS_VARIABLE;
+use neuroshard_kernels::ops::{Kernels, Precision};
 use neuroshard_train::bench::{Effort, Report, model_shapes};
 use neuroshard_train::parallel;
 use neuroshard_train::train::Plan;
@@ -186,14 +186,9 @@ fn measure(
     let tuning = args.sweep.as_deref().map(sweep::TuningFile::stage).transpose()?;
     let subject = Subject::open(args)?;
     let kernels = subject.kernels.as_ref();
+    out.show(&compiled_files(kernels)?)?;
     if let Some(runs) = args.check {
         return equal::run(kernels, &cases(args, &subject)?, runs, json, out);
-    }
-    if let Some(path) = std::env::var_os(COUNTS_VARIABLE) {
-        if args.sweep.is_some() || args.decode || earlier.is_some() {
-            return Err(format!("these arguments need timings; unset {COUNTS_VARIABLE}").into());
-        }
-        return counts::run(kernels, &cases(args, &subject)?, path.as_ref(), json, out);
     }
     let has_cases = args.is_single() && args.sweep.is_none();
     let cases = has_cases.then(|| cases(args, &subject)).transpose()?;
@@ -204,6 +199,13 @@ fn measure(
     }
     let report = timing::measure(&subject, cases.as_deref(), args.effort())?;
     conclude(&report, earlier, json, out)
+}
+
+/// Where the fatbins of a tuner's kernels are, with the compiler's reports beside them.
+fn compiled_files(kernels: &dyn Kernels) -> Result<Vec<ScreenLine>, Unavailable> {
+    let Some(gpu) = Cuda::from_kernels(kernels) else { return Ok(Vec::new()) };
+    let compiled = gpu.modules()?.folder.iter().flat_map(|folder| &folder.compiled);
+    Ok(compiled.map(|(_, fatbin)| ScreenLine::field("compiled", fatbin.display())).collect())
 }
 
 /// Saves and prints a new `report`. If it cannot be compared with the `earlier` one, that is kept.
@@ -275,11 +277,11 @@ impl JsonLines {
     }
 }
 
-/// Whether a file begins like a measurement, or like the rows of `--check` or of a count.
+/// Whether a file begins like a measurement, or like the rows of `--check`.
 fn is_result(start: &[u8]) -> bool {
     let start = String::from_utf8_lossy(start);
     let has = |key: &str| start.contains(&format!("\"{key}\":"));
-    let is_row = has("case") && (has("verdict") || has("bound_pct"));
+    let is_row = has("case") && has("verdict");
     start.starts_with('{') && (is_row || has("device") && has("rows"))
 }
 

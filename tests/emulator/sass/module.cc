@@ -30,31 +30,6 @@ void log_event(const char* event, int architecture, const std::string& name) {
   fflush(file);
 }
 
-// The first kernel of a name stays.
-std::optional<Image> add_kernels(const char* fatbin, int capability) {
-  const auto image = read_fatbin(fatbin, capability);
-  if (!image) return {};
-  for (const auto& [name, info] : image->kernels) {
-    loaded_kernels.insert({{name, capability}, {info, image->architecture, fatbin}});
-    log_event("loaded", image->architecture, name);
-  }
-  return image;
-}
-
-// Null if no kernels are to be replaced.
-const char* read_replacement() {
-  const char* path = getenv("NEUROSHARD_EMULATOR_FATBIN");
-  if (!path) return nullptr;
-  FILE* file = fopen(path, "rb");
-  const auto* bytes = new std::string(file ? read_to_end(file) : "");
-  if (bytes->size() < 16 || fatbin_bytes(bytes->data()) != bytes->size()) {
-    fprintf(stderr, "%s is not a fatbin; scripts/cuda/compile-kernel.sh writes one\n", path);
-    _exit(2);
-  }
-  fclose(file);
-  return bytes->data();
-}
-
 std::string disassemble(const char* fatbin, int architecture) {
   const int input = memfd_create("fatbin", 0);
   const ssize_t bytes = fatbin_bytes(fatbin);
@@ -91,10 +66,15 @@ std::vector<Instruction> decode_kernel(std::string_view listing, const std::stri
 
 void fail(std::string_view why) { throw std::runtime_error(std::string(why)); }
 
+// The first kernel of a name stays.
 std::optional<Image> load_module(const char* fatbin, int capability) {
-  static const char* replacement = read_replacement();
-  if (replacement) add_kernels(replacement, capability);
-  return add_kernels(fatbin, capability);
+  const auto image = read_fatbin(fatbin, capability);
+  if (!image) return {};
+  for (const auto& [name, info] : image->kernels) {
+    loaded_kernels.insert({{name, capability}, {info, image->architecture, fatbin}});
+    log_event("loaded", image->architecture, name);
+  }
+  return image;
 }
 
 const KernelInfo* find_kernel(const std::string& name, int capability) {

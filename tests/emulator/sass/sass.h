@@ -9,7 +9,6 @@
 //   cost.cc                          from counted work to cycles
 //
 // Environment variables:
-//   NEUROSHARD_EMULATOR_FATBIN=FILE   its kernels replace the loaded ones of the same name
 //   NEUROSHARD_EMULATOR_LOG=FILE      appends `loaded ARCH KERNEL` and `executed ARCH KERNEL`
 //
 // Nothing here is thread-safe; callers hold a lock.

@@ -11,6 +11,7 @@
 // Environment variables:
 //   STANDIN_GPU=h100       a100, 4090, h100, b200, 5090 or t4
 //   STANDIN_GPUS=1         GPUs in the host; CUDA_VISIBLE_DEVICES selects among them
+//   STANDIN_MULTIPROCESSORS=1  instead of the model's; only then has the self-test cases of several waves
 //   STANDIN_DRIVER=13000   the driver's CUDA version: 1000 * major + 10 * minor
 //   STANDIN_DRY=1          no kernel runs; memory is unlimited and not allocated, and reads as zeros
 //   STANDIN_MEMORY=BYTES   the memory of each GPU, instead of its model's

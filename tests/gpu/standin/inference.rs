@@ -42,7 +42,6 @@ fn an_unsuitable_gpu_is_replaced_by_the_cpu_with_the_reason() {
         let ran = host.run(&format!("STANDIN_MEMORY={} neuroshard {long}", (256 << 20) + 200_000));
         ran.expect(0, &["running on the CPU", "the model needs"]);
     }
-    falls_back("STANDIN_COUNTS=counts.jsonl", "unset STANDIN_COUNTS");
     falls_back("STANDIN_DRY=1", "does not reproduce the CPU's results");
     host.cpu_hash(&format!("{short} --set numerics.profile=f32"));
     falls_back("", "cannot compute the model's profile, f32");

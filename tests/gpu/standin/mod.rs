@@ -7,6 +7,7 @@ mod driver_rules;
 mod dry_run;
 mod handover;
 mod inference;
+mod kernel_folder;
 mod machines;
 mod private;
 mod self_test;

@@ -7,6 +7,7 @@ use neuroshard::job::{Job, JobConfig, JobOptions};
 use neuroshard_kernels::backend::{self, DeviceKind};
 use neuroshard_train::bench::ExactSums;
 
+use super::kernel_folder::{FROM_FOLDER, add_kernel, copy_kernels};
 use super::{BF16, Host, TRAIN, is_full_run};
 
 const TESTED: &str = "--set device.self_test=true --set train.batch_sequences=1 \
@@ -146,10 +147,13 @@ fn a_worker_that_hangs_dies_with_its_parent() {
 #[test]
 fn the_report_survives_crashes_and_has_wrong_hashes_and_the_speed() {
     let Some(host) = Host::new("4090", 1) else { return };
-    let faults = "STANDIN_DRY=1 STANDIN_CRASH=quantize_pack_sign \
+    let faults = "STANDIN_DRY=1 STANDIN_CRASH=quantize_pack_sign STANDIN_MULTIPROCESSORS=2 \
                   STANDIN_FAULT=matmul_backward_weight_tc_any";
     let phrases = [
         "rmsnorm/forward/bf16/7x40 differs",
+        // Of several waves.
+        "matmul/forward/grid/264x520x1000 differs",
+        "attention/backward/bf16/2x266x2x1x128 differs",
         "crashes the process (signal: 11",
         "CUDA error 700",
         "GPU 0 FAILED: device.self_test: this GPU does not reproduce",
@@ -250,14 +254,28 @@ fn out_of_memory_is_not_reported_as_a_faulty_gpu() {
     assert!(!host.dir.path().join("neuroshard").exists(), "the result is cached");
 }
 
-/// A tensor core with 23 fraction bits is none that we know, but it sums the grid exactly.
+/// A tensor core with 23 fraction bits is none that we know, but it sums the grid exactly. A pass
+/// takes long, so the same one shows what is cached for the kernels of a folder.
 #[test]
-fn an_unknown_tensor_core_with_faulty_bf16_kernels_has_the_cpus_bits_in_grid() {
+fn an_unknown_tensor_core_passes_in_grid_and_the_pass_holds_only_for_that_code() {
     let Some(host) = Host::new("5090", 1) else { return };
-    let train = format!("{TRAIN} --out run {TESTED} --set numerics.profile=grid");
+    copy_kernels(&host);
+    add_kernel(&host, "first");
+    let train = format!("{TRAIN} {TESTED} --set numerics.profile=grid --out");
+    let waived = "--set device.self_test=false";
     let faults = "STANDIN_FRACTION_BITS=23 STANDIN_CORRUPT=attention_forward_tc_64";
-    let ran = host.run(&format!("{faults} {train}"));
-    assert_eq!(ran.without("warning").state_hash(), host.cpu_hash(TESTED));
+    let ran = host.run(&format!("{faults} {FROM_FOLDER} {train} run {waived}"));
+    assert!(host.kernels("loaded").contains("first"));
+    assert_eq!(ran.text.matches("warning").count(), 1, "{}", ran.text);
+    let ran = ran.expect(0, &["warning: using the kernels in", "swiglu.cu"]);
+    assert_eq!(ran.state_hash(), host.cpu_hash(TESTED));
+
+    // A GPU that computes nothing passes only from the cache.
+    let dry = format!("STANDIN_DRY=1 {FROM_FOLDER} {train}");
+    host.run(&format!("{dry} again")).expect(0, &["warning: using the kernels in"]);
+    host.run(&format!("STANDIN_DRY=1 {train} embedded")).expect(1, &["does not reproduce"]);
+    add_kernel(&host, "second");
+    host.run(&format!("{dry} edited {waived}")).expect(1, &["mine do not reproduce"]);
 }
 
 #[test]

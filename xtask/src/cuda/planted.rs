@@ -2,12 +2,14 @@
 //! test catches each.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::os::unix::fs::symlink;
+use std::path::Path;
 use std::sync::Mutex;
 use std::{env, fmt, fs, process, thread};
 
 use super::emulator::on_emulator;
 use super::machine_code::{ARCHITECTURES, is_empty, is_performance_note};
-use crate::process::{Run, TempDir, cmd, read_file};
+use crate::process::{TempDir, read_file};
 use crate::{Result, workspace};
 
 /// The list of bugs, which describes its own format.
@@ -86,33 +88,46 @@ impl Bug {
     /// Returns the line with the symptom: from the compiler's notes, or from the failed tests.
     fn find_symptom(&self) -> Result<String> {
         let dir = TempDir::new()?;
-        cmd!("cp", "-r", "kernels/.", dir.path()).run()?;
-        let path = dir.path().join(self.file);
-        fs::write(&path, self.apply(&read_file(&path)?)?)?;
+        let kernels = dir.path().join("kernels");
+        self.plant(&kernels)?;
         let stem = self.compiled.trim_end_matches(".cu");
         let [ampere, hopper] = ARCHITECTURES;
         let architecture = if is_empty(stem, ampere) { hopper } else { ampere };
-        let fatbin = dir.path().join("planted.fatbin");
-        // The fatbin contains the source's path. With a relative one, its listing stays cached.
-        let compiler = workspace::root().join("scripts/cuda/compile-kernel.sh");
-        let mut compile = cmd!(compiler, format!("./{}", self.compiled), architecture, &fatbin);
-        let compiled = compile.current_dir(dir.path()).output()?;
-        let report = String::from_utf8_lossy(&compiled.stderr);
-        if !compiled.status.success() {
-            return Err(format!("it does not compile:\n{report}").into());
-        }
+        // The tests look for the compiler beside the folder.
+        symlink(workspace::root().join("target"), dir.path().join("target"))?;
+        let mut tests = on_emulator("cuda")?;
+        tests.env("NEUROSHARD_KERNELS", kernels).env("XDG_CACHE_HOME", dir.path());
+        // A real GPU would hang in a deadlock.
+        tests.env("NEUROSHARD_EMULATOR_ARCHITECTURE", architecture).env("CUDA_VISIBLE_DEVICES", "");
+        let output = tests.arg(self.tests).output()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+
+        let cached = fs::read_dir(dir.path().join("neuroshard/kernels")).into_iter().flatten();
+        let mut cached = cached.flatten().map(|entry| entry.path());
+        let report = cached.find(|path| path.extension().is_some_and(|it| it == "report"));
+        let report = read_file(report.ok_or_else(|| format!("it was not compiled:{text}"))?)?;
         let mut notes = report.lines().filter(|line| is_performance_note(line));
         if let Some(note) = notes.find(|note| note.contains(self.symptom)) {
             return Ok(note.to_owned());
         }
-
-        let mut tests = on_emulator("cuda")?;
-        let output = tests.arg(self.tests).env("NEUROSHARD_EMULATOR_FATBIN", fatbin).output()?;
-        let text = String::from_utf8_lossy(&output.stdout);
         match text.lines().find(|line| line.contains(self.symptom)) {
             Some(line) if !output.status.success() => Ok(line.to_owned()),
             _ => Err(format!("no test failed with `{}`:{text}", self.symptom).into()),
         }
+    }
+
+    /// Writes a folder with the headers and the one file to recompile. The others stay as embedded.
+    fn plant(&self, folder: &Path) -> Result {
+        fs::create_dir(folder)?;
+        for entry in fs::read_dir("kernels")? {
+            let entry = entry?;
+            let name = entry.file_name();
+            if name == self.compiled || name.to_string_lossy().ends_with(".cuh") {
+                fs::copy(entry.path(), folder.join(name))?;
+            }
+        }
+        let path = folder.join(self.file);
+        Ok(fs::write(&path, self.apply(&read_file(&path)?)?)?)
     }
 
     fn apply(&self, source: &str) -> Result<String> {

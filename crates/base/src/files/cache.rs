@@ -3,9 +3,9 @@
 //!
 //! Nothing is written if the entry is there, so a complete cache may be read-only.
 
-use std::path::Path;
-use std::thread;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{env, thread};
 
 use super::lock::this_process;
 use super::{DirLock, Error, create_dir, read_regular, refresh, replace};
@@ -49,6 +49,13 @@ pub fn store_in_cache(path: &Path, lock_dir: &Path, bytes: &[u8]) -> Result<(), 
         replace(path, bytes)?;
     }
     Ok(())
+}
+
+/// The user's cache for this program, if the environment names a place. It may not exist yet.
+pub fn user_cache_dir() -> Option<PathBuf> {
+    let variable = |name| env::var_os(name).map(PathBuf::from).filter(|it| it.is_absolute());
+    let caches = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
+    Some(caches.join("neuroshard"))
 }
 
 const POLL_PERIOD: Duration = Duration::from_millis(200);

@@ -28,7 +28,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use cache::{lock_unless_done, store_in_cache};
+pub use cache::{lock_unless_done, store_in_cache, user_cache_dir};
 pub use damaged::{copy_aside, is_set_aside, set_aside};
 pub use dir::{
     ScratchDir, create_dir, follow_link, grant, is_group_shared, is_occupied, is_unfinished,

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use cuda::device::CudaError;
 use cuda::driver::{Gpu, GpuInfo, detect_gpus, is_gpu_present, usable_gpu};
 use cuda::graphs::GraphDevice;
+use cuda::modules::FOLDER_VARIABLE;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic, Section};
 use neuroshard_base::format;
 use schemars::JsonSchema;
@@ -42,7 +43,8 @@ pub struct Config {
     #[schemars(extend("scope" = "machine"))]
     pub index: Option<usize>,
     /// Whether to compare the kernels with the CPU's before the first use of a GPU model, as
-    /// `neuroshard doctor --gpu` does. Without it, wrong results go unnoticed. Default: true.
+    /// `neuroshard doctor --gpu` does. Without it, wrong results go unnoticed. Kernels from
+    /// NEUROSHARD_KERNELS are always tested. Default: true.
     #[schemars(extend("scope" = "machine"))]
     pub self_test: Option<bool>,
     /// A tuning file with launch parameters, which `neuroshard bench --sweep` writes for one model
@@ -152,7 +154,10 @@ impl Unavailable {
 
 impl From<CudaError> for Unavailable {
     fn from(error: CudaError) -> Self {
-        Self::new("device.kind", error)
+        match error {
+            CudaError::KernelFolder(reason) => Self { key: FOLDER_VARIABLE, reason },
+            error => Self::new("device.kind", error),
+        }
     }
 }
 

@@ -25,6 +25,7 @@ pub mod rmsnorm;
 pub mod rope;
 mod selection;
 pub mod swiglu;
+pub mod waves;
 
 pub use case::{Bound, Case, CaseTensor, Fill, Prepared, Traffic};
 pub use selection::{ModelShapes, OPERATIONS, Selection};

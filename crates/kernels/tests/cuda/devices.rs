@@ -4,9 +4,10 @@ use std::env;
 use std::sync::{Arc, OnceLock};
 
 use neuroshard_kernels::backend::cuda::Cuda;
-use neuroshard_kernels::backend::cuda::device::CudaDevice;
+use neuroshard_kernels::backend::cuda::device::{CudaDevice, CudaError};
 use neuroshard_kernels::backend::cuda::driver::Gpu;
 use neuroshard_kernels::backend::cuda::graphs::GraphDevice;
+use neuroshard_kernels::backend::cuda::modules;
 
 use crate::emulator::{Architecture, Emulator, ThreadOrder};
 
@@ -17,6 +18,7 @@ pub fn each_device(test: impl Fn(&Cuda, &str)) {
         let mut devices = emulators();
         devices.extend(gpus());
         if devices.is_empty() {
+            assert!(modules::folder().is_none(), "no device can test the kernels of the folder");
             println!(
                 "SKIPPED no-cuda-device: no emulator (scripts/cuda/build-emulator.sh) and no GPU"
             );
@@ -36,7 +38,7 @@ fn emulators() -> Vec<(Cuda, String)> {
         (Architecture::Ampere, ThreadOrder::Random),
     ];
     let mut found = Vec::new();
-    for (architecture, order) in kinds {
+    for (architecture, order) in kinds.into_iter().filter(|(it, _)| it.is_tested()) {
         match open(architecture, order) {
             Ok(emulator) => found.push((
                 with_mma_kernels(emulator),
@@ -66,6 +68,14 @@ fn gpus() -> Vec<(Cuda, String)> {
             vec![(Cuda::new(gpu), name.clone()), (Cuda::new(batches), format!("{name}, graphs"))]
         }
         Err(e) => {
+            let is_absent = matches!(
+                e,
+                CudaError::NoDriver
+                    | CudaError::StubDriver
+                    | CudaError::NoDevice { .. }
+                    | CudaError::NoBf16 { .. }
+            );
+            assert!(is_absent || modules::folder().is_none(), "{e}");
             println!("SKIPPED no-gpu: {e}");
             Vec::new()
         }

@@ -1,7 +1,7 @@
 //! Runs the CUDA kernels on the CPU, with the emulator of `tests/emulator/`. It is loaded at run
 //! time.
 //!
-//! It interprets the embedded machine code, and fails a launch for a data race, a deadlock or an
+//! It interprets the kernels' machine code, and fails a launch for a data race, a deadlock or an
 //! access out of bounds. docs/internals/gpu-status.md lists what it cannot show.
 
 #![allow(unsafe_code, reason = "calls a C++ library")]
@@ -15,7 +15,7 @@ use libloading::Library;
 use neuroshard_kernels::backend::cuda::device::{
     Arg, CudaDevice, CudaError, DeviceAddress, Launch, Memory,
 };
-use neuroshard_kernels::backend::cuda::embedded;
+use neuroshard_kernels::backend::cuda::modules::Modules;
 use neuroshard_kernels::library_calls;
 
 #[derive(Clone, Debug)]
@@ -31,6 +31,18 @@ pub struct Emulator {
 pub enum Architecture {
     Ampere,
     Hopper,
+}
+
+impl Architecture {
+    /// Both are, unless a variable names one. A changed kernel is then compiled only once.
+    pub fn is_tested(self) -> bool {
+        match env::var(ARCHITECTURE_VARIABLE).unwrap_or_default().as_str() {
+            "" => true,
+            "sm_80" => self == Self::Ampere,
+            "sm_90a" => self == Self::Hopper,
+            other => panic!("{ARCHITECTURE_VARIABLE}: `{other}` is neither sm_80 nor sm_90a"),
+        }
+    }
 }
 
 /// The order of warps in a block, and of blocks in a grid, where CUDA does not define one.
@@ -60,8 +72,8 @@ impl Emulator {
         order: ThreadOrder,
     ) -> Result<Self, CudaError> {
         let refused = |cause| failure(path, cause);
-        if embedded::FATBINS.is_empty() {
-            return Err(refused("built without kernels; run scripts/setup-cuda.sh".into()));
+        if !architecture.is_tested() {
+            return Err(refused(format!("{ARCHITECTURE_VARIABLE} excludes {architecture:?}")));
         }
         // For a name without a slash, dlopen would search the system's directories.
         let file = path
@@ -83,7 +95,13 @@ impl Emulator {
         // Never unload it: `calls` point into it, and other threads may run its code.
         std::mem::forget(library);
         let emulator = Self { calls, path: path.to_owned(), architecture, order };
-        for (file, fatbin) in embedded::FATBINS {
+        // A tuner's kernel that does not compile must fail the tests, and not skip them.
+        let modules = Modules::load(emulator.compute_capability());
+        let fatbins = &modules.unwrap_or_else(|error| panic!("{error}")).fatbins;
+        if fatbins.is_empty() {
+            return Err(refused("built without kernels; run scripts/setup-cuda.sh".into()));
+        }
+        for (file, fatbin) in fatbins {
             // SAFETY: the compiler wrote this fatbin, and it is static.
             if unsafe { (calls.load)(fatbin.as_ptr(), emulator.capability()) } != 0 {
                 return Err(refused(format!(
@@ -285,5 +303,6 @@ impl MessageBuffer {
 
 /// Version of the functions in library.cc.
 const VERSION: u32 = 3;
+const ARCHITECTURE_VARIABLE: &str = "NEUROSHARD_EMULATOR_ARCHITECTURE";
 const DEFAULT_PATH: &str = "target/emulator/libneuroshard_emulator.so";
 const MEMORY_BYTES: u64 = 64 << 30;

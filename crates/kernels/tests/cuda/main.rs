@@ -2,7 +2,8 @@
 //! only GPUs have the kernel. They run in the emulator, and on a GPU if there is one.
 //!
 //! `scripts/cuda/build-emulator.sh` builds the emulator. The variable NEUROSHARD_EMULATOR can name
-//! another one, which must then exist.
+//! another one, which must then exist. With NEUROSHARD_KERNELS, they test the kernels of that
+//! folder: docs/internals/write-a-kernel.md.
 
 mod attention;
 mod blas;
@@ -19,5 +20,6 @@ mod reference;
 mod rows;
 mod tensors;
 mod warp_groups;
+mod waves;
 
 use devices::each_device;

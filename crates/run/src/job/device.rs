@@ -5,6 +5,7 @@ use std::sync::Arc;
 use neuroshard_base::limits;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::Unavailable;
+use neuroshard_kernels::backend::cuda::modules;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::train::Profile;
 
@@ -32,8 +33,10 @@ pub fn verify_device(
     config: &backend::Config,
     profile: Profile,
 ) -> Result<Arc<dyn Kernels>, Unavailable> {
+    // Nothing else has tested a tuner's kernels.
+    let is_waived = config.self_test == Some(false) && modules::folder().is_none();
     // GPUs do not compute f32, and the check of the plan says so.
-    if config.self_test == Some(false) || profile == Profile::F32 {
+    if is_waived || profile == Profile::F32 {
         return Ok(kernels);
     }
     self_test::verified_kernels(kernels, config, profile)

@@ -99,8 +99,8 @@ pub use resolved::{JobStart, ResolvedJob};
 pub use sample::{generate, or_warn, sample_bytes, sample_text};
 pub use seen_text::have_read_heldout;
 pub use self_test::{
-    COUNTS_VARIABLE, EntryStatus, GPU_WORKER, GpuReportEntry, TRAIN_WORKER, describe_driver,
-    describe_gpu, diagnose_gpu,
+    EntryStatus, GPU_WORKER, GpuReportEntry, TRAIN_WORKER, describe_driver, describe_gpu,
+    diagnose_gpu,
 };
 pub use setup::{
     NO_PRIVACY_IN_POOL, attachments, check_vocab, deadline, for_pool, memory_of_ranks,

@@ -10,6 +10,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::modules::FOLDER_VARIABLE;
+
 /// A device address. Null for an empty tensor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeviceAddress(pub u64);
@@ -113,6 +115,10 @@ pub trait CudaDevice: Debug + Send + Sync {
     fn describe(&self) -> String;
     /// Major and minor version: (9, 0) is Hopper.
     fn compute_capability(&self) -> (u32, u32);
+    /// The number of streaming multiprocessors.
+    fn multiprocessors(&self) -> usize {
+        1
+    }
     /// The current memory use.
     fn memory(&self) -> Result<Memory, CudaError>;
     /// Allocates `bytes` bytes, filled with zeros and aligned to 256 bytes. Null for 0 bytes.
@@ -290,13 +296,16 @@ pub enum CudaError {
     NoBf16 { capability: (u32, u32) },
     /// The program was built without a CUDA compiler.
     #[error(
-        "this program was built without kernels: run scripts/setup-cuda.sh (or set NVCC), then \
-         build it again"
+        "this program was built without kernels: in a clone of its repository, run \
+         scripts/setup-cuda.sh (or set NVCC), then build it again"
     )]
     BuiltWithoutKernels,
+    /// The folder of a tuner's kernels cannot be read or compiled.
+    #[error("{FOLDER_VARIABLE}: {0}")]
+    KernelFolder(String),
     #[error("out of device memory: {bytes} bytes requested, {free} of {total} free")]
     OutOfMemory { bytes: usize, free: u64, total: u64 },
-    /// No embedded module has this kernel.
+    /// No loaded module has this kernel.
     #[error("there is no kernel {0}; the kernels and their launchers have different versions")]
     NoKernel(String),
     /// The driver rejected a launch.

@@ -118,6 +118,10 @@ impl CudaDevice for GraphDevice {
         self.device.compute_capability()
     }
 
+    fn multiprocessors(&self) -> usize {
+        self.device.multiprocessors()
+    }
+
     fn memory(&self) -> Result<Memory, CudaError> {
         self.device.memory()
     }

@@ -3,8 +3,9 @@
 //! A launcher checks tensor types and devices, and passes addresses and sizes to a [`CudaDevice`]:
 //! the GPU driver, or the emulator, which runs the same kernels on a CPU.
 //!
-//! `build.rs` compiles each file of `kernels/` to an embedded fatbin. Launchers submit through
-//! `graphs`, which transparently batches launches, copies and clears.
+//! `build.rs` compiles each file of `kernels/` to an embedded fatbin, and `modules` can replace
+//! those. Launchers submit through `graphs`, which transparently batches launches, copies and
+//! clears.
 //!
 //! The host synchronizes once per step, for the losses and the gradient norm. Loss-spike skipping
 //! and gradient clipping run in f64 on the host.
@@ -18,6 +19,7 @@ mod blas;
 mod buffer;
 mod ceiling;
 mod comm_stream;
+mod compiler;
 mod cross_entropy;
 mod cut;
 pub mod device;
@@ -29,6 +31,7 @@ mod embedding;
 pub mod graphs;
 mod launch;
 mod matmul;
+pub mod modules;
 mod norm;
 mod quantize;
 mod rmsnorm;
@@ -44,7 +47,8 @@ use std::time::Duration;
 pub use attention::{BF16_HEAD_DIMS, MAX_GRID_HEAD};
 use buffer::Buffer;
 pub use comm_stream::{CommStream, InPlaceAdd, PreparedSums};
-use device::{CudaDevice, Stream};
+use device::{CudaDevice, CudaError, Stream};
+use modules::Modules;
 
 use scratch::Scratch;
 use tables::Tables;
@@ -88,6 +92,11 @@ impl Cuda {
 
     pub fn device(&self) -> &Arc<dyn CudaDevice> {
         &self.device
+    }
+
+    /// The code that the device has loaded.
+    pub fn modules(&self) -> Result<&'static Modules, CudaError> {
+        Modules::load(self.device.compute_capability())
     }
 
     /// Whether the device can run the kernels of kernels/*_wgmma.cu.

@@ -1,7 +1,7 @@
 //! The cases of the self-test, which together launch every kernel of training and decoding.
 
 use neuroshard_kernels::cases::{
-    Case, Selection, adamw, attention, elementwise, matmul, norm, quantize, rmsnorm, rope,
+    Case, Selection, adamw, attention, elementwise, matmul, norm, quantize, rmsnorm, rope, waves,
 };
 use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::attention::Extents;
@@ -12,14 +12,25 @@ use neuroshard_kernels::ops::rope::Direction;
 use neuroshard_train::train::Profile;
 
 /// The cases of `op` whose kernels only `profile` uses or, for `None`, that every profile may use.
-pub fn cases_of_profile(op: &str, profile: Option<Profile>) -> Vec<Case> {
+/// The last ones fill a GPU with this many `multiprocessors` several times.
+pub fn cases_of_profile(
+    op: &str,
+    profile: Option<Profile>,
+    multiprocessors: Option<usize>,
+) -> Vec<Case> {
     let only_user = |case: &Case| match case.precision {
         Precision::Grid => Some(Profile::Grid),
         Precision::Bf16 if matches!(op, "matmul" | "attention") => Some(Profile::Bf16),
         // The activations of `grid` are bf16 too.
         Precision::Bf16 | Precision::F32 => None,
     };
-    cases(op).into_iter().filter(|case| only_user(case) == profile).collect()
+    let mut all = cases(op);
+    if let Some(count) = multiprocessors {
+        for precision in [Precision::Bf16, Precision::Grid] {
+            all.extend(waves::cases(op, precision, count));
+        }
+    }
+    all.into_iter().filter(|case| only_user(case) == profile).collect()
 }
 
 /// The cases of `op`, in every profile for which GPUs have kernels.

@@ -15,8 +15,8 @@ use neuroshard_kernels::backend::{DeviceKind, Unavailable};
 use neuroshard_train::parallel::gpu_slowdown;
 use neuroshard_train::train::Profile;
 
-use super::tasks::GpuTask;
-use super::train_run::{TrainOutput, train};
+use super::tasks::{GpuTask, OpenedGpu};
+use super::train_run::{TrainOutput, train, without_home};
 use super::worker::{GpuWorker, TaskError};
 use super::workloads::{
     MeasuredSpeed, SPEED_PRESET, Workload, WorkloadKind, WorkloadSize, speed_plan,
@@ -74,7 +74,11 @@ fn describe_and_open(
     }
     // The first line is the driver's.
     let gpus = detected?.into_iter().skip(1).map(|(_, description)| description).collect();
-    Ok((worker.run(GpuTask::Open)?, gpus))
+    let OpenedGpu { system, folder } = worker.run(GpuTask::Open)?;
+    if let Some(notice) = folder {
+        show("kernels", &without_home(&notice.text));
+    }
+    Ok((system, gpus))
 }
 
 /// The checks that follow the self-test.

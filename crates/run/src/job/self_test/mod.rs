@@ -1,8 +1,8 @@
 //! Compares a GPU's kernels with the CPU's, before the first use of a GPU model in a profile.
 //!
 //! The test runs in a worker with a time limit. An operation that differs, fails, crashes or hangs
-//! is tried again with its simplest kernels. A pass is cached per GPU model, driver, build, launch
-//! parameters and profile. A failure is not.
+//! is tried again with its simplest kernels. A pass is cached per GPU model, driver, code of the
+//! kernels, launch parameters and profile. A failure is not.
 //!
 //! The matmuls and attention of `bf16` depend on how the tensor cores round. They must be close to
 //! the CPU's in f32, and the GPU's simplest kernels must repeat their bits.
@@ -17,16 +17,16 @@ mod train_run;
 mod worker;
 mod workloads;
 
+use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::{env, fs};
 
 pub use diagnosis::diagnose_gpu;
-use neuroshard_base::crypto::{Domain, Hasher};
+use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_base::files;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::Unavailable;
-use neuroshard_kernels::backend::cuda::{Cuda, embedded};
+use neuroshard_kernels::backend::cuda::{Cuda, modules};
 use neuroshard_kernels::backend::tuning::Launches;
 use neuroshard_kernels::cases::OPERATIONS;
 use neuroshard_kernels::ops::Kernels;
@@ -38,10 +38,6 @@ pub use train_run::TRAIN_WORKER;
 pub use worker::GPU_WORKER;
 use worker::{GpuWorker, TaskError};
 
-/// Names the file to which the stand-in driver appends the counted work of each launch. Its tensor
-/// cores then compute nothing.
-pub const COUNTS_VARIABLE: &str = "STANDIN_COUNTS";
-
 /// Returns `kernels`, which `device` has selected. If they are a GPU's, they must match the CPU's
 /// in `profile`, and those that do not are replaced by simpler ones.
 pub fn verified_kernels(
@@ -50,8 +46,7 @@ pub fn verified_kernels(
     profile: Profile,
 ) -> Result<Arc<dyn Kernels>, Unavailable> {
     let Some(gpu) = Cuda::from_kernels(kernels.as_ref()) else { return Ok(kernels) };
-    tasks::check_computes_results()?;
-    let mut test = SelfTest::new(tasks::describe_system(gpu), gpu.launches());
+    let mut test = SelfTest::new(tasks::describe_system(gpu)?, gpu.launches());
     if let Some(fallbacks) = test.cached_fallbacks(profile) {
         return Ok(with_fallbacks(kernels, &fallbacks));
     }
@@ -83,7 +78,7 @@ fn profile_name(profile: Profile) -> &'static str {
 
 /// The self-test of one GPU, with its results so far.
 struct SelfTest {
-    /// The GPU, its driver and this build.
+    /// The GPU, its driver, this build and the code of the kernels.
     system: String,
     launches: Launches,
     results: Vec<OperationResult>,
@@ -133,7 +128,7 @@ impl SelfTest {
             for profile in [None, Some(Profile::Grid), Some(Profile::Bf16)] {
                 let is_user = |it: &Profile| profile.is_none_or(|own| own == *it);
                 let is_needed = profiles.iter().any(|it| is_user(it) && !self.has_ended(*it));
-                if is_needed && !cases::cases_of_profile(op, profile).is_empty() {
+                if is_needed && !cases::cases_of_profile(op, profile, None).is_empty() {
                     let result = self.test_operation(worker, op, profile);
                     observer(result.entry());
                     self.results.push(result);
@@ -152,8 +147,9 @@ impl SelfTest {
         profile: Option<Profile>,
     ) -> OperationResult {
         let mut attempt = |launches| {
-            let outcome =
-                worker.run::<CaseResults>(GpuTask::Compare { op: op.into(), profile, launches });
+            let system = self.system.clone();
+            let task = GpuTask::Compare { system, op: op.into(), profile, launches };
+            let outcome = worker.run::<CaseResults>(task);
             let hangs = matches!(outcome, Err(TaskError::Hung(_)));
             let (status, lines) = match outcome {
                 Ok(CaseResults { has_failed: false, lines }) => (EntryStatus::Passed, lines),
@@ -210,12 +206,20 @@ impl SelfTest {
         else {
             return Ok(());
         };
+        let ops = self.ops_with(EntryStatus::Failed, profile).join(", ");
+        let cause = first.lines.first().map_or("", String::as_str);
+        if let Some(dir) = modules::folder() {
+            let reason = format!(
+                "the kernels in {} do not reproduce the CPU's results in {ops}: {cause}. Fix them, \
+                 or unset the variable",
+                dir.display()
+            );
+            return Err(Unavailable { key: modules::FOLDER_VARIABLE, reason });
+        }
         let reason = format!(
-            "this GPU does not reproduce the CPU's results in {}: {}. Please send us the report of \
-             `neuroshard doctor --gpu`. Until it is fixed, use device.kind=cpu; with \
-             device.self_test=false, results may be wrong and audits will fail",
-            self.ops_with(EntryStatus::Failed, profile).join(", "),
-            first.lines.first().map_or("", String::as_str)
+            "this GPU does not reproduce the CPU's results in {ops}: {cause}. Please send us the \
+             report of `neuroshard doctor --gpu`. Until it is fixed, use device.kind=cpu; with \
+             device.self_test=false, results may be wrong and audits will fail"
         );
         Err(Unavailable { key: "device.self_test", reason })
     }
@@ -242,15 +246,10 @@ impl SelfTest {
 
     /// The cache file, if the user has a cache directory.
     fn cache_path(&self, profile: Profile) -> Option<PathBuf> {
-        let variable = |name| env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
-        let dir = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
-        let mut hasher = Hasher::new(Domain::Bench);
-        hasher.update(format!("{} {:?}", self.system, self.launches).as_bytes());
-        for (_, fatbin) in embedded::FATBINS {
-            hasher.update(fatbin);
-        }
-        let profile = profile_name(profile);
-        Some(dir.join(format!("neuroshard/gpu-self-test-{profile}-{}.txt", hasher.finish())))
+        let key = format!("{} {:?}", self.system, self.launches);
+        let key = Hash::digest(Domain::Bench, key.as_bytes());
+        let name = format!("gpu-self-test-{}-{key}.txt", profile_name(profile));
+        Some(files::user_cache_dir()?.join(name))
     }
 }
 

@@ -5,9 +5,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use neuroshard_base::error_chain;
+use neuroshard_base::event::{Event, Notice};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::Unavailable;
-use neuroshard_kernels::backend::cuda::{Cuda, driver, embedded};
+use neuroshard_kernels::backend::cuda::{Cuda, driver};
 use neuroshard_kernels::backend::tuning::{Launches, device_model};
 use neuroshard_kernels::cases::equal::{BitComparison, check};
 use neuroshard_kernels::ops::{Kernels, OpError};
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::worker::TaskError;
 use super::workloads::Workload;
-use super::{COUNTS_VARIABLE, cases, workloads};
+use super::{cases, workloads};
 use crate::job::Error;
 
 /// A request to a worker. Each variant names the type of its result.
@@ -28,14 +29,24 @@ pub enum GpuTask {
     Detect,
     /// Asks `nvidia-smi` what the driver's API does not tell: `Vec<String>`.
     QueryNvidiaSmi,
-    /// Opens the GPU, and returns [`describe_system`]: `String`.
+    /// Opens the GPU, and describes it: [`OpenedGpu`].
     Open,
     /// Compares the cases of `op` that only `profile` uses, or that all use: [`CaseResults`].
-    Compare { op: String, profile: Option<Profile>, launches: Launches },
+    /// The worker must have the `system` of [`describe_system`], under which a pass is cached.
+    Compare { system: String, op: String, profile: Option<Profile>, launches: Launches },
     /// Runs a workload on the GPU, or on the CPU if there are no `launches`: `String`.
     Run { workload: Workload, launches: Option<Launches> },
     /// Times training steps: `MeasuredSpeed`.
     Time { profile: Profile, launches: Launches },
+}
+
+/// What a worker has opened.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OpenedGpu {
+    /// From [`describe_system`].
+    pub system: String,
+    /// Says so if the kernels come from a folder.
+    pub folder: Option<Notice>,
 }
 
 /// What the cases of an operation have shown.
@@ -63,9 +74,18 @@ impl<'a> TaskRunner<'a> {
         Ok(match task {
             GpuTask::Detect => json!(detect()?),
             GpuTask::QueryNvidiaSmi => json!(query_nvidia_smi()),
-            GpuTask::Open => json!(describe_system(self.gpu(device)?)),
-            GpuTask::Compare { op, profile, launches } => {
+            GpuTask::Open => {
+                let gpu = self.gpu(device)?;
+                let folder = gpu.modules().map_err(Unavailable::from)?.folder.as_ref();
+                let folder = folder.map(Event::notice);
+                json!(OpenedGpu { system: describe_system(gpu)?, folder })
+            }
+            GpuTask::Compare { system, op, profile, launches } => {
                 let gpu = self.gpu(device)?.with_launches(launches);
+                if describe_system(&gpu)? != system {
+                    let why = "the kernels have changed since the test began; try again";
+                    return Err(TaskError::Interrupted(why.to_owned()));
+                }
                 let cpu = self.cpu(device)?;
                 json!(self.compare(&op, profile, &gpu, cpu.as_ref())?)
             }
@@ -85,7 +105,6 @@ impl<'a> TaskRunner<'a> {
 
     fn gpu(&mut self, device: &backend::Config) -> Result<&Cuda, TaskError> {
         if self.gpu.is_none() {
-            check_computes_results()?;
             self.gpu = Cuda::from_kernels(backend::select(device)?.as_ref()).cloned();
         }
         self.gpu.as_ref().ok_or_else(|| TaskError::Interrupted("there is no GPU".to_owned()))
@@ -106,7 +125,7 @@ impl<'a> TaskRunner<'a> {
     ) -> Result<CaseResults, OpError> {
         let simplest = gpu.with_launches(gpu.launches().with_simplest_kernels(op));
         let mut lines = Vec::new();
-        for case in cases::cases_of_profile(op, profile) {
+        for case in cases::cases_of_profile(op, profile, multiprocessors_to_fill(gpu)) {
             (self.begin)(format!("{case:?}"));
             let result = check(gpu, Some(cpu), &case, 1)?;
             if !matches!(result, BitComparison::Equal(_)) {
@@ -126,28 +145,28 @@ impl<'a> TaskRunner<'a> {
     }
 }
 
-/// Refuses a stand-in driver that only counts work. A cached pass would hide its wrong results.
-pub fn check_computes_results() -> Result<(), Unavailable> {
-    if env::var_os(COUNTS_VARIABLE).is_none() {
-        return Ok(());
-    }
-    let reason = format!("only `bench` can count work; unset {COUNTS_VARIABLE}");
-    Err(Unavailable { key: "device.kind", reason })
+/// The multiprocessors that the cases of several waves must fill. The stand-in driver would take
+/// hours for those of a real GPU, so it gets such cases only if it is given a number of its own.
+fn multiprocessors_to_fill(gpu: &Cuda) -> Option<usize> {
+    let is_too_slow = device_model(&gpu.describe()).starts_with("stand-in ")
+        && env::var_os("STANDIN_MULTIPROCESSORS").is_none();
+    (!is_too_slow).then(|| gpu.device().multiprocessors())
 }
 
-/// The GPU model, its driver and this build.
-pub fn describe_system(gpu: &Cuda) -> String {
+/// The GPU model, its driver, this build and the code of the kernels.
+pub fn describe_system(gpu: &Cuda) -> Result<String, Unavailable> {
     let (major, minor) = gpu.device().compute_capability();
     let driver = driver::detect_gpus().map_or(0, |(version, _)| version);
-    format!(
-        "{}, compute capability {major}.{minor}, driver for {}\n\
-         neuroshard {} on {}, kernels compiled with CUDA {}",
+    Ok(format!(
+        "{}, compute capability {major}.{minor}, {} SMs, driver for {}\n\
+         neuroshard {} on {}, kernels {}",
         device_model(&gpu.describe()),
+        gpu.device().multiprocessors(),
         describe_driver(driver),
         env!("CARGO_PKG_VERSION"),
         env::consts::ARCH,
-        embedded::COMPILER
-    )
+        gpu.modules()?.hash()
+    ))
 }
 
 /// The CUDA version that a driver supports, from 1000 * major + 10 * minor.

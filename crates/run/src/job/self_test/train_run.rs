@@ -9,6 +9,7 @@ use std::{env, io};
 use neuroshard_base::files::ScratchDir;
 use neuroshard_data::worker;
 use neuroshard_data::worker::{Worker, WorkerRole};
+use neuroshard_kernels::backend::cuda::modules;
 
 use super::worker::{TaskError, explain_death};
 
@@ -29,6 +30,8 @@ pub fn train(ranks: usize, settings: &str, deadline: Instant) -> Result<TrainOut
     let log = dir.path().join("log");
     let mut command = TRAIN_WORKER.command().ok_or(cannot_run(io::ErrorKind::NotFound.into()))?;
     command.current_dir(dir.path()).stderr(File::create(&log).map_err(cannot_run)?);
+    // The variable may have a relative path.
+    command.envs(modules::folder().map(|dir| (modules::FOLDER_VARIABLE, dir)));
     command.args(["train", "--out=run"]).args((ranks > 1).then(|| format!("--ranks={ranks}")));
     command.args(settings.split_whitespace().map(|setting| format!("--set={setting}")));
     let mut process = Worker::start(command, None).map_err(cannot_run)?;
@@ -61,7 +64,7 @@ pub fn train(ranks: usize, settings: &str, deadline: Instant) -> Result<TrainOut
 }
 
 /// The report must not name the user.
-fn without_home(text: &str) -> String {
+pub fn without_home(text: &str) -> String {
     let home = env::var("HOME").ok().filter(|home| home.len() > 1);
     home.map_or_else(|| text.to_owned(), |home| text.replace(&home, "~"))
 }

@@ -173,7 +173,7 @@ fn serve(input: impl Read, output: impl Write + Copy) -> io::Result<()> {
 }
 
 pub const GPU_WORKER: WorkerRole = WorkerRole { argument: "--gpu-worker", main: run_gpu_worker };
-/// For a part of a task: a case of the self-test takes milliseconds, and a step some seconds.
+/// For a part of a task: a case of the self-test takes at most a few seconds, as does a step.
 const PART_LIMIT: Duration = Duration::from_secs(60);
 const START_LIMIT: Duration = Duration::from_secs(240);
 const BLOCKED: &str = "a kernel that hangs blocks the GPU until this process ends. To fall back \

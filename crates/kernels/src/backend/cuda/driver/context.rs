@@ -6,15 +6,16 @@ use std::sync::Mutex;
 
 use cudarc::driver::sys;
 use cudarc::driver::sys::CUfunction_attribute as Attribute;
+use neuroshard_base::event::Event;
 
 use super::calls::{self, output};
-use super::detect::{GpuInfo, device, error_without_context, usable_gpu};
+use super::detect::{GpuInfo, check_driver, device, error_without_context, usable_gpu};
 use super::error::lock;
 use super::gate;
 use crate::backend::cuda::device::CudaError;
-use crate::backend::cuda::embedded;
+use crate::backend::cuda::modules::Modules;
 
-/// The primary context of a GPU, with all embedded kernels.
+/// The primary context of a GPU, with all kernels.
 #[derive(Debug)]
 pub(super) struct Context {
     pub gpu: GpuInfo,
@@ -43,6 +44,12 @@ impl Context {
     /// Opens GPU `index` and loads the kernels.
     pub fn open(index: usize) -> Result<Self, CudaError> {
         let gpu = usable_gpu(index)?;
+        let modules = Modules::load(gpu.capability)?;
+        if let Some(folder) = &modules.folder {
+            check_driver(folder.compiler.as_deref().unwrap_or_default(), &gpu)?;
+            // Not under `backend::LOG_TARGET`, for which only rank 0 speaks: each has its own.
+            tracing::warn!(target: "neuroshard_kernels", "{}", folder.notice().text);
+        }
         let device = device(index)?;
         let _gate = gate::begin_allocation();
         // SAFETY: the driver has returned this device.
@@ -57,7 +64,7 @@ impl Context {
             last: Mutex::new("none"),
         };
         opened.bind()?;
-        for (file, fatbin) in embedded::FATBINS {
+        for (file, fatbin) in &modules.fatbins {
             // SAFETY: a complete fatbin from the compiler; the driver reads its sizes.
             let module =
                 unsafe { output(|out| calls::cuModuleLoadData(out, fatbin.as_ptr().cast())) };

@@ -9,7 +9,7 @@ use cudarc::driver::sys::CUdevice_attribute as Attribute;
 use super::calls::{self, DriverError, output};
 use super::library;
 use crate::backend::cuda::device::CudaError;
-use crate::backend::cuda::embedded;
+use crate::backend::cuda::{embedded, modules};
 
 /// A GPU of this machine.
 #[derive(Clone, Debug)]
@@ -74,19 +74,26 @@ pub fn is_gpu_present() -> bool {
     }
 }
 
-/// GPU `index`, if the embedded kernels can run on it.
+/// GPU `index`, if this program has kernels that can run on it.
 pub fn usable_gpu(index: usize) -> Result<GpuInfo, CudaError> {
-    let (have, gpus) = detect_gpus()?;
+    let (_, gpus) = detect_gpus()?;
     let count = gpus.len();
     let gpu = gpus.into_iter().nth(index).ok_or(CudaError::NoDevice { index, count })?;
     if gpu.capability < (8, 0) {
         return Err(CudaError::NoBf16 { capability: gpu.capability });
     }
-    if embedded::FATBINS.is_empty() {
+    if embedded::FATBINS.is_empty() && modules::folder().is_none() {
         return Err(CudaError::BuiltWithoutKernels);
     }
-    let want = required_version(embedded::COMPILER, gpu.capability.0);
-    if have < want { Err(CudaError::DriverTooOld { have, want }) } else { Ok(gpu) }
+    check_driver(embedded::COMPILER, &gpu)?;
+    Ok(gpu)
+}
+
+/// Fails if the driver is too old to run the output of this version of the compiler on `gpu`.
+pub(super) fn check_driver(compiler: &str, gpu: &GpuInfo) -> Result<(), CudaError> {
+    let have = init_driver()?;
+    let want = required_version(compiler, gpu.capability.0);
+    if have < want { Err(CudaError::DriverTooOld { have, want }) } else { Ok(()) }
 }
 
 /// The CUDA version that a driver needs for the output of this compiler, on a GPU of this major

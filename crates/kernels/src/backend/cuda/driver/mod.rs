@@ -89,6 +89,10 @@ impl CudaDevice for Gpu {
         self.context.gpu.capability
     }
 
+    fn multiprocessors(&self) -> usize {
+        self.context.gpu.multiprocessors as usize
+    }
+
     fn memory(&self) -> Result<Memory, CudaError> {
         self.context.bind()?;
         let [mut free, mut total] = [0; 2];

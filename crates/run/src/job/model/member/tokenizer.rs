@@ -1,6 +1,5 @@
 //! The files that describe the tokens and chats of a member's model, as a directory.
 
-use std::env;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
@@ -31,9 +30,7 @@ pub(in crate::job::model) fn tokenizer_dir(dir: &Path) -> Result<PathBuf, Error>
 }
 
 fn write_to_cache(contents: &[Attachment]) -> Option<PathBuf> {
-    let variable = |name| env::var_os(name).map(PathBuf::from).filter(|it| it.is_absolute());
-    let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
-    let cache = cache.join("neuroshard/tokenizers");
+    let cache = files::user_cache_dir()?.join("tokenizers");
     Readers::OWNER.create_dir(&cache).ok()?;
     let mut hasher = blake3::Hasher::new();
     for part in contents.iter().flat_map(|file| [file.name.as_bytes(), &file.bytes]) {
