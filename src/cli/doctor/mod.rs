@@ -10,7 +10,7 @@ use neuroshard_collective::nccl;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cpu::SimdLevel;
 use neuroshard_kernels::backend::cuda::device::CudaError;
-use neuroshard_kernels::backend::cuda::{driver, embedded};
+use neuroshard_kernels::backend::cuda::{driver, embedded, machine_code};
 use neuroshard_run::job::{describe_driver, describe_gpu, open_device, plan_without_data};
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{RankMemory, RankPosition};
@@ -66,6 +66,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             "device": verdict.as_ref().ok(),
             "problem": verdict.as_ref().err(),
             "components": components(),
+            "kernels": machine_code::hashes(),
         }))?;
         return Ok(CommandStatus::Done);
     }

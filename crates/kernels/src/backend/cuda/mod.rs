@@ -11,7 +11,7 @@
 //! and gradient clipping run in f64 on the host.
 //!
 //! Kernels are used only after they have passed a test on the device itself (`job::self_test`).
-//! docs/internals/write-a-kernel.md is the guide. **Nothing here has run on a GPU yet.**
+//! docs/internals/write-a-kernel.md is the guide.
 
 mod adamw;
 mod attention;
@@ -30,6 +30,7 @@ pub mod embedded;
 mod embedding;
 pub mod graphs;
 mod launch;
+pub mod machine_code;
 mod matmul;
 pub mod modules;
 mod norm;
