@@ -9,7 +9,7 @@ from statistics import median
 
 from peers import QUIET
 
-from .catalog import ROW_OF, ROWS, Row
+from .catalog import ROW_OF, ROWS
 from .timing import OURS, Result
 from .workspace import ROOT
 
@@ -42,13 +42,13 @@ def format_ratios(results: list[Result]) -> str:
     return "; ".join(cells)
 
 
-def format_row(row: Row, results: list[Result], exceptions: Callable[[Result], list[str]]) -> str:
-    task = row.task.format("; ".join(result.label for result in results))
+def format_row(task: str, results: list[Result], exceptions: Callable[[Result], list[str]]) -> str:
+    task = task.format("; ".join(result.label for result in results))
     values = []
     for result in results:
         notes = ", ".join(exceptions(result))
         values.append(format_value(median(result.samples[OURS])) + (f" ({notes})" if notes else ""))
-    return f"| {task} | {'; '.join(values)} {row.unit} | {format_ratios(results)} |\n"
+    return f"| {task} | {'; '.join(values)} {results[0].unit} | {format_ratios(results)} |\n"
 
 
 def format_table(results: dict[str, Result]) -> str:
@@ -64,7 +64,7 @@ def format_table(results: dict[str, Result]) -> str:
         return [note for note, applies in notes.items() if applies]
 
     measured = ((row, [results[name] for name in row.benchmarks if name in results]) for row in ROWS)
-    lines = (format_row(row, found, exceptions) for row, found in measured if found)
+    lines = (format_row(row.task, found, exceptions) for row, found in measured if found)
     return f"{HEADER}{''.join(lines)}\nMedians; the sides ran in turn, {runs(usual_rounds)} each, on {machine}."
 
 

@@ -26,8 +26,6 @@ pub const STRUCTURED_CHECK: &[&str] = &["clients-python", "tests/clients/structu
 pub const REPLAY_CHECK: &[&str] = &["clients-python", "tests/clients/replay_check.py"];
 pub const WANDB_CHECK: &[&str] = &["clients-python", "tests/clients/wandb_check.py"];
 pub const GGUF_CHECK: &[&str] = &["python3", "tests/clients/gguf_check.py"];
-pub const GPU_CHECK: &[&str] =
-    &["scripts/gpu_check.sh", "--dry-run", "--out", "target/gpu-check", "--minutes", "10"];
 
 /// Installs tools while cargo builds, so that later steps do not wait for downloads.
 pub fn install_tools() -> Result {
@@ -89,6 +87,16 @@ pub fn toy_reference_run() -> Result {
 pub fn toy_wall_clock() -> Result {
     let mut script = cmd!("scripts/bench/wall_clock.py", "toy", "LICENSE", "CONTRIBUTING.md");
     script.env("NEUROSHARD", workspace::program()?).run()
+}
+
+/// Runs every part from a bundle, as a machine without a checkout would.
+pub fn gpu_check() -> Result {
+    let temp = TempDir::new()?;
+    let bundle = temp.path().join("bundle.tar");
+    cmd!("scripts/gpu_bundle.sh", &bundle).env("NEUROSHARD_BIN", workspace::program()?).run()?;
+    cmd!("tar", "-xf", bundle, "-C", temp.path()).run()?;
+    let mut check = cmd!(temp.path().join("neuroshard-gpu/check"), "--dry-run", "--out");
+    check.arg(workspace::target().join("steps/gpu-check")).env("PYTHON", "clients-python").run()
 }
 
 pub fn end_to_end_tests() -> Result {

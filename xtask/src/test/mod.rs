@@ -157,7 +157,7 @@ fn environment(options: &Options, steps: &[&Step], seed: u64) -> Result<Environm
         ("NEUROSHARD_TESTS", build::test_binary_dir().into()),
         ("NEUROSHARD_TEST_SEED", seed.to_string().into()),
         // On a GPU, new runs would default to other arithmetic and miss the hashes
-        // that tests expect. scripts/gpu_check.sh tests real GPUs.
+        // that tests expect. scripts/bench/gpu_check.py tests real GPUs.
         ("CUDA_VISIBLE_DEVICES", "".into()),
         ("CARGO_TERM_COLOR", "never".into()),
     ];

@@ -72,8 +72,8 @@ pub static STEPS: &[Step] = &[
         .needs(&["network", "mpi"]),
     Step::function("guide", "the tutorials, block by block", || docs::guide::run(&[]))
         .needs(&["network", "python-clients", "llama-cpp"]),
-    Step::command("gpu-check", "the check of GPU machines, on the CPU", actions::GPU_CHECK)
-        .tier(Tier::Full),
+    Step::function("gpu-check", "the check of GPU machines, on the CPU", actions::gpu_check)
+        .needs(&["python-clients"]),
     Step::command("transformers", "exports in Hugging Face's transformers", actions::HF_CHECK)
         .needs(&["python-clients"]),
     Step::command("replay", "training against reference/replay.py", actions::REPLAY_CHECK)

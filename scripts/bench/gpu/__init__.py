@@ -1,0 +1,1 @@
+"""The checks and benchmarks of gpu_check.py, and the record that they write."""
