@@ -100,7 +100,10 @@ def check(args: argparse.Namespace, work: Path) -> Record:
     if not path.exists():
         record.save(path)
     # The self-test must not rely on an earlier pass.
-    os.environ.update(XDG_CACHE_HOME=str(machine.fresh("cache")), HF_HUB_OFFLINE="1")
+    os.environ.update(XDG_CACHE_HOME=str(machine.fresh("cache")), HF_HUB_OFFLINE="1", HF_HUB_DISABLE_PROGRESS_BARS="1")
+    if args.dry_run:
+        # On busy cores, PyTorch's threads would mostly wait for each other.
+        os.environ["OMP_NUM_THREADS"] = "1"
     for name in args.parts or PARTS:
         run_in_child(name, machine, path, args.rounds)
     return Record.load(path)
