@@ -49,11 +49,6 @@ const TASKS: &[Task] = &[
         run: cuda::emulator::run,
     },
     Task {
-        name: "check-budgets",
-        help: "compare the kernels' counted work with its budgets, or --update them",
-        run: cuda::budgets::run,
-    },
-    Task {
         name: "check-cute",
         help: "compare tensor-core layouts with NVIDIA's CuTe",
         run: cuda::cute::run,

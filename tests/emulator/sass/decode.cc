@@ -157,11 +157,9 @@ void add_modifier(Text modifier, const Opcode& opcode, Instruction& instruction)
 void parse_mnemonic(Text mnemonic, Instruction& instruction) {
   const Opcode* opcode = consume_opcode(mnemonic);
   // UIADD3 is IADD3 on uniform registers, which have a datapath of their own.
-  const bool is_uniform = !opcode && consume(mnemonic, "U");
-  if (is_uniform) opcode = consume_opcode(mnemonic);
+  if (!opcode && consume(mnemonic, "U")) opcode = consume_opcode(mnemonic);
   if (!opcode) fail("unknown opcode");
   instruction.execute = opcode->execute;
-  instruction.pipe = is_uniform ? Pipe::Other : opcode->pipe;
   while (!mnemonic.empty()) add_modifier(next_word(mnemonic, "."), *opcode, instruction);
 }
 
@@ -170,9 +168,7 @@ void parse_mnemonic(Text mnemonic, Instruction& instruction) {
 Instruction decode(Text line) {
   Instruction instruction;
   const uint64_t low_bits = strtoull(next_word(line, " ").data(), nullptr, 16);
-  const uint64_t high_bits = strtoull(next_word(line, " ").data(), nullptr, 16);
-  // The control field: Jia et al. 2018, arXiv:1804.06826, section 2.1.
-  instruction.stall_cycles = high_bits >> 41 & 15;
+  next_word(line, " ");  // The control field, which is not modeled.
   instruction.text = line;
   next_word(line, " ");  // The address.
   instruction.guard = parse_operand(consume(line, "@") ? next_word(line, " ") : "PT", instruction);

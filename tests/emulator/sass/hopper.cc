@@ -117,7 +117,6 @@ void Block::finish_tma_copy() {
     }
     const uint64_t from = map.address + ((matrix * map.rows + row) * map.columns + column) * 2;
     memcpy(to, resolve(Space::Global, from, CHUNK_BYTES), CHUNK_BYTES);
-    if (is_counting()) counts.add_sector(from, AccessKind::Read);
   }
   Mbarrier& barrier = mbarrier_at(*this, copy.barrier);
   barrier.pending_bytes -= BOX_BYTES;
@@ -125,11 +124,11 @@ void Block::finish_tma_copy() {
 }
 
 const Opcodes& HOPPER_OPCODES = *new Opcodes{
-    {"SYNCS.EXCH.64", init_mbarrier, Pipe::Other},
-    {"SYNCS.ARRIVE.TRANS64", arrive_at_mbarrier, Pipe::Other, "A1T0"},
-    {"SYNCS.PHASECHK.TRANS64.TRYWAIT", wait_for_mbarrier, Pipe::Other},
-    {"UTMALDG.3D", start_tma_copy, Pipe::Other},
-    {"USETMAXREG", set_register_limit, Pipe::Other, "DEALLOC TRY_ALLOC CTAPOOL"},
+    {"SYNCS.EXCH.64", init_mbarrier},
+    {"SYNCS.ARRIVE.TRANS64", arrive_at_mbarrier, "A1T0"},
+    {"SYNCS.PHASECHK.TRANS64.TRYWAIT", wait_for_mbarrier},
+    {"UTMALDG.3D", start_tma_copy},
+    {"USETMAXREG", set_register_limit, "DEALLOC TRY_ALLOC CTAPOOL"},
 };
 
 }  // namespace sass

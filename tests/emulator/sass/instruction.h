@@ -64,10 +64,6 @@ enum class Mod {
 #undef ENUMERATOR
 };
 
-// The execution unit that an instruction occupies. Memory and tensor instructions count their own
-// work, which depends on their operands.
-enum class Pipe { Alu, Fp32, IntegerMultiply, Fp64, Special, Other, Count };
-
 struct Warp;
 struct Instruction;
 
@@ -75,7 +71,6 @@ struct Opcode {
   // The first words of the mnemonic. The longest match wins.
   const char* name;
   void (*execute)(Warp&, const Instruction&);
-  Pipe pipe;
   // The suffixes that it accepts. Those that are no Mod are defaults or hints.
   const char* modifiers = "";
 };
@@ -86,9 +81,6 @@ extern const Opcodes &INTEGER_OPCODES, &FLOAT_OPCODES, &CONTROL_OPCODES, &MEMORY
 
 struct Instruction {
   void (*execute)(Warp&, const Instruction&);
-  Pipe pipe;
-  // The cycles before its warp may issue again, as scheduled by the compiler.
-  unsigned stall_cycles;
   // One more than the highest register of a thread that it names.
   unsigned registers = 0;
   std::bitset<size_t(Mod::Count)> modifiers;

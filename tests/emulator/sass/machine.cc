@@ -86,7 +86,6 @@ char* Warp::access(int lane, Space space, AccessKind kind, uint64_t address, uns
   if (block->launch.detects_races) {
     block->races.access({clock, uint8_t(number), uint8_t(lane)}, space, kind, address, bytes);
   }
-  if (block->is_counting() && space == Space::Global) block->counts.add_sector(address, kind);
   return memory;
 }
 

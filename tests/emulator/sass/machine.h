@@ -45,26 +45,6 @@ template <class F> void for_each_lane(Mask mask, F visit) {
   for (; mask; mask &= mask - 1) visit(__builtin_ctz(mask));
 }
 
-// The work of a launch, summed over its warps.
-struct Counts {
-  uint64_t by_pipe[size_t(Pipe::Count)] = {};
-  uint64_t stall_cycles = 0, tensor_flops = 0;
-  // Cycles of shared memory, and those of them that are due to bank conflicts.
-  uint64_t wavefronts = 0, bank_conflicts = 0;
-  // Lines of 128 bytes that each global load or store touches. Asynchronous copies bypass L1.
-  uint64_t cache_lines = 0;
-  // Bitmaps of the sectors of 32 bytes that move from and to device memory. With an unlimited
-  // cache, each does so at most once.
-  struct Sectors {
-    uint64_t read, written;
-  };
-  std::unordered_map<uint64_t, Sectors> sectors;
-
-  void add_shared_access(const Pairs& addresses, Mask mask, unsigned bytes);
-  void add_global_access(const Pairs& addresses, Mask mask);
-  void add_sector(uint64_t address, AccessKind kind);
-};
-
 // Lanes of a warp that are at the same instruction, and not running.
 struct Path {
   enum State { Ready, Polling, AtConvergenceBarrier, AtWarpBarrier, AtBlockBarrier };
@@ -174,18 +154,14 @@ struct Block {
   int free_registers;
   uint64_t executed_instructions;
   RaceDetector races;
-  Counts counts;
   // The allocation of the last global access.
   uint64_t allocation_start, allocation_end;
 
-  bool is_counting() const { return launch.counts_path; }
   // The host address of an access. Fails if it is misaligned or out of bounds.
   char* resolve(Space space, uint64_t address, unsigned bytes);
   uint32_t read_constant(int bank, uint32_t offset) const;
   // Completes the TMA copy that was issued last, since copies have no order.
   void finish_tma_copy();
-  // Appends the counts, and the cycles that follow from them, to the launch's file.
-  void report_counts() const;
 };
 
 }  // namespace sass

@@ -9,7 +9,6 @@ namespace sass {
 namespace {
 
 constexpr int WARPS_PER_GROUP = 4;
-constexpr int FLOPS_PER_COLUMN = 2 * MatmulTile::ROWS * MatmulTile::K;
 
 void read_left_fragment(MatmulTile& tile, const Warp& warp, const Operand& operand) {
   for (int word = 0; word < 4; word++) {
@@ -69,18 +68,11 @@ void multiply_tile(MatmulTile& tile, Warp& warp, const Operand& d, const Operand
   }
 }
 
-// Stands for a matmul while work is counted. Zeros keep later divisions on their usual path.
-void count_matmul(Warp& warp, const Operand& d, int columns) {
-  warp.block->counts.tensor_flops += FLOPS_PER_COLUMN * columns;
-  for (int i = 0; i < columns / 2; i++) warp.registers.at(d.index + i) = {};
-}
-
 // mma.sync. d, a, b, c
 void warp_matmul(Warp& warp, const Instruction& in) {
   warp.require_all_lanes();
   MatmulTile tile;
   tile.columns = 8;
-  if (warp.block->is_counting()) return count_matmul(warp, in[0], tile.columns);
   read_left_fragment(tile, warp, in[1]);
   read_right_fragment(tile, warp, in[2]);
   multiply_tile(tile, warp, in[0], in[3]);
@@ -106,7 +98,6 @@ void finish_group_matmul(Warp& warp, const AsyncMatmul& matmul) {
   Block& block = *warp.block;
   MatmulTile tile;
   tile.columns = matmul.columns;
-  if (block.is_counting()) return count_matmul(warp, in[0], tile.columns);
   if (has_left_fragment(in)) {
     read_left_fragment(tile, warp, in[1]);
   } else {
@@ -137,10 +128,10 @@ void wait_for_group_matmuls(Warp& warp, const Instruction& in) {
 }  // namespace
 
 const Opcodes& MATRIX_OPCODES = *new Opcodes{
-    {"HMMA.16816.F32.BF16", warp_matmul, Pipe::Other},
-    {"HGMMA.64x64x16.F32.BF16", start_group_matmul<64>, Pipe::Other},
-    {"HGMMA.64x128x16.F32.BF16", start_group_matmul<128>, Pipe::Other},
-    {"WARPGROUP.DEPBAR.LE", wait_for_group_matmuls, Pipe::Other},
+    {"HMMA.16816.F32.BF16", warp_matmul},
+    {"HGMMA.64x64x16.F32.BF16", start_group_matmul<64>},
+    {"HGMMA.64x128x16.F32.BF16", start_group_matmul<128>},
+    {"WARPGROUP.DEPBAR.LE", wait_for_group_matmuls},
 };
 
 }  // namespace sass

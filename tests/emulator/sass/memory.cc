@@ -11,7 +11,7 @@ unsigned access_bytes(const Instruction& in) {
   return in.has(Mod::U8) || in.has(Mod::S8) ? 1 : 4;
 }
 
-// Checks and counts the access of a warp, and returns the host address for each lane of its mask.
+// Checks the access of a warp, and returns the host address for each lane of its mask.
 [[gnu::flatten]] PerLane<char*> access_lanes(Warp& warp, const Operand& operand, Space space,
                                              AccessKind kind, unsigned bytes) {
   const Pairs addresses = warp.read_address(operand);
@@ -19,12 +19,6 @@ unsigned access_bytes(const Instruction& in) {
   for_each_lane(warp.mask, [&](int l) {
     memory[l] = warp.access(l, space, kind, addresses[l], bytes);
   });
-  if (!warp.block->is_counting()) return memory;
-  if (space == Space::Shared) {
-    warp.block->counts.add_shared_access(addresses, warp.mask, bytes);
-  } else {
-    warp.block->counts.add_global_access(addresses, warp.mask);
-  }
   return memory;
 }
 
@@ -135,19 +129,19 @@ constexpr char REDUCTIONS[] = "ADD OR MIN MAX 64 STRONG GPU";
 
 // LD and ST take generic addresses. Ours are all global; a shared one would be out of bounds.
 const Opcodes& MEMORY_OPCODES = *new Opcodes{
-    {"LD.E", load_registers<Space::Global>, Pipe::Other, WIDTHS},
-    {"LDG.E", load_registers<Space::Global>, Pipe::Other, WIDTHS},
-    {"LDS", load_registers<Space::Shared>, Pipe::Other, WIDTHS},
-    {"ST.E", store_registers<Space::Global>, Pipe::Other, WIDTHS},
-    {"STG.E", store_registers<Space::Global>, Pipe::Other, WIDTHS},
-    {"STS", store_registers<Space::Shared>, Pipe::Other, WIDTHS},
-    {"RED.E", reduce_in_memory, Pipe::Other, REDUCTIONS},
-    {"REDG.E", reduce_in_memory, Pipe::Other, REDUCTIONS},
-    {"LDSM.16.M88.4", load_matrices<false>, Pipe::Other},
-    {"LDSM.16.MT88.4", load_matrices<true>, Pipe::Other},
-    {"LDGSTS.E", start_copy, Pipe::Other, "BYPASS 128 LTC128B"},
-    {"LDGDEPBAR", commit_copies, Pipe::Other},
-    {"DEPBAR.LE", wait_for_copies, Pipe::Other},
+    {"LD.E", load_registers<Space::Global>, WIDTHS},
+    {"LDG.E", load_registers<Space::Global>, WIDTHS},
+    {"LDS", load_registers<Space::Shared>, WIDTHS},
+    {"ST.E", store_registers<Space::Global>, WIDTHS},
+    {"STG.E", store_registers<Space::Global>, WIDTHS},
+    {"STS", store_registers<Space::Shared>, WIDTHS},
+    {"RED.E", reduce_in_memory, REDUCTIONS},
+    {"REDG.E", reduce_in_memory, REDUCTIONS},
+    {"LDSM.16.M88.4", load_matrices<false>},
+    {"LDSM.16.MT88.4", load_matrices<true>},
+    {"LDGSTS.E", start_copy, "BYPASS 128 LTC128B"},
+    {"LDGDEPBAR", commit_copies},
+    {"DEPBAR.LE", wait_for_copies},
 };
 
 }  // namespace sass

@@ -6,7 +6,6 @@
 //   machine.h, schedule.cc           warps, blocks, and the order in which they run
 //   integer.cc, float.cc, control.cc, memory.cc, matrix.cc, hopper.cc   the instructions
 //   races.cc                         the data race detector
-//   cost.cc                          from counted work to cycles
 //
 // Environment variables:
 //   NEUROSHARD_EMULATOR_LOG=FILE      appends `loaded ARCH KERNEL` and `executed ARCH KERNEL`
@@ -83,9 +82,6 @@ struct Launch {
   const Allocations* allocations;
   Order order = Order::Ascending;
   bool detects_races = false;
-  // If not null, the counted work is appended to this file as a line of JSON. Tensor cores then
-  // compute nothing, so that real sizes take seconds.
-  const char* counts_path = nullptr;
   // If not 0, the tensor cores keep this many fraction bits, from 14 to 25, instead of their own.
   int fraction_bits = 0;
 };

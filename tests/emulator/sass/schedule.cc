@@ -76,8 +76,6 @@ void step(Warp& warp) {
       warp.paths.size() > paths_before && warp.paths.back().state == Path::Polling;
   if (is_retried) return;
   block.executed_instructions++;
-  block.counts.by_pipe[size_t(instruction.pipe)]++;
-  block.counts.stall_cycles += instruction.stall_cycles;
 }
 
 // Opens __syncthreads if all live threads are there, and returns whether it did.
@@ -195,7 +193,6 @@ void run_grid(const Launch& launch) {
     block.index = {number % blocks.x, number / blocks.x % blocks.y, number / blocks.x / blocks.y};
     run_block(block, random);
   }
-  if (block.is_counting()) block.report_counts();
 }
 
 }  // namespace

@@ -265,7 +265,6 @@ std::string run(const Function& function, const sass::Grid& grid, const std::vec
     return "";
   }
   sass::Launch launch{function.name, model().capability, grid, words, &function.context->allocations};
-  launch.counts_path = getenv("STANDIN_COUNTS");
   if (const char* bits = getenv("STANDIN_FRACTION_BITS")) launch.fraction_bits = atoi(bits);
   const std::string failure = sass::run(launch);
   if (is_listed("STANDIN_CORRUPT", function)) *(char*)words[0] ^= 1;

@@ -18,7 +18,6 @@
 //   STANDIN_NO_PAGES=1     allocations take just their own size, instead of pages of 2 MiB
 //   STANDIN_MIG=1          the GPUs are MIG instances of one card, and so share a PCI address
 //   STANDIN_SEED=N         calls are delayed by random times, and streams sometimes run early
-//   STANDIN_COUNTS=FILE    appends the counted work of each launch; tensor cores compute nothing
 //   STANDIN_CORRUPT=a,b    these kernels flip a bit where their first argument points
 //   STANDIN_HANG=a,b       these kernels never end, and nothing runs after them in this process
 //   STANDIN_FAULT=a,b      these kernels access an illegal address, which makes their context unusable

@@ -1,6 +1,5 @@
 //! Checks of the CUDA kernels that need no GPU.
 
-pub mod budgets;
 pub mod cute;
 pub mod emulator;
 pub mod machine_code;

@@ -98,8 +98,6 @@ pub static STEPS: &[Step] = &[
     Step::function("examples", "the programs in examples/", actions::examples),
     Step::function("benchmarks", "every benchmark, once", actions::benchmarks),
     Step::function("machine-code", "the kernels' machine code", || cuda::machine_code::run(&[])),
-    Step::function("kernel-budgets", "the kernels' counted work", || cuda::budgets::run(&[]))
-        .after(BUILT_WITH_EMULATOR),
     Step::function("cute", "tensor-core layouts against NVIDIA's CuTe", || cuda::cute::run(&[]))
         .uses(&["cutlass"]),
     Step::function("triton", "Triton's kernels on the emulator", || cuda::triton::run(&[]))
