@@ -62,6 +62,13 @@ const Model& model() {
   abort();
 }
 
+// The capability for which a fatbin is searched. With CUDA_FORCE_PTX_JIT=1, a driver ignores all machine code (CUDA
+// programming guide, "CUDA environment variables"), as it must on a GPU for which there is none.
+int code_capability() {
+  constexpr int WITHOUT_MACHINE_CODE = 100;
+  return setting("CUDA_FORCE_PTX_JIT", "0") == std::string("1") ? WITHOUT_MACHINE_CODE : model().capability;
+}
+
 int driver_version() { return stoi(setting("STANDIN_DRIVER", "13000")); }
 
 // One for each visible GPU. Never destroyed: other threads may still run at exit.
@@ -83,6 +90,7 @@ struct Function {
   sass::KernelInfo info;
   Context* context;
   unsigned max_dynamic_bytes;
+  int architecture;
   bool is_loaded = true;
 };
 
@@ -264,7 +272,7 @@ std::string run(const Function& function, const sass::Grid& grid, const std::vec
         return "argument word " + std::to_string(i) + " is not allocated on this GPU when the kernel runs";
     return "";
   }
-  sass::Launch launch{function.name, model().capability, grid, words, &function.context->allocations};
+  sass::Launch launch{function.name, code_capability(), grid, words, &function.context->allocations};
   if (const char* bits = getenv("STANDIN_FRACTION_BITS")) launch.fraction_bits = atoi(bits);
   const std::string failure = sass::run(launch);
   if (is_listed("STANDIN_CORRUPT", function)) *(char*)words[0] ^= 1;
@@ -417,12 +425,13 @@ CUresult cuCtxSetCurrent(CUcontext context) {
 CUresult cuModuleLoadData(CUmodule* handle, const void* fatbin) {
   OUTSIDE_CAPTURE;
   OUTSIDE_COLLECTIVES;
-  const auto image = sass::load_module((const char*)fatbin, model().capability);
+  const auto image = sass::load_module((const char*)fatbin, code_capability());
   REQUIRE(image, CUDA_ERROR_NO_BINARY_FOR_GPU);
   REQUIRE(image->driver_version <= driver_version(), CUDA_ERROR_UNSUPPORTED_PTX_VERSION);
   Module module{current};
   for (const auto& [name, info] : image->kernels) {
-    module.functions[name] = new Function{name, info, current, DEFAULT_SHARED_BYTES - info.static_shared_bytes};
+    module.functions[name] =
+        new Function{name, info, current, DEFAULT_SHARED_BYTES - info.static_shared_bytes, image->architecture};
     log_once("loaded " + name);
   }
   return *handle = modules.add(module), CUDA_SUCCESS;
@@ -447,6 +456,7 @@ CUresult cuModuleGetFunction(CUfunction* function, CUmodule handle, const char* 
 
 CUresult cuFuncGetAttribute(int* value, CUfunction_attribute attribute, CUfunction function) {
   OUTSIDE_CAPTURE;
+  if (attribute == CU_FUNC_ATTRIBUTE_PTX_VERSION) return *value = ((Function*)function)->architecture, CUDA_SUCCESS;
   VALID(attribute == CU_FUNC_ATTRIBUTE_SHARED_SIZE_BYTES);
   return *value = ((Function*)function)->info.static_shared_bytes, CUDA_SUCCESS;
 }

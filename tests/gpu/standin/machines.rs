@@ -49,6 +49,20 @@ fn a_single_gpu_repeats_its_hash() {
     }
 }
 
+/// The PTX is Ampere's, in which the kernels for warp groups are empty.
+#[test]
+fn hopper_trains_from_ptx_without_a_self_test() {
+    let Some(host) = Host::new("h100", 1) else { return };
+    let sets = "--set train.steps=1 --set train.batch_sequences=1 --set optim.kind=adamw";
+    let expected = host.cpu_hash(sets);
+    for (variable, has_warp_groups) in [("CUDA_FORCE_PTX_JIT=1", false), ("", true)] {
+        let ran = host.run(&format!("rm -rf gpu; {variable} {TRAIN} --out gpu {sets}"));
+        assert_eq!(ran.state_hash(), expected, "{variable}");
+        let launched = host.kernels("launched");
+        assert_eq!(launched.iter().any(|name| name.ends_with("_wgmma")), has_warp_groups);
+    }
+}
+
 /// Each rank is a process that sees only its own GPU, as under `srun --gpus-per-task=1`.
 #[test]
 fn ranks_with_one_visible_gpu_train_and_a_missing_stream_wait_is_detected() {

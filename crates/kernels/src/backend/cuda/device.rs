@@ -115,6 +115,10 @@ pub trait CudaDevice: Debug + Send + Sync {
     fn describe(&self) -> String;
     /// Major and minor version: (9, 0) is Hopper.
     fn compute_capability(&self) -> (u32, u32);
+    /// Whether it can run the kernels of kernels/*_wgmma.cu.
+    fn has_warp_groups(&self) -> bool {
+        self.compute_capability() == (9, 0)
+    }
     /// The number of streaming multiprocessors.
     fn multiprocessors(&self) -> usize {
         1

@@ -118,6 +118,10 @@ impl CudaDevice for GraphDevice {
         self.device.compute_capability()
     }
 
+    fn has_warp_groups(&self) -> bool {
+        self.device.has_warp_groups()
+    }
+
     fn multiprocessors(&self) -> usize {
         self.device.multiprocessors()
     }

@@ -100,11 +100,6 @@ impl Cuda {
         Modules::load(self.device.compute_capability())
     }
 
-    /// Whether the device can run the kernels of kernels/*_wgmma.cu.
-    fn has_warp_groups(&self) -> bool {
-        self.device.compute_capability() == (9, 0)
-    }
-
     /// Returns `got` if it is a type of activations, else an error.
     fn expect_activation(&self, what: &'static str, got: DType) -> Result<DType, OpError> {
         match got {

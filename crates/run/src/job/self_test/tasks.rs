@@ -159,13 +159,14 @@ pub fn describe_system(gpu: &Cuda) -> Result<String, Unavailable> {
     let driver = driver::detect_gpus().map_or(0, |(version, _)| version);
     Ok(format!(
         "{}, compute capability {major}.{minor}, {} SMs, driver for {}\n\
-         neuroshard {} on {}, kernels {}",
+         neuroshard {} on {}, kernels {}{}",
         device_model(&gpu.describe()),
         gpu.device().multiprocessors(),
         describe_driver(driver),
         env!("CARGO_PKG_VERSION"),
         env::consts::ARCH,
-        gpu.modules()?.hash()
+        gpu.modules()?.hash(),
+        if gpu.device().has_warp_groups() { ", with warp groups" } else { "" }
     ))
 }
 

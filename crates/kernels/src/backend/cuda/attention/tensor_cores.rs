@@ -30,7 +30,7 @@ impl Cuda {
     pub(super) fn attention_uses_wgmma(&self, e: Extents, matrices: &[Matrix]) -> bool {
         let is_aligned = matrices.iter().all(|matrix| matrix.address.0.is_multiple_of(16));
         let has_kernels = matches!(e.head_dim, 64 | 128) && e.rows() > 0 && is_aligned;
-        has_kernels && self.has_warp_groups() && self.launches.attention_wgmma != 0
+        has_kernels && self.device.has_warp_groups() && self.launches.attention_wgmma != 0
     }
 }
 

@@ -19,6 +19,8 @@ use crate::backend::cuda::modules::Modules;
 #[derive(Debug)]
 pub(super) struct Context {
     pub gpu: GpuInfo,
+    /// Whether the loaded code is Hopper's own.
+    pub has_warp_groups: bool,
     device: sys::CUdevice,
     context: sys::CUcontext,
     modules: Vec<sys::CUmodule>,
@@ -57,6 +59,7 @@ impl Context {
         let context = context.map_err(|e| error_without_context("cuDevicePrimaryCtxRetain", e))?;
         let mut opened = Self {
             gpu,
+            has_warp_groups: false,
             device,
             context,
             modules: Vec::new(),
@@ -73,7 +76,18 @@ impl Context {
                 cause: format!("kernels/{file}.cu: {e}"),
             })?);
         }
+        opened.has_warp_groups = opened.gpu.capability == (9, 0) && !opened.is_ampere_code()?;
         Ok(opened)
+    }
+
+    /// With CUDA_FORCE_PTX_JIT, even a Hopper GPU gets Ampere's PTX, in which the kernels for warp
+    /// groups are empty.
+    fn is_ampere_code(&self) -> Result<bool, CudaError> {
+        let handle = self.find("matmul_forward_grid_wgmma")?;
+        let attribute = Attribute::CU_FUNC_ATTRIBUTE_PTX_VERSION;
+        // SAFETY: the function belongs to a loaded module.
+        let version = unsafe { output(|out| calls::cuFuncGetAttribute(out, attribute, handle)) };
+        Ok(version.map_err(|e| self.error("cuFuncGetAttribute", e))? == 80)
     }
 
     /// Makes this the context of the calling thread.

@@ -89,6 +89,10 @@ impl CudaDevice for Gpu {
         self.context.gpu.capability
     }
 
+    fn has_warp_groups(&self) -> bool {
+        self.context.has_warp_groups
+    }
+
     fn multiprocessors(&self) -> usize {
         self.context.gpu.multiprocessors as usize
     }

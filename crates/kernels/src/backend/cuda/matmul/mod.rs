@@ -178,7 +178,10 @@ impl Gemm {
         precision: Precision,
         [a, b]: [Matrix; 2],
     ) -> Result<(), OpError> {
-        if cuda.has_warp_groups() && cuda.launches.matmul_wgmma != 0 && !self.extents.contains(&0) {
+        if cuda.device.has_warp_groups()
+            && cuda.launches.matmul_wgmma != 0
+            && !self.extents.contains(&0)
+        {
             let kernels = TileKernels::wgmma(cuda.launches, precision);
             return self.launch(cuda, op, kernels, |call| call.tensor_maps(&[a, b]));
         }
