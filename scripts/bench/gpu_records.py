@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Keeps the hardware records in docs/evidence/gpus, and their section of docs/evidence/benchmarks.md.
+"""Keeps the hardware records in docs/evidence/gpus.json, and their section of docs/evidence/benchmarks.md.
 
     scripts/bench/gpu_records.py add RECORD   takes in what gpu_check.py has written, and writes the section
     scripts/bench/gpu_records.py write        writes the section, which names the kernels that have changed since
@@ -9,33 +9,38 @@ NEUROSHARD_BIN names the program, which needs its kernels. The default is the re
 """
 
 import argparse
+import json
 import re
 import sys
 import tempfile
+from dataclasses import asdict
 from pathlib import Path
 
 from comparisons.page import PAGE
 from comparisons.workspace import ROOT, Failure
 from gpu.bits import expect_equal, train_on_cpu
 from gpu.machine import Machine
-from gpu.record import PASSED, Record, program_kernels
+from gpu.record import PASSED, Record, program_kernels, to_text
 from gpu.table import tables
 
-RECORDS = ROOT / "docs/evidence/gpus"
+RECORDS = ROOT / "docs/evidence/gpus.json"
 SECTION = re.compile(r"(?<=<!-- gpu_records.py writes from here -->\n).*(?=<!-- to here -->)", re.DOTALL)
 MAX_NAMED_KERNELS = 8
 
 
-def load_all() -> dict[Path, Record]:
-    return {path: Record.load(path) for path in sorted(RECORDS.glob("*.json"))}
+def load_all() -> list[Record]:
+    return [Record.from_json(fields) for fields in json.loads(RECORDS.read_bytes())]
 
 
 def add(path: Path) -> None:
+    """It replaces an earlier record of the same model of GPU."""
     record = Record.load(path)
-    if not record.kernels or not record.runs:
+    if not record.kernels or not record.runs or "first" not in record.parts:
         raise Failure(f"{path} lacks the part `first` on a real GPU")
-    RECORDS.mkdir(exist_ok=True)
-    record.save(RECORDS / f"{'-'.join(re.findall('[a-z0-9]+', record.gpu.lower()))}.json")
+    # A record that CI would refuse belongs in a bug report.
+    repeat_runs([record])
+    records = {it.gpu: it for it in [*load_all(), record]}
+    RECORDS.write_text(to_text([asdict(records[gpu]) for gpu in sorted(records)]))
 
 
 def describe_changes(record: Record, kernels: dict[str, dict[str, str]]) -> str:
@@ -49,37 +54,39 @@ def describe_changes(record: Record, kernels: dict[str, dict[str, str]]) -> str:
     return f"**These kernels have changed since, and have not run on it:** {names}{others}."
 
 
-def describe(path: Path, record: Record, kernels: dict[str, dict[str, str]]) -> str:
+def describe(record: Record, kernels: dict[str, dict[str, str]]) -> str:
     last = max(record.parts.values(), key=lambda part: part["date"])
     unpassed = [f"`{name}`" for name, outcome in record.checks.items() if outcome != PASSED]
     checks = f"These checks failed or were skipped: {', '.join(unpassed)}." if unpassed else "All checks passed."
-    return (f"### {record.gpu}\n\n{tables(record)}\n[The record]({path.relative_to(PAGE.parent)}) is from "
+    return (f"### {record.gpu}\n\n{tables(record)}\n[The record]({RECORDS.name}) is from "
             f"{last['date']}, with driver {record.driver}, and {last['peers'] or 'no peer'}.\n"
             f"{checks} {describe_changes(record, kernels)}\n")
 
 
 def current_page() -> str:
     kernels = program_kernels()
-    section = "".join(f"\n{describe(path, record, kernels)}" for path, record in load_all().items()) + "\n"
+    records = "\n".join(describe(record, kernels) for record in load_all())
+    section = "\n" + (records or "**No GPU has a record yet.**\n") + "\n"
     page, found = SECTION.subn(lambda _: section, PAGE.read_text(encoding="utf-8"))
     if not found:
         raise Failure(f"{PAGE} has no section for the records")
     return page
 
 
-def repeat_runs() -> None:
+def repeat_runs(records: list[Record]) -> None:
     """Most runs are the same in all records, and are repeated once."""
     hashes: dict[str, str] = {}
     with tempfile.TemporaryDirectory() as temporary:
         machine = Machine(Path(temporary), Path(temporary), is_dry=True)
-        for path, record in load_all().items():
+        for record in records:
             for name, run in record.runs.items():
                 arguments = run["arguments"]
                 try:
                     hashes[arguments] = hashes.get(arguments) or train_on_cpu(machine, "run", arguments)
                     expect_equal(hashes[arguments], run["state_hash"], "in the record")
                 except Failure as failure:
-                    raise Failure(f"{path.name}, run {name}: {failure}\n{machine.log('run-cpu').read_text()}") from None
+                    log = machine.log("run-cpu").read_text() if machine.log("run-cpu").exists() else ""
+                    raise Failure(f"{record.gpu}, run {name}: {failure}\n{log}") from None
                 print(f"{record.gpu}, run {name}: this CPU gives {run['state_hash']} too", flush=True)
 
 
@@ -98,7 +105,7 @@ def main() -> None:
         elif current_page() != PAGE.read_text(encoding="utf-8"):
             raise Failure(f"a kernel or a record has changed; run `{sys.argv[0]} write`, and commit {PAGE.name}")
         else:
-            repeat_runs()
+            repeat_runs(load_all())
     except (Failure, OSError) as error:
         sys.exit(f"error: {error}")
 

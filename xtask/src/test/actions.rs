@@ -26,6 +26,7 @@ pub const STRUCTURED_CHECK: &[&str] = &["clients-python", "tests/clients/structu
 pub const REPLAY_CHECK: &[&str] = &["clients-python", "tests/clients/replay_check.py"];
 pub const WANDB_CHECK: &[&str] = &["clients-python", "tests/clients/wandb_check.py"];
 pub const GGUF_CHECK: &[&str] = &["python3", "tests/clients/gguf_check.py"];
+pub const GPU_RECORDS: &[&str] = &["scripts/bench/gpu_records.py", "check"];
 
 /// Installs tools while cargo builds, so that later steps do not wait for downloads.
 pub fn install_tools() -> Result {

@@ -74,6 +74,7 @@ pub static STEPS: &[Step] = &[
         .needs(&["network", "python-clients", "llama-cpp"]),
     Step::function("gpu-check", "the check of GPU machines, on the CPU", actions::gpu_check)
         .needs(&["python-clients"]),
+    Step::command("gpu-records", "the runs of real GPUs, on the CPU", actions::GPU_RECORDS),
     Step::command("transformers", "exports in Hugging Face's transformers", actions::HF_CHECK)
         .needs(&["python-clients"]),
     Step::command("replay", "training against reference/replay.py", actions::REPLAY_CHECK)
