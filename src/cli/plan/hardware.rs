@@ -9,7 +9,7 @@ use neuroshard_run::config::{Devices, Hardware};
 use neuroshard_run::job::{
     RunPreview, measure_rank_speed, ranks_on_a_device, select_device, verify_device,
 };
-use neuroshard_train::parallel::{self, MachineSpeeds, MemoryBudget};
+use neuroshard_train::parallel::{self, GpuRecord, MachineSpeeds, MemoryBudget};
 
 use crate::cli::Failure;
 use crate::cli::terminal::count;
@@ -111,6 +111,12 @@ impl<'a> PlannedMachine<'a> {
                 "{devices} elsewhere; an H200 is assumed where --memory and --hardware say nothing"
             ),
         }
+    }
+
+    /// The record from which [`Self::speeds`] takes the FLOP/s, if it does.
+    pub fn record(&self) -> Option<&'static GpuRecord> {
+        let is_given = self.args.hardware.iter().any(|it| matches!(it, HardwareValue::Flops(_)));
+        GpuRecord::assumed().filter(|_| self.has_gpus && !self.is_this_one() && !is_given)
     }
 
     /// The speeds of a rank: as given, else as measured here, else those of a GPU cluster.

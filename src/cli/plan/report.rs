@@ -7,7 +7,9 @@ use neuroshard_kernels::ops::Precision;
 use neuroshard_model::ActivationMode;
 use neuroshard_run::config::preset_name;
 use neuroshard_run::job::{DataUse, PrivacyBudget, RunPreview};
-use neuroshard_train::parallel::{Layout, MachineSpeeds, RankMemory, SaveMode, gpu_slowdown};
+use neuroshard_train::parallel::{
+    Layout, MachineSpeeds, RankMemory, SaveMode, gpu_slowdown, slowdown_source,
+};
 
 use super::PlannedRun;
 use crate::cli::Failure;
@@ -108,7 +110,11 @@ fn print_cost(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure> {
             if has_one_rank { "" } else { " on the fullest rank" }
         ))?;
     }
-    out.line(format_args!("machine     {}", planned.machine))
+    out.line(format_args!("machine     {}", planned.machine))?;
+    match planned.record {
+        Some(record) => out.line(format_args!("            {record}")),
+        None => Ok(()),
+    }
 }
 
 /// Prints how long the run takes in each profile, and who can audit it then.
@@ -233,8 +239,9 @@ fn print_forecast(
     let slowdown = gpu_slowdown(input.job.precision, input.job.dims.width);
     if placement.has_gpus() && slowdown > 1.0 {
         out.line(format_args!(
-            "            grid is predicted to take {slowdown:.2} times as long as bf16 on an H100, \
-             with a full weight cache"
+            "            grid is predicted to take {slowdown:.2} times as long as bf16 on an {}, \
+             with a full weight cache",
+            slowdown_source()
         ))?;
     }
     if input.budgets.len() > 1 {

@@ -11,30 +11,10 @@ use neuroshard_model::{ActivationMode, BlockMatrix, BlockOrder, CachedLayers};
 use serde::Serialize;
 
 use super::config::Zero;
+use super::gpu_record::{PREDICTED_FLOPS_PER_S, gpu_flops_per_s};
 use super::matrices::{muon_flops, muon_traffic};
 use super::memory::{Buckets, JobShape, RankPosition, TensorKind};
 use super::placement::{Placement, PlacementInput, StageCosts};
-
-/// The predicted time of a step on an H100 in `precision`, relative to the `bf16` profile, for a
-/// model of this `width` whose weights are all in the weight cache.
-///
-/// `grid` runs on tensor cores too, but rounds their operands first. That work grows with the
-/// width, and the matmuls with its square, so a narrow model loses more.
-pub fn gpu_slowdown(precision: Precision, width: usize) -> f64 {
-    if precision != Precision::Grid {
-        return 1.0;
-    }
-    let last = GRID_SLOWDOWNS.len() - 1;
-    let wider = GRID_SLOWDOWNS.partition_point(|(other, _)| *other < width).clamp(1, last);
-    let [(low, at_low), (high, at_high)] = [GRID_SLOWDOWNS[wider - 1], GRID_SLOWDOWNS[wider]];
-    let share = (width.clamp(low, high) - low) as f64 / (high - low) as f64;
-    at_low + share * (at_high - at_low)
-}
-
-/// The widths of the presets from `125m` to `7b`, and the predictions for them from
-/// docs/evidence/benchmarks.md. Narrower and wider models get the nearest one.
-const GRID_SLOWDOWNS: [(usize, f64); 5] =
-    [(768, 1.36), (1152, 1.34), (1920, 1.28), (3072, 1.23), (4224, 1.19)];
 
 /// Speeds of the machines that execute a run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -59,7 +39,7 @@ pub struct MachineSpeeds {
 impl MachineSpeeds {
     /// Hosts with eight large GPUs each.
     pub const GPU_CLUSTER: Self = Self {
-        flops_per_s: 5e14,
+        flops_per_s: PREDICTED_FLOPS_PER_S,
         memory_bytes_per_s: 4e12,
         network_bytes_per_s: 4.5e10,
         host_bytes_per_s: 3.6e11,
@@ -70,8 +50,8 @@ impl MachineSpeeds {
 
     /// [`Self::GPU_CLUSTER`] in the arithmetic of `job`, with this `link` between the GPUs.
     pub fn gpu_cluster(job: &JobShape, link: DeviceTransport) -> Self {
-        let mut speeds = Self::GPU_CLUSTER;
-        speeds.flops_per_s /= gpu_slowdown(job.precision, job.dims.width);
+        let flops_per_s = gpu_flops_per_s(job.precision, job.dims.width);
+        let speeds = Self { flops_per_s, ..Self::GPU_CLUSTER };
         if link == DeviceTransport::Host { speeds.staged_through_host() } else { speeds }
     }
 

@@ -8,7 +8,8 @@ use neuroshard_kernels::ops::Precision;
 use neuroshard_model::ActivationMode;
 
 use super::config::{Zero, default_shards, largest_divisor};
-use super::forecast::{Forecast, MachineSpeeds, gpu_slowdown};
+use super::forecast::{Forecast, MachineSpeeds};
+use super::gpu_record::gpu_slowdown;
 use super::memory::JobShape;
 use super::mesh::can_divide_shards;
 use super::placement::{Placement, PlacementInput};

@@ -12,7 +12,7 @@ use neuroshard_base::units::format_si;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::tuning::Launches;
 use neuroshard_kernels::backend::{DeviceKind, Unavailable};
-use neuroshard_train::parallel::gpu_slowdown;
+use neuroshard_train::parallel::{gpu_slowdown, slowdown_source};
 use neuroshard_train::train::Profile;
 
 use super::tasks::{GpuTask, OpenedGpu};
@@ -228,7 +228,7 @@ impl Diagnosis<'_> {
         let mut text = format!("{:.2} times as long, measured", grid.step_s / bf16.step_s);
         if let Ok(plan) = speed_plan(Profile::Grid, grid.micro_batch_sequences) {
             let predicted = gpu_slowdown(plan.precision, plan.dims.width);
-            text += &format!("; {predicted:.2} is predicted for an H100");
+            text += &format!("; {predicted:.2} is predicted for an {}", slowdown_source());
         }
         (self.observer)(GpuReportEntry::new(SPEED, "grid against bf16", EntryStatus::Info, &text));
     }
