@@ -30,7 +30,7 @@ pub struct Args {
     /// length that the model was trained on, up to 4096.
     #[arg(long, value_name = "N")]
     context: Option<usize>,
-    /// Maximum number of running and queued completions. Further requests get HTTP 429.
+    /// Limit of running and queued completions. A client beyond its share then gets HTTP 429.
     #[arg(long, value_name = "N", default_value_t = 128, help_heading = "Advanced",
           value_parser = clap::value_parser!(u32).range(1..=65536))]
     max_answers: u32,

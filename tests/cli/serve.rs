@@ -327,3 +327,23 @@ fn a_completion_ends_when_its_client_disconnects() {
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     assert_eq!(server.process.wait().unwrap().code(), Some(0));
 }
+
+#[test]
+fn the_largest_request_does_not_hold_up_another_client() {
+    let temp = tempfile::tempdir().unwrap();
+    let run = temp.path().join("run");
+    train(&run, &["train.steps=2"]).ok();
+    let server = Server::start(&run, &["--context", "20000"]);
+    // It takes every place in the batch and in the queue, for longer than any timeout here.
+    let large = json!({
+        "prompt": "He", "max_tokens": 19_000, "ignore_eos": true, "n": 128, "stream": true,
+    });
+    let mut client = TcpStream::connect(&server.address).unwrap();
+    let line = "POST /v1/completions";
+    client.write_all(&server.request(line, "", large.to_string().as_bytes())).unwrap();
+    assert!(BufReader::new(&client).lines().any(|line| line.unwrap().starts_with("data:")));
+    let short = json!({ "prompt": "He", "max_tokens": 2, "cache_salt": "new" }).to_string();
+    let status = |head| server.send(&server.request(line, head, short.as_bytes())).0;
+    assert_eq!(status("Authorization: Bearer another\r\n"), "200");
+    assert_eq!(status(""), "429");
+}

@@ -2,95 +2,24 @@
 //! in the batch and of when other requests arrive or finish.
 //!
 //! Every sequence is decoded one token per step, so each weight is read once for the whole batch.
-//! Long prompts are prefilled in chunks, interleaved with the decoding of the others.
+//! Long prompts are prefilled in chunks, interleaved with the decoding of the others. A sequence
+//! that is preempted for another client is later prefilled again with its output, as in vLLM.
 //!
 //! A pass with few rows also computes the logits after some guessed tokens. A step still chooses
 //! one token in the ordinary way, but if that was the guess, the next step needs no pass.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::ops::Range;
-use std::sync::Arc;
 
-use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_kernels::ops::{Kernels, run_in_pool};
 use rayon::prelude::*;
 
 use super::decoder::{Piece, decode};
 use super::guesses::Guesser;
-use super::prefix_cache::{CacheScope, CachedSequence, PrefixCache, PrefixQuery};
-use super::turn_queue::TurnQueue;
-use super::{
-    KvCache, LogitBias, ModelError, PackedModel, Sampling, TokenLogprobs, TokenRules, sample_token,
-};
-
-/// A prompt to complete.
-#[derive(Clone, Debug, Default)]
-pub struct DecodingRequest {
-    /// At least one token.
-    pub prompt: Vec<u32>,
-    /// Seed of the random numbers. Number i is at (seed, `Sampling`, step 0, index i).
-    pub seed: u64,
-    /// The rule by which tokens are chosen.
-    pub sampling: Sampling,
-    /// Is added to the logits before sampling.
-    pub logit_bias: Arc<LogitBias>,
-    /// They apply before the bias.
-    pub token_rules: Arc<TokenRules>,
-    /// Maximum number of new tokens.
-    pub max_tokens: usize,
-    /// If set, every sampled token is scored, with this many alternatives.
-    pub logprobs: Option<usize>,
-    /// The same for every token of the prompt but the first.
-    pub prompt_logprobs: Option<usize>,
-    /// Its client: whose turn it waits for, and whose prefills it may reuse. It
-    /// does not affect the completion.
-    pub scope: CacheScope,
-    /// Whether each token takes a pass, so that their timing does not show which were guessed.
-    pub no_guesses: bool,
-}
-
-impl DecodingRequest {
-    /// The token after the new ones in `output`, for the logits there, and its score if requested.
-    /// With a `mask`, token `t` can only be chosen if bit `t % 32` of word `t / 32` is set.
-    pub fn choose(
-        &self,
-        logits: &[f32],
-        output: &[u32],
-        stop_tokens: &[u32],
-        mask: Option<&[u32]>,
-    ) -> (u32, Option<TokenLogprobs>) {
-        let index = output.len() as u64;
-        let address = Address { seed: self.seed, purpose: Purpose::Sampling, step: 0, index };
-        let allowed = self.token_rules.apply(logits, self, output, stop_tokens);
-        let mut adjusted = self.sampling.adjust(&allowed, &self.logit_bias, &self.prompt, output);
-        if let Some(mask) = mask {
-            for (token, logit) in adjusted.to_mut().iter_mut().enumerate() {
-                if mask.get(token / 32).is_none_or(|word| (word >> (token % 32)) & 1 == 0) {
-                    *logit = f32::NEG_INFINITY;
-                }
-            }
-        }
-        let token = sample_token(&adjusted, self.sampling, address.uniform_f64());
-        (token, self.logprobs.map(|top| TokenLogprobs::from_logits(logits, token, top)))
-    }
-
-    /// Maximum length of the sequence.
-    fn positions(&self) -> usize {
-        self.prompt.len().saturating_add(self.max_tokens)
-    }
-
-    /// The capacity for its KV cache when that has `tokens`. Most chats allow a whole context and
-    /// use little of it, so the cache grows as it fills.
-    fn capacity(&self, tokens: usize) -> usize {
-        (tokens + 1).next_multiple_of(GROWTH_TOKENS).min(self.positions())
-    }
-
-    fn prefix_query(&self) -> PrefixQuery<'_> {
-        let capacity = self.capacity(self.prompt.len());
-        PrefixQuery { scope: self.scope, prompt: &self.prompt, top: self.prompt_logprobs, capacity }
-    }
-}
+use super::prefix_cache::{CachedSequence, PrefixCache, PrefixQuery};
+use super::turn_queue::{Place, TurnQueue, make_room};
+use super::{DecodingRequest, KvCache, ModelError, PackedModel, TokenLogprobs};
 
 /// What a [`DecodingBatch`] has computed so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -110,9 +39,9 @@ pub struct DecodingBatch<'a> {
     /// The memory budget for all KV caches. `prefixes` gets what the active requests leave.
     cache_bytes: u64,
     prefixes: PrefixCache<'a>,
-    waiting: TurnQueue<(usize, DecodingRequest)>,
+    waiting: TurnQueue<QueuedSequence>,
     /// The requests that have a place and memory, but wait for a prefix that is being computed.
-    admitted: Vec<(usize, DecodingRequest)>,
+    admitted: Vec<QueuedSequence>,
     active: Vec<ActiveSequence>,
     /// Those of the last pass, while a sequence has unused rows of them.
     logits: Vec<f32>,
@@ -121,6 +50,24 @@ pub struct DecodingBatch<'a> {
     /// See [`Self::cache_hits`].
     cache_hits: Vec<(usize, usize)>,
     work: DecodingWork,
+}
+
+/// A sequence that has not started yet, or was preempted.
+struct QueuedSequence {
+    number: usize,
+    request: DecodingRequest,
+    /// The prompt, and the output so far.
+    tokens: Vec<u32>,
+    /// How many scores of the prompt the caller has got. `None` until it has started.
+    reported_scores: Option<usize>,
+}
+
+impl QueuedSequence {
+    fn prefix_query(&self) -> PrefixQuery<'_> {
+        let Self { request, tokens, .. } = self;
+        let capacity = request.capacity(tokens.len());
+        PrefixQuery { scope: request.scope, prompt: tokens, top: request.prompt_logprobs, capacity }
+    }
 }
 
 /// A sequence that is being prefilled or decoded.
@@ -133,6 +80,8 @@ struct ActiveSequence {
     /// Its tokens in the last pass: those of a prompt, or the newest one and any guesses.
     input: Vec<u32>,
     guesser: Guesser,
+    /// How many scores of the prompt the caller has got.
+    reported_scores: usize,
 }
 
 impl ActiveSequence {
@@ -154,10 +103,18 @@ impl ActiveSequence {
         }
     }
 
+    /// Adds the scores of the prompt that the caller has not got yet to `logprobs`.
+    fn report_scores(&mut self, logprobs: &mut Vec<(usize, TokenLogprobs)>) {
+        for score in self.sequence.scores.iter().skip(self.reported_scores) {
+            logprobs.push((self.number, score.clone()));
+            self.reported_scores += 1;
+        }
+    }
+
     /// At most `room` guesses. The last token that the limit allows needs no logits after it.
     fn guess(&self, room: usize) -> Vec<u32> {
         match self.output().len() {
-            done if done == 0 || self.request.no_guesses => Vec::new(),
+            done if done == 0 || self.unseen().len() > 1 || self.request.no_guesses => Vec::new(),
             done => {
                 let mut guesses = self.guesser.guess(&self.sequence.tokens, room);
                 guesses.truncate(self.request.max_tokens - done - 1);
@@ -208,14 +165,14 @@ impl<'a> DecodingBatch<'a> {
         }
     }
 
-    /// Keeps up to `max_bytes` of finished sequences for later prompts of the same [`CacheScope`].
+    /// Keeps up to `max_bytes` of finished sequences for later prompts of the same scope.
     /// They count against the batch's budget, and are evicted when requests need it. Active
     /// sequences share their prefixes in any case.
     pub fn with_prefix_cache(self, max_bytes: u64) -> Self {
         Self { prefixes: PrefixCache::new(self.model, max_bytes), ..self }
     }
 
-    /// Queues a request. As room allows, each [`CacheScope`] in turn has its oldest admitted.
+    /// Queues a request. While others wait, no client keeps more than its share of the batch.
     pub fn add(&mut self, text: usize, request: DecodingRequest) -> Result<(), ModelError> {
         if request.prompt.is_empty() {
             return Err(ModelError::NoTokens);
@@ -230,14 +187,16 @@ impl<'a> DecodingBatch<'a> {
             let free_bytes = self.cache_bytes;
             return Err(ModelError::TooLittleMemory { tokens, needed_bytes, free_bytes });
         }
-        self.waiting.push(request.scope, (text, request));
+        let tokens = request.prompt.clone();
+        let queued = QueuedSequence { number: text, request, tokens, reported_scores: None };
+        self.waiting.push_back(queued.request.scope.client, queued);
         Ok(())
     }
 
     /// Cancels the requests for which `keep` is false.
     pub fn retain(&mut self, keep: impl Fn(usize) -> bool) {
-        self.waiting.retain(|(text, _)| keep(*text));
-        self.admitted.retain(|(text, _)| keep(*text));
+        self.waiting.retain(|queued| keep(queued.number));
+        self.admitted.retain(|queued| keep(queued.number));
         for cancelled in self.active.extract_if(.., |active| !keep(active.number)) {
             self.prefixes.insert(cancelled.sequence);
         }
@@ -294,38 +253,66 @@ impl<'a> DecodingBatch<'a> {
         self.work
     }
 
-    /// Admits waiting requests while there is room.
+    /// Admits waiting requests while there is room, or another client has to make some.
     fn admit_requests(&mut self) {
-        while self.admitted.len() + self.active.len() < MAX_BATCH_SIZE && !self.waiting.is_empty() {
-            let spare_bytes = self.spare_bytes();
-            let size_bytes = |it: &DecodingRequest| KvCache::size_bytes(self.model, it.positions());
-            let next = self.waiting.pop_if(|(_, request)| size_bytes(request) <= spare_bytes);
-            let Some(next) = next else { break };
-            self.admitted.push(next);
+        loop {
+            let places = self.places();
+            let Some(next) = self.waiting.peek(&places) else { break };
+            let new = self.place(next.number, &next.request);
+            let Some(preempted) = make_room(places, new, self.cache_bytes) else { break };
+            self.admitted.extend(self.waiting.pop(new.client));
+            for number in preempted {
+                self.preempt(number);
+            }
+        }
+    }
+
+    /// Returns a request to the head of its client's queue. Its KV cache goes to the prefix cache.
+    fn preempt(&mut self, number: usize) {
+        for queued in self.admitted.extract_if(.., |queued| queued.number == number) {
+            self.waiting.push_front(queued.request.scope.client, queued);
+        }
+        for active in self.active.extract_if(.., |active| active.number == number) {
+            let has_output = !active.output().is_empty();
+            let ActiveSequence { mut request, sequence, reported_scores, .. } = active;
+            if has_output {
+                // The prompt has all its scores.
+                request.prompt_logprobs = None;
+            }
+            let tokens = sequence.tokens.clone();
+            let reported_scores = Some(reported_scores);
+            let queued = QueuedSequence { number, request, tokens, reported_scores };
+            self.waiting.push_front(queued.request.scope.client, queued);
+            self.prefixes.insert(sequence);
         }
     }
 
     /// Starts the admitted requests that have no prefix to wait for.
     fn start_requests(&mut self) -> Result<(), ModelError> {
         let spare_bytes = self.spare_bytes();
-        for (number, request) in mem::take(&mut self.admitted) {
+        for queued in mem::take(&mut self.admitted) {
             let active = self.active.iter().map(|active| &active.sequence);
-            let query = request.prefix_query();
+            let query = queued.prefix_query();
             let started = self.prefixes.start_sequence(self.kernels, query, active, spare_bytes)?;
             let Some(sequence) = started else {
-                self.admitted.push((number, request));
+                self.admitted.push(queued);
                 continue;
             };
-            self.cache_hits.push((number, sequence.cache.position()));
-            self.logprobs.extend(sequence.scores.iter().map(|score| (number, score.clone())));
-            self.active.push(ActiveSequence {
+            let QueuedSequence { number, request, reported_scores, .. } = queued;
+            if reported_scores.is_none() {
+                self.cache_hits.push((number, sequence.cache.position()));
+            }
+            let mut active = ActiveSequence {
                 number,
                 request,
                 sequence,
                 rows: 0..0,
                 input: Vec::new(),
                 guesser: Guesser::new(),
-            });
+                reported_scores: reported_scores.unwrap_or(0),
+            };
+            active.report_scores(&mut self.logprobs);
+            self.active.push(active);
         }
         Ok(())
     }
@@ -342,11 +329,16 @@ impl<'a> DecodingBatch<'a> {
         let mut pieces = Vec::with_capacity(self.active.len());
         let mut row = 0;
         let mut logit_row = 0;
+        // The clients that prefill divide the budgets. Each has used some rows, and some of logits.
+        let prefilling = self.active.iter().filter(|active| active.unseen().len() > 1);
+        let shares = BTreeSet::from_iter(prefilling.map(|it| it.request.scope.client)).len().max(1);
+        let mut used = BTreeMap::<u64, (usize, usize)>::new();
         for active in &mut self.active {
             let is_scored = !active.unscored().is_empty();
-            let mut room = MAX_NEW_TOKENS.saturating_sub(row);
+            let (own_rows, own_logit_rows) = used.entry(active.request.scope.client).or_default();
+            let mut room = (MAX_NEW_TOKENS / shares).saturating_sub(*own_rows);
             if is_scored {
-                room = room.min(MAX_SCORED_ROWS.saturating_sub(logit_row));
+                room = room.min((MAX_SCORED_ROWS / shares).saturating_sub(*own_logit_rows));
             }
             let unseen = active.unseen();
             let known = &unseen[..unseen.len().min(room.max(1))];
@@ -363,6 +355,8 @@ impl<'a> DecodingBatch<'a> {
             active.rows = logit_row..logit_row + wanted;
             logit_row += wanted;
             row += count;
+            *own_logit_rows += wanted;
+            *own_rows += count;
             let tokens = &active.input;
             let rows = row - count..row;
             pieces.push(Piece { sequence: cache, tokens, rows, wanted: row - wanted..row });
@@ -384,9 +378,9 @@ impl<'a> DecodingBatch<'a> {
             let targets = logits.par_chunks(vocab).zip(active.unscored());
             let score = |(logits, &token)| TokenLogprobs::from_logits(logits, token, top);
             let scores = run_in_pool(self.kernels, || targets.map(score).collect::<Vec<_>>());
-            self.logprobs.extend(scores.iter().map(|score| (active.number, score.clone())));
             active.rows.start += scores.len();
             active.sequence.scores.extend(scores);
+            active.report_scores(&mut self.logprobs);
         }
     }
 
@@ -437,9 +431,17 @@ impl<'a> DecodingBatch<'a> {
 
     /// The memory that the admitted and the active requests leave.
     fn spare_bytes(&self) -> u64 {
-        let admitted = self.admitted.iter().map(|(_, request)| request);
-        let requests = admitted.chain(self.active.iter().map(|active| &active.request));
-        self.cache_bytes - requests.map(|request| self.size_bytes(request)).sum::<u64>()
+        self.cache_bytes - self.places().iter().map(|place| place.size_bytes).sum::<u64>()
+    }
+
+    /// Those of the active and then of the admitted requests.
+    fn places(&self) -> Vec<Place> {
+        let active = self.active.iter().map(|it| self.place(it.number, &it.request));
+        active.chain(self.admitted.iter().map(|it| self.place(it.number, &it.request))).collect()
+    }
+
+    fn place(&self, number: usize, request: &DecodingRequest) -> Place {
+        Place { number, client: request.scope.client, size_bytes: self.size_bytes(request) }
     }
 
     fn size_bytes(&self, request: &DecodingRequest) -> u64 {
@@ -447,10 +449,6 @@ impl<'a> DecodingBatch<'a> {
     }
 }
 
-/// A KV cache grows by this many tokens. The copy costs about as much as attending to it once.
-const GROWTH_TOKENS: usize = 256;
-/// Larger batches do not make the matmuls faster.
-const MAX_BATCH_SIZE: usize = 32;
 /// The token budget of a step, so that a long prefill does not stall the other requests.
 const MAX_NEW_TOKENS: usize = 256;
 /// A pass with more rows is bound by arithmetic, not by reading the weights, so a guess would cost

@@ -16,6 +16,7 @@ mod config;
 mod decoder;
 mod decoding_batch;
 mod decoding_buffers;
+mod decoding_request;
 mod executor;
 mod generate;
 mod growth;
@@ -48,7 +49,8 @@ pub use activations::{
 };
 pub use bucket::{Bucket, TiedHead};
 pub use config::{Config, Dims, PRESETS, shortest_decimal};
-pub use decoding_batch::{DecodingBatch, DecodingRequest, DecodingWork};
+pub use decoding_batch::{DecodingBatch, DecodingWork};
+pub use decoding_request::DecodingRequest;
 pub use generate::{KvCache, NewTokens};
 pub use growth::{GrownState, Growth};
 pub use logprobs::TokenLogprobs;

@@ -11,9 +11,14 @@ use neuroshard_kernels::ops::Kernels;
 
 use super::{KvCache, ModelError, PackedModel, TokenLogprobs};
 
-/// Identifies the requests that may share computation: those of one client.
+/// Identifies the requests that may share computation: those of one client with one salt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CacheScope(pub u64);
+pub struct CacheScope {
+    /// Clients get equal shares of a batch, however many salts they use.
+    pub client: u64,
+    /// Keeps some of a client's requests apart from its others.
+    pub salt: u64,
+}
 
 /// The tokens of a sequence, and what has been computed for them.
 pub(super) struct CachedSequence {

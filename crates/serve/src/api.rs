@@ -115,7 +115,7 @@ impl Api {
         // Tokenizing a long prompt must not block other requests.
         let parse = move || CompletionRequest::parse(endpoint, &body, &model, limit);
         let request = self.blocking.run(parse).await?;
-        let permits = self.engine.admit(&request)?;
+        let permits = self.engine.admit(client, &request)?;
         let charge = match payer {
             Some((billing, key)) => {
                 // The prompt is billed at once, so a customer must not wait for a broken server.

@@ -30,7 +30,7 @@ impl ClientIds {
 
     /// The part of the prefix cache for the requests of `client` that have this `cache_salt`.
     pub fn cache_scope(&self, client: u64, salt: Option<&str>) -> CacheScope {
-        CacheScope(self.0.hash_one((client, salt)))
+        CacheScope { client, salt: self.0.hash_one(salt) }
     }
 }
 

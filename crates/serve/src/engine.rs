@@ -13,8 +13,8 @@ use neuroshard_model::{
 };
 use rayon::prelude::*;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::capacity::{Capacity, Permit};
 use super::completion_text::{CompletionText, FinishReason};
 use super::grammar::GrammarState;
 use super::request::CompletionRequest;
@@ -26,7 +26,7 @@ pub const PIPELINE_LANES: usize = 4;
 /// A handle to the decoding threads, which exit when this is dropped.
 pub struct Engine {
     lanes: Vec<Lane>,
-    permits: Arc<Semaphore>,
+    capacity: Capacity,
     pipeline: Option<Arc<DecodingPipeline>>,
 }
 
@@ -37,9 +37,6 @@ struct Lane {
     /// Each of its sequences holds a clone.
     load: Arc<()>,
 }
-
-/// Admission for the completions of one request.
-pub struct Permits(OwnedSemaphorePermit);
 
 /// The progress of one completion.
 #[derive(Clone, Debug)]
@@ -78,7 +75,7 @@ struct Sequence {
 struct Slot {
     /// Closed when the client disconnects. Holds at most the completion's tokens.
     events: UnboundedSender<Result<CompletionEvent, ApiError>>,
-    permit: OwnedSemaphorePermit,
+    permit: Permit,
     load: Arc<()>,
 }
 
@@ -105,7 +102,7 @@ impl Engine {
             let thread = thread::Builder::new().name("engine".into()).spawn(work)?;
             lanes.push(Lane { inbox, thread, load: Arc::default() });
         }
-        Ok(Self { lanes, permits: Arc::new(Semaphore::new(options.max_completions)), pipeline })
+        Ok(Self { lanes, capacity: Capacity::new(options.max_completions), pipeline })
     }
 
     /// Checks that the threads are running, and that a pool has all layers.
@@ -119,11 +116,10 @@ impl Engine {
     }
 
     /// Admission control: reserves capacity for a valid request before any work is done.
-    pub fn admit(&self, request: &CompletionRequest) -> Result<Permits, ApiError> {
-        let count = request.receipt.choices.len();
-        match self.permits.clone().try_acquire_many_owned(count as u32) {
-            Ok(permits) => Ok(Permits(permits)),
-            Err(_) => {
+    pub fn admit(&self, client: u64, request: &CompletionRequest) -> Result<Vec<Permit>, ApiError> {
+        match self.capacity.admit(client, request.receipt.choices.len()) {
+            Some(permits) => Ok(permits),
+            None => {
                 self.check()?;
                 let message = "the server is at capacity; try again in a moment";
                 Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, message))
@@ -134,7 +130,7 @@ impl Engine {
     /// Starts all completions of a request. Dropping the result cancels them.
     pub fn begin(
         &self,
-        Permits(mut permits): Permits,
+        permits: Vec<Permit>,
         request: &CompletionRequest,
         scope: CacheScope,
         is_remote: bool,
@@ -147,10 +143,9 @@ impl Engine {
             lanes.min_by_key(|lane| Arc::strong_count(&lane.load)).ok_or_else(engine_failed)?;
         // On an encrypted link, bursts of tokens would show where a text repeats its context.
         let no_guesses = (is_remote && request.stream) || self.pipeline.is_some();
-        for (choice, decoding) in request.receipt.requests().enumerate() {
+        for (choice, (decoding, permit)) in request.receipt.requests().zip(permits).enumerate() {
             let progress = ChoiceProgress::new(model, choice, &decoding, request);
             let progress = progress.map_err(|error| ApiError::internal(&error))?;
-            let Some(permit) = permits.split(1) else { unreachable!("one for each completion") };
             let slot = Slot { events: events.clone(), permit, load: lane.load.clone() };
             let text = Sequence { progress, grammar: request.grammar.clone(), slot };
             let request = DecodingRequest { scope, no_guesses, ..decoding };
@@ -323,27 +318,27 @@ mod tests {
 
     use super::*;
 
-    /// Records the free capacity at the moment when it is woken.
+    /// Records whether it is admitted again at the moment when it is woken.
     struct Client {
-        permits: Arc<Semaphore>,
-        available: OnceLock<usize>,
+        capacity: Capacity,
+        is_admitted: OnceLock<bool>,
     }
 
     impl Wake for Client {
         fn wake(self: Arc<Self>) {
-            self.available.get_or_init(|| self.permits.available_permits());
+            self.is_admitted.get_or_init(|| self.capacity.admit(0, 1).is_some());
         }
     }
 
     #[test]
     fn capacity_is_released_before_the_last_event() {
-        let permits = Arc::new(Semaphore::new(1));
-        let permit = permits.clone().try_acquire_owned().unwrap();
+        let capacity = Capacity::new(1);
+        let permit = capacity.admit(0, 1).unwrap().remove(0);
         let (events, mut received) = unbounded_channel();
-        let client = Arc::new(Client { permits, available: OnceLock::new() });
+        let client = Arc::new(Client { capacity, is_admitted: OnceLock::new() });
         let waker = Waker::from(client.clone());
         assert!(received.poll_recv(&mut Context::from_waker(&waker)).is_pending());
         Slot { events, permit, load: Arc::default() }.finish(Err(engine_failed()));
-        assert_eq!(client.available.get(), Some(&1));
+        assert_eq!(client.is_admitted.get(), Some(&true));
     }
 }

@@ -26,6 +26,7 @@ mod audit;
 #[cfg(feature = "federation")]
 pub mod billing;
 mod blocking;
+mod capacity;
 mod client_id;
 mod completion_text;
 mod engine;

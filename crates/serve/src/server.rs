@@ -17,7 +17,7 @@ use super::{AccessPolicy, Billing, ConnectionHandler, ServedModel, Transport};
 
 /// The settings of a server.
 pub struct ServerOptions {
-    /// The maximum number of running and queued completions.
+    /// The number of running and queued completions beyond which a client gets only its share.
     pub max_completions: usize,
     /// The memory budget of the KV cache.
     pub cache_bytes: u64,

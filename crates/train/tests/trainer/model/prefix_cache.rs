@@ -22,7 +22,7 @@ fn request(prompt: &[u32], scope: u64) -> DecodingRequest {
         prompt: prompt.to_vec(),
         max_tokens: 3,
         logprobs: Some(5),
-        scope: CacheScope(scope),
+        scope: CacheScope { client: scope, salt: 0 },
         ..DecodingRequest::default()
     }
 }
@@ -221,4 +221,54 @@ fn finished_sequences_share_the_scores_that_they_have() {
     assert_eq!(cached, 23);
     let continued = DecodingRequest { prompt: text, ..choice(20, 1, Some(2), 0) };
     assert_eq!(ask(continued).0, 23, "only the prompt was scored");
+}
+
+/// A client that fills the batch, its memory or its prefill does not delay another, whatever salts
+/// it uses. What it loses to that one is computed again, with the same tokens and scores.
+#[test]
+fn a_full_batch_makes_room_for_another_client() {
+    let (cpu, model) = load(Precision::Grid);
+    let size_bytes = |tokens| KvCache::size_bytes(&model, tokens);
+    // Without places; without memory; and without memory while long prompts are being scored.
+    for (count, context, cache_bytes, prefix_bytes) in [
+        (34, 2, u64::MAX, u64::MAX),
+        (3, 2, 3 * size_bytes(18), 0),
+        (3, 90, 3 * size_bytes(106), 0),
+    ] {
+        let large = (0..count).map(|salt| DecodingRequest {
+            seed: salt,
+            max_tokens: 12,
+            scope: CacheScope { client: 0, salt },
+            ..choice(context, 1, Some(2), 0)
+        });
+        let requests = Vec::from_iter(large.chain([choice(context.min(40), 2, None, 1)]));
+        let last = requests.len() - 1;
+        let mut batch =
+            DecodingBatch::new(&cpu, &model, &[], cache_bytes).with_prefix_cache(prefix_bytes);
+        let mut answers = vec![Answer::default(); requests.len()];
+        let mut started = 0;
+        for step in 0.. {
+            let new = match step {
+                0 => 0..last,
+                2 => last..last + 1,
+                _ if batch.is_empty() => break,
+                _ => 0..0,
+            };
+            for number in new {
+                batch.add(number, requests[number].clone()).unwrap();
+            }
+            for (number, token) in batch.step().unwrap() {
+                answers[number].output.extend(token);
+            }
+            for (number, score) in batch.take_logprobs() {
+                answers[number].scores.push(score);
+            }
+            started += batch.cache_hits().len();
+            assert_eq!(answers[last].output.len(), usize::from(step >= 2), "{count}, {context}");
+        }
+        assert_eq!(started, requests.len());
+        for (request, answer) in requests.iter().zip(answers) {
+            assert_eq!(answer, decode_alone(&cpu, &model, request, &[], |_| None));
+        }
+    }
 }
