@@ -31,8 +31,8 @@ pub fn clean_up_on_signal() {
     _ = ready.recv();
 }
 
-/// While this value lives, Ctrl-C ends the process at once. Downloads and the preparation of data
-/// do not poll the [`StopSignal`], and can take hours.
+/// While this value lives, Ctrl-C ends the process at once. The rendezvous, downloads and the
+/// preparation of data do not poll the [`StopSignal`], and can take hours.
 #[derive(Debug)]
 pub struct ExitOnSignal {
     /// The thread exits when this is dropped.

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use neuroshard_collective as collective;
 
+use super::interrupt::ExitOnSignal;
 use super::output::{Stdout, print_to_stderr};
 use super::progress::SlowNotice;
 use super::{CommandStatus, FAILED, Failure, error_text};
-use crate::job::{Blame, Rank};
+use crate::job::{Blame, Rank, StopSignal};
 
 /// What a rank's failure says about the job, from the most informative to the least.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -31,12 +32,25 @@ pub fn run(
     out: &mut Stdout,
     body: impl Fn(&Rank, &mut Stdout) -> Result<CommandStatus, Failure> + Sync,
 ) -> Result<CommandStatus, Failure> {
+    run_until(None, threads, dir, out, body)
+}
+
+/// Like [`run`], for a command whose signals only set `stop`. That ends the process while it waits
+/// for the other ranks, which may never come.
+pub fn run_until(
+    stop: Option<&StopSignal>,
+    threads: Option<usize>,
+    dir: &Path,
+    out: &mut Stdout,
+    body: impl Fn(&Rank, &mut Stdout) -> Result<CommandStatus, Failure> + Sync,
+) -> Result<CommandStatus, Failure> {
     if let Some(ranks) = threads {
         return run_in_threads(Rank::threads(ranks)?, out, &body);
     }
     let connecting = collective::is_rank_zero().then(|| SlowNotice::new("connecting the ranks"));
+    let interruptible = stop.map(ExitOnSignal::new);
     let rank = Rank::connect(dir)?;
-    drop(connecting);
+    drop((connecting, interruptible));
     let outcome =
         if rank.is_rank_zero() { body(&rank, out) } else { body(&rank, &mut Stdout::quiet()) };
     match outcome {

@@ -49,7 +49,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     // Even a rank with invalid settings must meet the others; `Job::open` reports the error once.
     let dir = config.run_dir().unwrap_or_else(|_| PathBuf::from("."));
-    ranks::run(args.run.ranks, &dir, out, |rank, out| {
+    ranks::run_until(Some(&stop), args.run.ranks, &dir, out, |rank, out| {
         let options = JobOptions { rank: rank.clone(), stop: stop.clone(), started: Some(begun) };
         // Downloads and the preparation of data report their own progress.
         let is_silent = config.data.is_empty() && config.from.is_none();

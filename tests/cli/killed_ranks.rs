@@ -121,6 +121,31 @@ fn a_suspension_may_outlast_the_timeout() {
 }
 
 #[test]
+fn a_rank_that_waits_for_the_others_obeys_signals() {
+    let temp = tempfile::tempdir().unwrap();
+    let waiting = [Signal::TERM, Signal::INT].map(|signal| {
+        let meet = temp.path().join(format!("{}.meet", signal.as_raw()));
+        let mut command = Command::new(PROGRAM);
+        command.args(small_run(&temp.path().join("run"), &SETS)).env_remove("NEUROSHARD_JOB");
+        command.env("NEUROSHARD_RENDEZVOUS", format!("file://{}", meet.display()));
+        command.env("NEUROSHARD_RANKS", "2").env("NEUROSHARD_RANK", "0");
+        let words = meet.with_extension("words");
+        command.stderr(File::create(&words).unwrap());
+        let mut job = Job { ranks: vec![command.spawn().unwrap()], words };
+        while !meet.exists() {
+            assert!(job.runs(), "{}", fs::read_to_string(&job.words).unwrap());
+            sleep(Duration::from_millis(2));
+        }
+        kill_process(Pid::from_child(&job.ranks[0]), signal).unwrap();
+        (job, meet)
+    });
+    for (mut job, meet) in waiting {
+        assert_eq!(job.end(), [Some(85)]);
+        assert!(!meet.exists(), "it has left its secret");
+    }
+}
+
+#[test]
 fn killed_ranks_do_not_change_the_result() {
     let wanted = sweep::cases(50, 12);
     let temp = tempfile::tempdir().unwrap();

@@ -158,7 +158,7 @@ impl TrainerLaunch<'_> {
             end_narration();
             return Ok(self.conclude(ending, &printer, started, out));
         }
-        ranks::run(self.ranks, &self.config.rendezvous_dir(), out, |rank, out| {
+        ranks::run_until(Some(stop), self.ranks, &own, out, |rank, out| {
             let world = rank.world.as_ref();
             let is_stopped = !stop.reasons().gather(world).map_err(job::Error::from)?.is_empty();
             let is_idle = all_reduce_or(world, is_idle.into()).map_err(job::Error::from)? > 0;

@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{self, Path, PathBuf};
 use std::{env, fs, io};
 
+use neuroshard_base::files::Temporary;
 use neuroshard_base::format::Format;
 use neuroshard_base::{files, format};
 use serde::{Deserialize, Serialize};
@@ -53,11 +54,12 @@ pub(super) struct RendezvousFile {
     pub addresses: Vec<SocketAddr>,
 }
 
-/// A secret that rank 0 has stored. Dropping it removes the files.
+/// A secret that rank 0 has stored. Dropping it removes the files, and so does a signal.
 #[derive(Debug)]
 pub struct Published {
     pub(super) secret: Secret,
     pub(super) files: Vec<PathBuf>,
+    _temporaries: Vec<Temporary>,
 }
 
 impl Drop for Published {
@@ -95,6 +97,7 @@ impl Rendezvous {
         let secret = Secret::generate().map_err(Error::system("drawing a secret"))?;
         let job = self.job.clone();
         let contents = RendezvousFile { job, token: secret.to_hex(), host: host_name(), addresses };
+        let _creating = Temporary::creating();
         let files = match &self.endpoint {
             Endpoint::Address(_) => self.write_copies(&contents, env::home_dir())?,
             Endpoint::File(place) => {
@@ -104,7 +107,8 @@ impl Rendezvous {
                 vec![write(&path, &contents)?]
             }
         };
-        Ok(Published { secret, files })
+        let _temporaries = files.iter().map(|path| Temporary::new(path)).collect();
+        Ok(Published { secret, files, _temporaries })
     }
 
     /// Writes the file into the run's directory. That of an audit is the working directory, which
