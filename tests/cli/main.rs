@@ -33,6 +33,7 @@ mod federation;
 mod file_errors;
 mod fine_tuning;
 mod forged_models;
+mod founding;
 mod full_disk;
 mod generate;
 mod gguf;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::files;
+use neuroshard_base::files::{self, DirLock};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
 use neuroshard_node::node::access::STATE;
@@ -16,6 +16,7 @@ use neuroshard_run::job::{
     AgreedModel, Error, FederationError, GENESIS_FILE, MemberWeights, ModelWork, command_line,
     genesis_in, node_history,
 };
+use neuroshard_train::train::StopSignal;
 
 /// The directory of a member's node: its key, its copy of the chain, and the spool of its trainer.
 ///
@@ -25,6 +26,16 @@ use neuroshard_run::job::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeDir {
     path: PathBuf,
+}
+
+/// What commands change in several steps while the node runs. Each part has its own lock, because
+/// a preparation can take hours, and the node holds that of the whole directory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LockedPart {
+    /// The folder in which an offered text is prepared.
+    Text,
+    /// The volunteers' codes.
+    Codes,
 }
 
 impl NodeDir {
@@ -45,6 +56,31 @@ impl NodeDir {
         Ok(files::reject_links_out_of(&self.path)?)
     }
 
+    /// Waits until no other command changes `part`, or until `stop` is requested.
+    pub(crate) fn lock(&self, part: LockedPart, stop: &StopSignal) -> Result<DirLock, Error> {
+        self.open_for_writing()?;
+        // A mistyped path must not become a directory.
+        self.genesis()?;
+        let (name, work) = match part {
+            LockedPart::Text => (".lock-text", "prepares a text"),
+            LockedPart::Codes => (".lock-codes", "changes the volunteers' addresses"),
+        };
+        let dir = self.path.join(name);
+        files::create_dir(&dir, 0o700)?;
+        let mut has_told = false;
+        while !stop.is_requested() {
+            let owner = match DirLock::take_within(&dir, LOCK_PATIENCE, |_| ())? {
+                Ok(lock) => return Ok(lock),
+                Err(held) => held.owner,
+            };
+            if !std::mem::replace(&mut has_told, true) {
+                let path = self.path.display();
+                neuroshard_run::progress::note(format!("waiting while {owner} {work} in {path}"));
+            }
+        }
+        Err(FederationError::Stopped.into())
+    }
+
     /// Returns the member's public key. Creates the directory and the key if they are missing.
     ///
     /// # Errors
@@ -53,6 +89,21 @@ impl NodeDir {
         self.open_for_writing()?;
         node::check_directory(&self.path, None)?;
         node::access::create(&self.path)?;
+        let has_key = || files::exists(&self.path.join(node::KEY_FILE));
+        let lock =
+            files::lock_unless_done(&self.path.join(node::KEY_FILE), &self.path, has_key, |_| ())?;
+        let key = self.load_or_create_key()?;
+        // Whoever waits for the lock finds the key, and needs it no longer.
+        if let Some(lock) = lock {
+            lock.allow_removal();
+            files::remove_file(lock.path())?;
+        }
+        Ok(key)
+    }
+
+    /// The same, for a caller that holds the directory's lock.
+    pub(crate) fn load_or_create_key(&self) -> Result<PeerId, Error> {
+        node::check_directory(&self.path, None)?;
         Ok(node::load_or_create_key(&self.path)?.public_key())
     }
 
@@ -246,5 +297,7 @@ pub(super) fn retry_while_busy<T>(
 }
 
 const PRIVATE_TEXT: &str = "private-text-path";
+/// A shorter wait for a lock is not worth a message.
+const LOCK_PATIENCE: Duration = Duration::from_secs(1);
 const MAX_SUBMIT_TRIES: usize = 100;
 const SUBMIT_PAUSE: Duration = Duration::from_millis(300);

@@ -42,7 +42,8 @@ pub struct PreparedText {
 
 impl PreparedText {
     /// Takes prepared datasets as they are, and prepares the other `texts` in the directory of
-    /// `node`, all with one tokenizer. The same call resumes an interrupted preparation.
+    /// `node`, all with one tokenizer. The same call resumes an interrupted preparation. All
+    /// commands use the same folder, so the caller holds a lock until it drops the result.
     pub fn new(
         texts: &[LocatedText],
         node: Option<&Path>,

@@ -1,8 +1,8 @@
 //! [`GenesisConfig`]: founds a federation.
 
 use std::fmt::Display;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
@@ -11,21 +11,21 @@ use neuroshard_base::naming::named;
 use neuroshard_data::TextOptions;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, SlowestMember};
 use neuroshard_diloco::spool::Spool;
-use neuroshard_node::node;
 use neuroshard_node::node::SPOOL;
 use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
 use neuroshard_run::config::{Founding, Layer};
 use neuroshard_run::job::{
-    DirectoryKind, Error, FederationError, GENESIS_FILE, HubSelection, JobConfig, Length,
-    MemberWeights, Request, node_history, prepare_stories, prepare_stories_for_model,
+    Error, FederationError, GENESIS_FILE, HubSelection, JobConfig, Length, MemberWeights, Request,
+    node_history, prepare_stories, prepare_stories_for_model,
 };
 
+use super::claim::FoundingClaim;
 use super::corpora::{FoundingCorpus, set_corpora};
 use super::fit::warn_of_epochs;
 use super::predecessor::Predecessor;
 use super::target::{FederationTarget, ResolvedFederation, TextStore, check_model, epochs_of};
 use crate::agreed::InitialModel;
-use crate::archiving::{ARCHIVE_MARKER, Archiving, AskArchiving};
+use crate::archiving::{Archiving, AskArchiving};
 use crate::corpora::{CorpusLabels, DatasetEvent, DatasetObserver, RequestedCorpus};
 use crate::governance::check_name;
 use crate::node_dir::NodeDir;
@@ -155,10 +155,10 @@ impl GenesisConfig {
         if path.exists() {
             return Err(FederationError::GenesisExists(path.to_owned()).into());
         }
-        let new_files = self.founder.as_ref().map(|founder| NewFiles::before(&founder.dir));
+        let claim = self.founder.as_ref().map(|it| FoundingClaim::take(&it.dir)).transpose()?;
         let written = self.write(request, path, observer, ask);
-        if let (Err(_), Some(new_files)) = (&written, new_files) {
-            new_files.remove();
+        if let (Err(_), Some(claim)) = (&written, claim) {
+            claim.undo();
         }
         written
     }
@@ -311,13 +311,10 @@ impl Founder {
     /// Prepares its directory, and returns it as a member.
     fn enroll(&self, predecessor: Option<&Predecessor>) -> Result<GenesisMember, Error> {
         let path = self.dir.path();
-        if self.dir.has_genesis() {
-            return Err(FederationError::OtherFederation(path.to_owned()).into());
-        }
         if let Some(predecessor) = predecessor {
             self.dir.inherit_from(predecessor.dir())?;
         }
-        let key = self.dir.create_key()?;
+        let key = self.dir.load_or_create_key()?;
         // The dataset goes into the spool, which needs the permissions that the node insists on.
         Spool::open(&path.join(SPOOL))?;
         let folder = path.file_name().unwrap_or_default().to_string_lossy();
@@ -330,42 +327,6 @@ impl Founder {
             member.addresses.clone_from(&self.addresses);
         }
         Ok(member)
-    }
-}
-
-/// What a founding would create in and above the founder's directory.
-struct NewFiles {
-    entries: Vec<PathBuf>,
-    /// Innermost first.
-    dirs: Vec<PathBuf>,
-}
-
-impl NewFiles {
-    fn before(founder: &NodeDir) -> Self {
-        let dir = founder.path();
-        let is_absent = |path: &Path| {
-            path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        };
-        // A directory that belongs to a federation is refused, and its node may be starting.
-        let inherited = DirectoryKind::Member.lasting().iter().filter(|it| it.is_inherited());
-        let inherited = inherited.flat_map(|it| Path::new(it.path).ancestors());
-        let inherited = inherited.filter(|path| *path != Path::new("")).map(|it| dir.join(it));
-        let entries =
-            inherited.chain([dir.join(SPOOL), dir.join(ARCHIVE_MARKER), node::database(dir)]);
-        Self {
-            entries: entries.filter(|path| !founder.has_genesis() && is_absent(path)).collect(),
-            dirs: dir.ancestors().take_while(|path| is_absent(path)).map(Path::to_owned).collect(),
-        }
-    }
-
-    /// Ignores failures, because the founding's own error matters more.
-    fn remove(self) {
-        for path in self.entries {
-            _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
-        }
-        for dir in self.dirs {
-            _ = fs::remove_dir(dir);
-        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! `corpora`. `predecessor` reads the halted federation, and `inheritance` derives the funds and
 //! grants that carry over. `lasting_state` hands on a member's own files.
 
+mod claim;
 mod corpora;
 mod fit;
 mod genesis;

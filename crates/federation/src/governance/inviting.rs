@@ -7,10 +7,11 @@ use neuroshard_node::node;
 use neuroshard_node::node::{InvitationTerms, JoinAddress, JoinCodes, MemberList};
 use neuroshard_protocol::Grant;
 use neuroshard_run::job::{Error, FederationError};
+use neuroshard_train::train::StopSignal;
 
 use super::agenda::LedgerView;
 use super::tolerance::ToleranceChange;
-use crate::node_dir::NodeDir;
+use crate::node_dir::{LockedPart, NodeDir};
 
 /// What an invitation offers: the arguments of `neuroshard federation invite`.
 #[derive(Clone, Copy, Debug)]
@@ -129,7 +130,7 @@ impl NodeDir {
                 federation with `federation create`";
             return Err(Error::invalid("federation.data_bundle", reason));
         }
-        self.open_for_writing()?;
+        let _lock = self.lock(LockedPart::Codes, &StopSignal::new())?;
         let addresses = self.addresses_for_volunteers()?;
         if addresses.iter().all(NodeAddress::is_private) {
             tracing::warn!(
@@ -168,7 +169,7 @@ impl NodeDir {
     /// # Errors
     /// [`FederationError::Node`] if there is no such code.
     pub fn revoke_join_address(&self, name: &str) -> Result<(), Error> {
-        self.open_for_writing()?;
+        let _lock = self.lock(LockedPart::Codes, &StopSignal::new())?;
         Ok(JoinCodes::new(self.path()).revoke(name)?)
     }
 }

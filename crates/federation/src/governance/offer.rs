@@ -20,7 +20,7 @@ use crate::corpora::{
     CorpusFacts, CorpusLabels, DatasetEvent, PreparedText, RequestedCorpus, parse_weight,
     unused_name,
 };
-use crate::node_dir::NodeDir;
+use crate::node_dir::{LockedPart, NodeDir};
 
 /// The corpora that a member brings: the arguments of `neuroshard join`. All can read them.
 #[derive(Clone, Debug, Default)]
@@ -110,6 +110,7 @@ impl OfferedText {
             ..Options::default()
         };
         let texts = std::slice::from_ref(&self.text);
+        let _lock = downloads.dir.lock(LockedPart::Text, downloads.stop)?;
         let prepared =
             PreparedText::new(texts, Some(view.dir.path()), options, downloads.observer)?;
         let dir = &prepared.dirs[0];

@@ -380,7 +380,7 @@ impl NodeConfig {
             Some(NodeEntry::Genesis(file)) => file,
         };
         let genesis = self.with_data(read_genesis(file)?)?;
-        let key = self.dir.create_key()?;
+        let key = self.dir.load_or_create_key()?;
         if genesis.members.iter().all(|member| member.key != key) {
             if let Some(previous) = &self.previous_dir
                 && previous.signing_key()?.public_key() != key

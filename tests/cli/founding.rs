@@ -1,0 +1,86 @@
+//! What a founding and a member's commands keep: its files, its model, and its privacy.
+
+use std::fs;
+use std::net::UdpSocket;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use neuroshard_base::files::DirLock;
+
+use crate::process::Ran;
+use crate::program::{Process, TIMEOUT, program};
+use crate::starts::run_in;
+
+const SMALL: &str = "--set=model.width=8 --set=model.layers=1 --set=model.heads=2 \
+    --set=model.kv_heads=1 --set=model.ffn=8 --seq-len=16 --batch=2 --steps=20";
+
+fn run(dir: &Path, command: &str) -> Ran {
+    run_in(dir, &Vec::from_iter(command.split(' ')))
+}
+
+/// A directory with the texts `book.txt` and `more.txt`.
+fn with_texts() -> tempfile::TempDir {
+    let temp = tempfile::tempdir().unwrap();
+    for (name, word) in [("book.txt", "word"), ("more.txt", "row")] {
+        let words = (1..=6000).map(|number| format!("{word}{number} "));
+        fs::write(temp.path().join(name), String::from_iter(words)).unwrap();
+    }
+    temp
+}
+
+/// The command that founds the small federation `lab`, on a free port.
+fn create(flags: &str) -> String {
+    let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    format!("federation create book.txt --dir=lab --advertise={address} {SMALL} {flags}")
+}
+
+fn spawn(dir: &Path, log: &str, command: &str) -> Process {
+    let mut command = program(&Vec::from_iter(command.split(' ')));
+    command.current_dir(dir);
+    Process::start(&dir.join(log), command)
+}
+
+#[track_caller]
+fn wait_until(mut is_done: impl FnMut() -> bool) {
+    let begun = Instant::now();
+    while !is_done() {
+        assert!(begun.elapsed() < TIMEOUT);
+        sleep(Duration::from_millis(50));
+    }
+}
+
+fn start_node(dir: &Path) -> Process {
+    let node = spawn(dir, "node.log", "federation start lab --only=node --dashboard=off");
+    wait_until(|| dir.join("lab/members.json").exists() && dir.join("lab/status.json").exists());
+    node
+}
+
+#[test]
+fn commands_do_not_write_to_a_members_directory_at_once() {
+    let temp = with_texts();
+    let dir = temp.path();
+    let lock = |path: &str| {
+        fs::create_dir_all(dir.join(path)).unwrap();
+        DirLock::take(&dir.join(path)).unwrap().unwrap()
+    };
+    let other_founding = lock("lab");
+    let refusal = run(dir, &create("--no-start")).exited(1).stderr;
+    assert!(refusal.contains("lab is in use by process"), "{refusal}");
+    assert!(other_founding.path().exists() && !dir.join("lab/key").exists());
+    drop(other_founding);
+    run(dir, &create("--no-start")).ok();
+
+    let _node = start_node(dir);
+    let other_offer = lock("lab/.lock-text");
+    let its_text = dir.join("lab/preparing/manifest.json");
+    fs::create_dir(dir.join("lab/preparing")).unwrap();
+    fs::write(&its_text, "").unwrap();
+    let mut offer = spawn(dir, "offer.log", "federation propose lab --data=more.txt --yes");
+    wait_until(|| fs::read_to_string(dir.join("offer.log")).unwrap().contains("waiting while"));
+    assert!(its_text.exists());
+    // A long preparation holds up no other kind of command.
+    run(dir, "federation invite lab --volunteer=ada --places=0").ok();
+    drop(other_offer);
+    assert!(offer.0.wait().unwrap().success());
+}
