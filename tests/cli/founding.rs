@@ -84,3 +84,23 @@ fn commands_do_not_write_to_a_members_directory_at_once() {
     drop(other_offer);
     assert!(offer.0.wait().unwrap().success());
 }
+
+/// Each state is what a kill leaves: in the creation of the database, and after the genesis file.
+#[test]
+fn a_killed_founding_can_be_repeated() {
+    let temp = with_texts();
+    let dir = temp.path();
+    let create = create("--out=f.toml");
+    fs::create_dir(dir.join("lab")).unwrap();
+    fs::write(dir.join("lab/.chain.redb.unfinished"), [0; 4096]).unwrap();
+    run(dir, &create).ok();
+    assert!(!dir.join("lab/.chain.redb.unfinished").exists());
+    let genesis = fs::read(dir.join("f.toml")).unwrap();
+    fs::remove_file(dir.join("lab/genesis.toml")).unwrap();
+    run(dir, &format!("{create} --set=federation.seed=7")).exited(1);
+    run(dir, &create).ok();
+    assert_eq!(fs::read(dir.join("f.toml")).unwrap(), genesis);
+    // Only a node that votes can close a block alone.
+    let _node = start_node(dir);
+    run(dir, "federation propose lab --set=optim.lr=0.001 --yes").ok();
+}

@@ -5,8 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::{Hash, PeerId};
-use neuroshard_base::files;
-use neuroshard_base::files::ScratchDir;
+use neuroshard_base::files::{ScratchDir, StagedFile};
 use neuroshard_base::naming::named;
 use neuroshard_data::TextOptions;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, SlowestMember};
@@ -16,7 +15,7 @@ use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
 use neuroshard_run::config::{Founding, Layer};
 use neuroshard_run::job::{
     Error, FederationError, GENESIS_FILE, HubSelection, JobConfig, Length, MemberWeights, Request,
-    node_history, prepare_stories, prepare_stories_for_model,
+    node_history, prepare_stories, prepare_stories_for_model, read_genesis,
 };
 
 use super::claim::FoundingClaim;
@@ -152,7 +151,7 @@ impl GenesisConfig {
         observer: DatasetObserver<'_>,
         ask: AskArchiving<'_>,
     ) -> Result<Hash, Error> {
-        if path.exists() {
+        if path.exists() && !self.is_unfinished(path) {
             return Err(FederationError::GenesisExists(path.to_owned()).into());
         }
         let claim = self.founder.as_ref().map(|it| FoundingClaim::take(&it.dir)).transpose()?;
@@ -161,6 +160,13 @@ impl GenesisConfig {
             claim.undo();
         }
         written
+    }
+
+    /// Whether a founding was killed after it wrote the file `path`, but before the founder got it.
+    fn is_unfinished(&self, path: &Path) -> bool {
+        let founder = self.founder.as_ref().filter(|it| !it.dir.has_genesis());
+        let Some(key) = founder.and_then(|it| it.dir.signing_key().ok()) else { return false };
+        read_genesis(path).is_ok_and(|it| it.members.iter().any(|it| it.key == key.public_key()))
     }
 
     fn write(
@@ -177,8 +183,13 @@ impl GenesisConfig {
         // A founder's directory gets its own copy, which marks it as ready.
         if self.founder.as_ref().is_some_and(|it| it.dir.path().join(GENESIS_FILE) == path) {
             self.install(&genesis)?;
+        } else if path.exists() {
+            if read_genesis(path)?.hash() != genesis.hash() {
+                return Err(FederationError::GenesisExists(path.to_owned()).into());
+            }
+            self.install(&genesis)?;
         } else {
-            files::write_new(path, &[genesis.to_toml().as_bytes()])?;
+            StagedFile::create(path)?.write(genesis.to_toml().as_bytes())?;
             self.install(&genesis).inspect_err(|_| _ = fs::remove_file(path))?;
         }
         Ok(genesis.hash())

@@ -9,6 +9,7 @@ use std::panic::{self, AssertUnwindSafe};
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 
+use neuroshard_base::files;
 use redb::{Builder, Database, DatabaseError};
 
 use super::Error;
@@ -26,6 +27,15 @@ pub(super) struct GuardedDatabase {
 impl GuardedDatabase {
     /// Opens or creates the database at `path`.
     pub fn open(path: &Path) -> Result<Self, Error> {
+        if !files::exists(path) {
+            // redb writes a new file in several steps, and calls one that lacks the last damaged.
+            let draft = files::draft_path(path);
+            files::remove_file(&draft)?;
+            let created = Self::open_with(path, |builder| open_database(builder, &draft));
+            drop(created.inspect_err(|_| _ = files::remove_file(&draft))?);
+            files::rename(&draft, path).map_err(files::Error::new("create", path))?;
+            files::sync_dir(path.parent().unwrap_or(path))?;
+        }
         Self::open_with(path, |builder| open_database(builder, path))
     }
 

@@ -16,9 +16,9 @@ pub fn load_or_create_key(dir: &Path) -> Result<SigningKey, Error> {
     if files::exists(&path) {
         return Ok(SigningKey::load(&path)?);
     }
-    let key = SigningKey::create(&path)?;
+    // The key comes last. After a kill, one without this record would pass for a copy, and abstain.
     vote_at_once(dir)?;
-    Ok(key)
+    Ok(SigningKey::create(&path)?)
 }
 
 /// Checks that a node that has run before still has its key and, if one is given, its `federation`.
