@@ -6,6 +6,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use neuroshard::job::Model;
 use neuroshard_base::files::DirLock;
 
 use crate::process::Ran;
@@ -103,4 +104,39 @@ fn a_killed_founding_can_be_repeated() {
     // Only a node that votes can close a block alone.
     let _node = start_node(dir);
     run(dir, "federation propose lab --set=optim.lr=0.001 --yes").ok();
+}
+
+/// Trains the run `gentle`, whose adapter changes most weights by less than their last bit in bf16.
+fn train_gentle_adapter(dir: &Path) {
+    run(dir, &format!("train book.txt --out=base {SMALL}")).ok();
+    run(dir, "export base hf --dtype=bf16").ok();
+    let tuning = "--lora=4 --lr=2e-7 --steps=20 --batch=2";
+    run(dir, &format!("train more.txt --out=gentle --from=./hf {tuning}")).ok();
+}
+
+fn logits(model: &Path) -> Vec<f32> {
+    Model::open(model).unwrap().logits(&Vec::from_iter(1..16)).unwrap()
+}
+
+#[test]
+fn a_federation_and_its_successor_keep_the_whole_adapter() {
+    let temp = with_texts();
+    let dir = temp.path();
+    train_gentle_adapter(dir);
+    let adapted = logits(&dir.join("gentle"));
+    assert_ne!(adapted, logits(&dir.join("hf")));
+    let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let create =
+        format!("federation create more.txt --from=gentle --no-start --advertise={address}");
+    for other in ["--lora=0", "--lora=2"] {
+        let refusal = run(dir, &format!("{create} --dir=lab {other}")).exited(1).stderr;
+        assert!(refusal.contains("rounding loses"), "{refusal}");
+    }
+    run(dir, &format!("{create} --dir=lab")).ok();
+    assert_eq!(logits(&dir.join("lab")), adapted);
+    drop(start_node(dir));
+    run(dir, "federation create --continue=lab --dir=next --no-start").ok();
+    assert_eq!(logits(&dir.join("next")), adapted);
+    run(dir, "export next adapter --format=adapter").ok();
+    assert_eq!(logits(format!("{0}/hf+{0}/adapter", dir.display()).as_ref()), adapted);
 }

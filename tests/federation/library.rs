@@ -543,7 +543,7 @@ fn members_train_and_audit_a_lora_adapter() {
     adapted.export(&founders.path("merged"), Default::default()).unwrap();
     assert_eq!(Model::open(published).unwrap().logits(&[1, 2, 3]).unwrap(), logits("merged"));
 
-    // A successor freezes the merged weights of the last snapshot.
+    // A successor continues the adapter of the last snapshot, unless it trains all weights.
     let next = NodeDir::new(founders.path("next"));
     let successor = |dir: &NodeDir| GenesisConfig {
         founder: founder(dir, None),

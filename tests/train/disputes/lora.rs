@@ -2,7 +2,9 @@
 
 use neuroshard_base::crypto::Domain;
 use neuroshard_diloco::dispute::FraudProof;
-use neuroshard_diloco::history::{self, Bundle, WEIGHTS_FILE, write_initial_weights};
+use neuroshard_diloco::history::{
+    self, Bundle, WEIGHTS_FILE, initial_file_name, write_initial_weights,
+};
 use neuroshard_model::fill_initial_weight;
 
 use super::games::{PlantedFault, convict};
@@ -45,7 +47,7 @@ impl BaseWeights {
     }
 }
 
-/// Adds a base model to `history`.
+/// Adds a base model to `history`, with an adapter if `genesis` continues one.
 pub fn add_base(genesis: &Genesis, history: &History, weights: BaseWeights) -> BlobRef {
     let plan = genesis.member_plan(0).unwrap();
     let temp = tempfile::tempdir().unwrap();
@@ -58,9 +60,35 @@ pub fn add_base(genesis: &Genesis, history: &History, weights: BaseWeights) -> B
         }
         Ok::<_, history::Error>(())
     };
-    write_initial_weights(&path, &plan.dims, fill).unwrap();
-    let bundle = Bundle::from_files(temp.path(), vec![WEIGHTS_FILE.into()]).unwrap();
-    history.add_bundle(&bundle, |_| path.clone(), |_| Ok::<_, history::Error>(())).unwrap()
+    write_initial_weights(&path, &plan.dims.without_lora(), fill).unwrap();
+    let mut names = vec![WEIGHTS_FILE.to_owned()];
+    if genesis.has_initial_adapter() {
+        let name = initial_file_name(&plan.dims);
+        let fill = |_: &str, values: &mut [f32]| {
+            values.iter_mut().zip(0..).for_each(|(value, i)| *value = (i % 13 - 6) as f32 / 99.0);
+            Ok::<_, history::Error>(())
+        };
+        write_initial_weights(&temp.path().join(name), &plan.dims, fill).unwrap();
+        names.push(name.to_owned());
+    }
+    let bundle = Bundle::from_files(temp.path(), names).unwrap();
+    let locate = |file: &history::BundleFile| temp.path().join(&file.name);
+    history.add_bundle(&bundle, locate, |_| Ok::<_, history::Error>(())).unwrap()
+}
+
+/// The adapter and the frozen weights both have an `embedding`, and come in the same bundle.
+#[test]
+fn the_judge_opens_an_adapter_that_is_continued() {
+    let hash = Hash([1; 32]);
+    let any_bundle = format!("federation.initial_weights={{hash='{hash}',size_bytes=1}}");
+    let span = Span::small(&[LORA, &[&any_bundle, "federation.initial_adapter=true"]].concat(), 0);
+    let first = span.history.load(&span.setup, 0..0).unwrap();
+    assert!(first.slice().weights.contains(&(6.0 / 99.0)));
+    assert_equals_trainer(&span, LAYOUTS[0], "a continued adapter");
+    let judged = span.interpret(&span.program(), 0, &mut |_, _| (), |mut interpreter, _| {
+        interpreter.judge_stage(&span.genesis, 0, 1, &mut |_, _, _| ())
+    });
+    judged.unwrap();
 }
 
 #[test]

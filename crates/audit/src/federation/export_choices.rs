@@ -67,6 +67,7 @@ fn report_settings(genesis: &Genesis, report: &mut AuditReport) {
     default.federation.dataset = shown.federation.dataset;
     default.federation.data_bundle = shown.federation.data_bundle;
     default.federation.initial_weights = shown.federation.initial_weights;
+    default.federation.initial_adapter = shown.federation.initial_adapter;
     default.federation.model_files = shown.federation.model_files;
     // Through text, which gives an f32 its shortest digits.
     let [shown, mut default] = [shown, default].map(|it| {

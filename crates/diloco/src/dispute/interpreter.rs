@@ -305,7 +305,8 @@ impl Operands for Interpreter<'_> {
         let InterpreterSetup { program, history, .. } = self.setup;
         let setup = &program.span.setup;
         if let Some(witness) = &mut self.witness {
-            _ = InitialOpening::new(setup, history, name, elements.clone())?.serialize(witness);
+            let opening = InitialOpening::from_frozen(setup, history, name, elements.clone())?;
+            _ = opening.serialize(witness);
         }
         let mut values = vec![0.0; elements.len()];
         history.frozen_weights(setup)?.read(name, elements.start, &mut values)?;

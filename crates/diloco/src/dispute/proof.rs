@@ -306,7 +306,7 @@ impl Operands for Judge<'_> {
     fn frozen_weights(&mut self, name: &str, elements: Range<usize>) -> Result<Vec<f32>, Error> {
         let opening =
             InitialOpening::deserialize(&mut self.witness).map_err(|_| Error::TRUNCATED)?;
-        let weights = opening.verify(&self.program.span.setup, name, elements);
+        let weights = opening.verify_frozen(&self.program.span.setup, name, elements);
         weights.ok_or(Error::Invalid("its frozen weights are not those of the genesis file"))
     }
 

@@ -100,6 +100,10 @@ pub struct FederationConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
     pub initial_weights: Option<BlobRef>,
+    /// Whether that bundle has an adapter to continue. `federation create` sets it. Default: a new
+    /// one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub initial_adapter: Option<bool>,
     /// The bundle of that model's other files, such as its license, which exports include. Default:
     /// none.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -179,6 +183,7 @@ impl Default for FederationConfig {
             dataset: None,
             data_bundle: None,
             initial_weights: None,
+            initial_adapter: None,
             model_files: None,
             volunteer_totals: None,
             credits: None,
@@ -205,6 +210,11 @@ impl Genesis {
     /// round, and the outer state is only the adapter.
     pub fn frozen_weights(&self) -> Option<BlobRef> {
         self.federation.initial_weights.filter(|_| self.model.lora_rank.unwrap_or(0) > 0)
+    }
+
+    /// Whether it continues an adapter, which comes in the bundle of the frozen weights.
+    pub fn has_initial_adapter(&self) -> bool {
+        self.federation.initial_adapter == Some(true)
     }
 
     /// The inner training of a member.

@@ -74,6 +74,9 @@ impl Genesis {
         let reason = "belongs to an initial model, but federation.initial_weights names none";
         let has_only_files = matches!(model, [None, Some(_)]);
         errors.require(!has_only_files, "federation.model_files", reason);
+        let reason = "needs model.lora_rank and federation.initial_weights";
+        let lacks_base = self.has_initial_adapter() && self.frozen_weights().is_none();
+        errors.require(!lacks_base, "federation.initial_adapter", reason);
         let reason = "members do not share these directories; use `neuroshard eval MODEL DATA`";
         errors.require(self.data.validation.is_empty(), "data.validation", reason);
         let reason = "federation.initial_weights names a federation's base model; remove this";

@@ -20,6 +20,7 @@ use neuroshard_protocol::BlobRef;
 use serde::{Deserialize, Serialize};
 
 use super::directory::{link, read, remove};
+use super::initial_weights::ADAPTER_FILE;
 use super::{Error, History, WEIGHTS_FILE, verify_blob};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +63,8 @@ impl std::fmt::Display for BundleState {
 impl BundleFile {
     /// Whether it is read in pieces. All other files are small enough for a node's memory.
     pub fn is_bulk(&self) -> bool {
-        [WEIGHTS_FILE, InputList::FILE].contains(&&*self.name) || self.name.ends_with(".tokens")
+        [WEIGHTS_FILE, ADAPTER_FILE, InputList::FILE].contains(&&*self.name)
+            || self.name.ends_with(".tokens")
     }
 
     fn is_valid(&self) -> bool {

@@ -331,7 +331,8 @@ impl History {
 
     /// `setup` with the path that its initial weights have here, unless they are random.
     pub fn locate_weights(&self, setup: &OuterSetup) -> OuterSetup {
-        let file = setup.initial_weights.map(|id| self.bundle_dir(id).join(super::WEIGHTS_FILE));
+        let name = super::initial_file_name(setup.format.dims(0));
+        let file = setup.initial_weights.map(|id| self.bundle_dir(id).join(name));
         OuterSetup { weights_file: file.unwrap_or_default(), ..setup.clone() }
     }
 

@@ -1,4 +1,5 @@
-//! The weights with which a federation starts, if they are not random. With LoRA they stay frozen.
+//! The weights with which a federation starts, if they are not random. With LoRA they stay frozen,
+//! and an adapter that is continued has a second such file.
 //!
 //! Layout (little-endian): a tag; then every tensor in canonical order, in chunks of f32 values
 //! that are each followed by a CRC-32. Unlike a snapshot, the file depends only on the model, so a
@@ -22,8 +23,14 @@ use super::{Bundle, Error, History, OuterSetup};
 
 /// The name of the file in its bundle.
 pub const WEIGHTS_FILE: &str = "weights.f32";
+pub(super) const ADAPTER_FILE: &str = "adapter.f32";
 
-/// Writes the file, one tensor at a time. `fill` supplies the tensor with a name.
+/// The name of the file with the trainable tensors of `dims`.
+pub fn initial_file_name(dims: &Dims) -> &'static str {
+    if dims.lora.is_some() { ADAPTER_FILE } else { WEIGHTS_FILE }
+}
+
+/// Writes the trainable tensors of `dims`, one at a time. `fill` supplies the tensor with a name.
 pub fn write_initial_weights<E: From<files::Error>>(
     path: &Path,
     dims: &Dims,
@@ -33,7 +40,7 @@ pub fn write_initial_weights<E: From<files::Error>>(
     let mut position = FORMAT.len() as u64;
     let mut write = |bytes: &[u8]| file.write_all(bytes).map_err(files::Error::new("write", path));
     write(&FORMAT)?;
-    for (name, shape) in expected_weights(&dims.without_lora()) {
+    for (name, shape) in expected_weights(dims) {
         let mut values = vec![0.0; shape.len()];
         fill(&name, &mut values)?;
         for chunk in values.chunks(CHUNK) {
@@ -54,7 +61,7 @@ pub struct InitialWeights {
 }
 
 impl InitialWeights {
-    /// Opens the weights of a model with these dimensions.
+    /// Opens the trainable tensors of a model with these dimensions.
     pub fn open(storage: &Storage, path: &Path, dims: &Dims) -> Result<Self, Error> {
         let failed = |error| Error::from_io(path, error);
         let file = storage.open(path).map_err(failed)?;
@@ -102,7 +109,7 @@ impl History {
     pub fn frozen_weights(&self, setup: &OuterSetup) -> Result<InitialWeights, Error> {
         let bundle = setup.frozen_weights.ok_or(Error::NoBaseModel)?;
         let path = self.bundle_dir(bundle).join(WEIGHTS_FILE);
-        InitialWeights::open(&setup.storage, &path, setup.format.dims(0))
+        InitialWeights::open(&setup.storage, &path, &setup.format.dims(0).without_lora())
     }
 }
 
@@ -116,40 +123,77 @@ pub struct InitialOpening {
 }
 
 impl InitialOpening {
-    /// Opens the `elements` of the weight `name`. Reads the whole file.
+    /// Opens the `elements` of the outer weight `name`. Reads the whole file.
     pub fn new(
         setup: &OuterSetup,
         history: &History,
         name: &str,
         elements: Range<usize>,
     ) -> Result<Self, Error> {
-        let bundle = Self::bundle(setup).ok_or(Error::NoBaseModel)?;
-        let index = history.open_bundle(bundle)?.to_bytes();
-        let path = history.bundle_dir(bundle).join(WEIGHTS_FILE);
-        let stored = StoredRange::new(setup.format.dims(0), name, elements);
-        let read = |it| ByteSlice::read(&ByteTree::PLAIN, it, stored.file_bytes, &stored.bytes);
-        let slice = files::retry(&path, || File::open(&path).and_then(read))
-            .map_err(|e| Error::from_io(&path, e))?;
-        Ok(Self { index, slice })
+        Self::read(setup.initial_weights, setup.format.dims(0), history, name, elements)
     }
 
-    /// The `elements` of the weight `name`, if this is their opening.
+    /// The same for a frozen weight.
+    pub fn from_frozen(
+        setup: &OuterSetup,
+        history: &History,
+        name: &str,
+        elements: Range<usize>,
+    ) -> Result<Self, Error> {
+        let dims = setup.format.dims(0).without_lora();
+        Self::read(setup.frozen_weights, &dims, history, name, elements)
+    }
+
+    /// The `elements` of the outer weight `name`, if this is their opening.
     pub fn verify(
         &self,
         setup: &OuterSetup,
         name: &str,
         elements: Range<usize>,
     ) -> Option<Vec<f32>> {
-        let file = Bundle::verified_file(Self::bundle(setup)?, &self.index, WEIGHTS_FILE)?;
-        let stored = StoredRange::new(setup.format.dims(0), name, elements);
+        self.verify_in(setup.initial_weights?, setup.format.dims(0), name, elements)
+    }
+
+    /// The same for a frozen weight.
+    pub fn verify_frozen(
+        &self,
+        setup: &OuterSetup,
+        name: &str,
+        elements: Range<usize>,
+    ) -> Option<Vec<f32>> {
+        self.verify_in(setup.frozen_weights?, &setup.format.dims(0).without_lora(), name, elements)
+    }
+
+    fn read(
+        bundle: Option<BlobRef>,
+        dims: &Dims,
+        history: &History,
+        name: &str,
+        elements: Range<usize>,
+    ) -> Result<Self, Error> {
+        let bundle = bundle.ok_or(Error::NoBaseModel)?;
+        let index = history.open_bundle(bundle)?.to_bytes();
+        let path = history.bundle_dir(bundle).join(initial_file_name(dims));
+        let stored = StoredRange::new(dims, name, elements);
+        let read = |it| ByteSlice::read(&ByteTree::PLAIN, it, stored.file_bytes, &stored.bytes);
+        let slice = files::retry(&path, || File::open(&path).and_then(read))
+            .map_err(|e| Error::from_io(&path, e))?;
+        Ok(Self { index, slice })
+    }
+
+    fn verify_in(
+        &self,
+        bundle: BlobRef,
+        dims: &Dims,
+        name: &str,
+        elements: Range<usize>,
+    ) -> Option<Vec<f32>> {
+        let file = Bundle::verified_file(bundle, &self.index, initial_file_name(dims))?;
+        let stored = StoredRange::new(dims, name, elements);
         let bytes =
             self.slice.verify(&ByteTree::PLAIN, file.hash, file.size_bytes, &stored.bytes)?;
         let words = bytes.as_chunks().0.iter().copied().map(f32::from_le_bytes);
         Some(stored.without_checksums(words).collect())
-    }
-
-    fn bundle(setup: &OuterSetup) -> Option<BlobRef> {
-        setup.initial_weights.or(setup.frozen_weights)
     }
 }
 
@@ -181,7 +225,7 @@ impl StoredRange {
 fn file_layout(dims: &Dims) -> (BTreeMap<String, (u64, usize)>, u64) {
     let mut tensors = BTreeMap::new();
     let mut end = FORMAT.len() as u64;
-    for (name, shape) in expected_weights(&dims.without_lora()) {
+    for (name, shape) in expected_weights(dims) {
         tensors.insert(name, (end, shape.len()));
         end += 4 * (shape.len() + shape.len().div_ceil(CHUNK)) as u64;
     }

@@ -32,7 +32,9 @@ mod tag;
 pub use bundle::{Bundle, BundleFile, BundleState};
 pub use directory::{History, SignedRounds};
 pub use error::Error;
-pub use initial_weights::{InitialOpening, InitialWeights, WEIGHTS_FILE, write_initial_weights};
+pub use initial_weights::{
+    InitialOpening, InitialWeights, WEIGHTS_FILE, initial_file_name, write_initial_weights,
+};
 pub use opening::{OuterOpening, OuterReader};
 pub use outer_model::OuterModel;
 pub(crate) use outer_model::SlabHashes;

@@ -43,7 +43,7 @@ impl OuterSetup {
             initial_weights: genesis
                 .federation
                 .initial_weights
-                .filter(|_| frozen_weights.is_none()),
+                .filter(|_| frozen_weights.is_none() || genesis.has_initial_adapter()),
             frozen_weights,
             storage: Storage::Shared,
             weights_file: PathBuf::new(),

@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files::StagedDir;
 use neuroshard_data::Dataset;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::{Bundle, History, WEIGHTS_FILE, write_initial_weights};
+use neuroshard_diloco::history::{
+    Bundle, History, WEIGHTS_FILE, initial_file_name, write_initial_weights,
+};
 use neuroshard_formats::checkpoint::Attachment;
 use neuroshard_formats::export::{BaseModelName, KeptFile, SOURCE_ADAPTER};
-use neuroshard_model::{Dims, MergeLoss, TokenSet};
+use neuroshard_model::{Dims, Lora, MergeLoss, TokenSet};
 use neuroshard_protocol::BlobRef;
 use neuroshard_run::job::{
     AgreedModel, Error, FederationError, MemberWeights, Model, ModelOptions, TOKENIZER_FILE,
@@ -23,7 +25,7 @@ use neuroshard_train::train::weights::StoredWeights;
 pub struct InitialModel {
     /// Its `tokenizer.json`, if it has one.
     pub tokenizer: Option<PathBuf>,
-    /// Without an adapter: that is merged into the weights.
+    /// Without an adapter.
     pub dims: Dims,
     source: Source,
 }
@@ -92,6 +94,12 @@ impl InitialModel {
         Ok(Dims { cut_every: dims.cut_every, lora: None, ..genesis.model.dims()? } == dims)
     }
 
+    /// Whether `genesis` has the settings of its adapter, and so can continue that.
+    pub fn has_adapter_of(&self, genesis: &Genesis) -> Result<bool, Error> {
+        let own = self.weights().dims().lora.map(|lora| Lora { base: None, ..lora });
+        Ok(own.is_some() && own == genesis.model.dims()?.lora)
+    }
+
     /// Checks that the tokens of `dataset` are the model's.
     pub fn check_dataset(&self, dataset: &Dataset) -> Result<(), Error> {
         // A model that came without a tokenizer may know these tokens.
@@ -105,22 +113,20 @@ impl InitialModel {
 
     /// Adds its weights and its other files (license, chat template) to `history`, and names them
     /// in `genesis`. They are separate bundles, because a later member needs only the second.
-    pub fn add_to(&self, genesis: &mut Genesis, history: &History) -> Result<(), Error> {
+    ///
+    /// An adapter that `genesis` does not continue is merged. Returns what rounding loses of that.
+    pub fn add_to(&self, genesis: &mut Genesis, history: &History) -> Result<MergeLoss, Error> {
         let staged = StagedDir::create(&history.dir().join("model"))?;
         let add = |names: Vec<String>| -> Result<BlobRef, Error> {
             let bundle = Bundle::from_files(staged.dir(), names)?;
             history.add_bundle(&bundle, |file| staged.dir().join(&file.name), |_| Ok(()))
         };
-        let mut loss = MergeLoss::default();
-        let fill = |name: &str, values: &mut [f32]| self.read(name, values, &mut loss);
-        write_initial_weights(&staged.dir().join(WEIGHTS_FILE), &self.dims, fill)?;
-        if let Some(lost) = loss.percent_in_bf16() {
-            tracing::warn!(
-                "the model's adapter is merged into the initial weights, and rounding them to bf16 \
-                 loses {lost:.0}% of it; to keep all, train it further with `neuroshard train`"
-            );
-        }
-        genesis.federation.initial_weights = Some(add(vec![WEIGHTS_FILE.into()])?);
+        let dims = genesis.model.dims()?;
+        let keeps_adapter = genesis.has_initial_adapter() && self.has_adapter_of(genesis)?;
+        let loss = self.write_weights(staged.dir(), keeps_adapter.then_some(&dims))?;
+        let mut names = vec![WEIGHTS_FILE.to_owned()];
+        names.extend(keeps_adapter.then(|| initial_file_name(&dims).to_owned()));
+        genesis.federation.initial_weights = Some(add(names)?);
         let mut kept = self.files()?;
         // A checkpoint may come from a stranger, and members must not receive its code.
         let is_code =
@@ -134,14 +140,16 @@ impl InitialModel {
         train::adapt_attachments(&mut kept, &attachments(&dataset));
         let omitted = [TOKENIZER_FILE, BaseModelName::FILE, SOURCE_ADAPTER];
         kept.retain(|file| !omitted.contains(&file.name.as_str()));
-        if genesis.model.dims()?.lora.is_some() {
+        if dims.lora.is_some() {
             if let Some(model) = self.model() {
                 train::warn_of_adapter_context(model.context_length()?, genesis.train.seq_len);
             }
             train::warn_of_adapter_stop_tokens(original, kept.clone());
             kept.extend(self.name_as_base());
         }
-        if self.weights().dims().lora.is_some() {
+        if keeps_adapter && let Some(base) = self.adapter_base()? {
+            kept.extend(base.base_model_name_or_path.as_ref().and_then(|_| attachment(&base)));
+        } else if self.weights().dims().lora.is_some() {
             Lineage { has_merged_adapter: true, ..Lineage::from_attachments(&kept)? }
                 .attach(&mut kept);
         }
@@ -158,7 +166,37 @@ impl InitialModel {
         }
         let names = Vec::from_iter(kept.into_iter().map(|file| file.name));
         genesis.federation.model_files = (!names.is_empty()).then(|| add(names)).transpose()?;
-        Ok(())
+        Ok(loss)
+    }
+
+    /// Writes its weights to `dir`, and beside them the adapter of `continued`, if that is given.
+    fn write_weights(&self, dir: &Path, continued: Option<&Dims>) -> Result<MergeLoss, Error> {
+        let mut loss = MergeLoss::default();
+        let path = dir.join(WEIGHTS_FILE);
+        let Some(dims) = continued else {
+            write_initial_weights(&path, &self.dims, |name, to| self.read(name, to, &mut loss))?;
+            return Ok(loss);
+        };
+        let weights = self.weights();
+        write_initial_weights(&path, &self.dims, |name, to| {
+            weights.read_base(name, to).map_err(Error::from)
+        })?;
+        write_initial_weights(&dir.join(initial_file_name(dims)), dims, |name, to| {
+            weights.read_trainable(name, to).map_err(Error::from)
+        })?;
+        Ok(loss)
+    }
+
+    /// The name of its adapter's base model, unless more than the adapter has changed that.
+    fn adapter_base(&self) -> Result<Option<BaseModelName>, Error> {
+        if self.model().map(Model::has_changed_base).transpose()? == Some(true) {
+            return Ok(None);
+        }
+        let mut base = self.weights().base_name()?;
+        if let (Some(name), None) = (&mut base.base_model_name_or_path, &base.revision) {
+            *name = Path::new(name).file_name().unwrap_or_default().to_string_lossy().into_owned();
+        }
+        Ok(Some(base))
     }
 
     /// The file with which adapters name it, if it is an unchanged Hugging Face model. Members do
@@ -167,11 +205,7 @@ impl InitialModel {
         let model = self.model()?;
         let weights = model.pretrained().filter(|_| model.dims().lora.is_none())?;
         let revision = weights.model.files.base.name_as_base().revision;
-        let name = BaseModelName { base_model_name_or_path: Some(model.name()), revision };
-        Some(Attachment {
-            name: BaseModelName::FILE.into(),
-            bytes: serde_json::to_vec(&name).ok()?,
-        })
+        attachment(&BaseModelName { base_model_name_or_path: Some(model.name()), revision })
     }
 
     /// The special tokens of the public `dataset` that it has not learned.
@@ -209,6 +243,10 @@ impl InitialModel {
         };
         Ok(self.weights().read_merged(precision, name, values, loss)?)
     }
+}
+
+fn attachment(base: &BaseModelName) -> Option<Attachment> {
+    Some(Attachment { name: BaseModelName::FILE.into(), bytes: serde_json::to_vec(base).ok()? })
 }
 
 fn tokenizer_in(dir: &Path) -> Option<PathBuf> {

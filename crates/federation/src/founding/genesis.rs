@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{ScratchDir, StagedFile};
 use neuroshard_base::naming::named;
 use neuroshard_data::TextOptions;
@@ -21,6 +22,7 @@ use neuroshard_run::job::{
 use super::claim::FoundingClaim;
 use super::corpora::{FoundingCorpus, set_corpora};
 use super::fit::warn_of_epochs;
+use super::model_settings::continues_adapter;
 use super::predecessor::Predecessor;
 use super::target::{FederationTarget, ResolvedFederation, TextStore, check_model, epochs_of};
 use crate::agreed::InitialModel;
@@ -312,7 +314,7 @@ impl GenesisConfig {
         }
         genesis.validate()?;
         if let Some((model, node)) = model.zip(node) {
-            model.add_to(&mut genesis, &node_history(node))?;
+            add_model(&mut genesis, model, node)?;
         }
         Ok(genesis)
     }
@@ -359,8 +361,10 @@ fn inherited_settings(predecessor: &Predecessor, request: &mut Request) -> Resul
         given.get(budget).filter(|tokens| (1.0..=1e18).contains(tokens)),
         given.get("outer.inner_steps").filter(|steps| (1..=MAX_ROUND_STEPS).contains(steps)),
     )?;
-    // The old adapter's rows are now part of the model.
-    settings.model.lora_tokens = None;
+    if !continues_adapter(&given, settings.model.dims()?.lora) {
+        // The old adapter's rows become part of the model.
+        settings.model.lora_tokens = None;
+    }
     let was_lora = settings.model.lora_rank.unwrap_or(0) > 0;
     let is_lora = given.get("model.lora_rank").map_or(was_lora, |rank: usize| rank > 0);
     if !is_lora {
@@ -371,6 +375,20 @@ fn inherited_settings(predecessor: &Predecessor, request: &mut Request) -> Resul
         return Err(Error::invalid("optim.lr", reason));
     }
     Ok(Layer::from_value("the old federation", &settings)?)
+}
+
+/// Gives the founder's `node` the initial `model`, with all that its adapter has learned.
+fn add_model(genesis: &mut Genesis, model: &InitialModel, node: &Path) -> Result<(), Error> {
+    genesis.federation.initial_adapter = model.has_adapter_of(genesis)?.then_some(true);
+    let loss = model.add_to(genesis, &node_history(node))?;
+    let Some(lost) = loss.percent_in_bf16() else { return Ok(()) };
+    let problem = format!(
+        "other LoRA settings than the model's would merge its adapter into the weights, whose \
+         rounding loses {lost:.0}% of it"
+    );
+    let remedy = "leave them out to continue the adapter. To accept the loss, start from the \
+                  result of `neuroshard export --format hf`";
+    Err(Diagnostic::new(problem).with_remedy(remedy).into())
 }
 
 /// Makes the built-in stories the dataset of a federation that is given none.

@@ -325,6 +325,7 @@ impl Predecessor {
         federation.dataset = None;
         federation.data_bundle = None;
         federation.initial_weights = None;
+        federation.initial_adapter = None;
         federation.model_files = None;
         federation.volunteer_totals =
             Some(self.ledger.volunteer_totals()).filter(|it| it.updates > 0);

@@ -41,6 +41,11 @@ impl SavedModules {
     /// The attachment of a base model that has this.
     pub const FILE: &str = "adapter_modules.json";
 
+    /// Whether the adapter came without whole weights.
+    pub fn is_empty(&self) -> bool {
+        self.names.is_empty()
+    }
+
     /// Reads the tensors from the base model.
     pub(super) fn read<E>(
         &self,

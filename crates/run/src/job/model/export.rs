@@ -92,6 +92,16 @@ impl Model {
         Ok(summary)
     }
 
+    /// Whether its weights or settings, without the adapter, differ from those of the base model.
+    #[doc(hidden)]
+    pub fn has_changed_base(&self) -> Result<bool, ModelError> {
+        let is_reconfigured = match &self.store {
+            ModelStore::Run(weights) => weights.has_reconfigured_base()?,
+            _ => false,
+        };
+        Ok(is_reconfigured || !self.weights().saved_modules()?.is_empty())
+    }
+
     /// What this model passes on to its exports.
     #[doc(hidden)]
     pub fn lineage(&self) -> Result<Lineage, ModelError> {
