@@ -140,3 +140,21 @@ fn a_federation_and_its_successor_keep_the_whole_adapter() {
     run(dir, "export next adapter --format=adapter").ok();
     assert_eq!(logits(format!("{0}/hf+{0}/adapter", dir.display()).as_ref()), adapted);
 }
+
+#[test]
+fn a_privacy_budget_is_shown_and_does_not_change_the_length() {
+    let temp = with_texts();
+    let dir = temp.path();
+    for (number, flags) in ["", " --tokens=200k", " --epochs=3"].into_iter().enumerate() {
+        let lengths = |name: &str, more: &str| {
+            let create = format!("federation create book.txt --no-start --dir={name}{number}");
+            let shown = run(dir, &format!("{create}{flags}{more}")).ok().stdout;
+            let labels = ["model", "rounds", "budget", "privacy"];
+            let lines = shown.lines().filter(|line| labels.iter().any(|it| line.starts_with(it)));
+            Vec::from_iter(lines.map(str::to_owned))
+        };
+        let mut expected = lengths("public", "");
+        expected.push("privacy     a private member spends an epsilon of 8 on its text".into());
+        assert_eq!(lengths("private", " --set=privacy.epsilon=8"), expected);
+    }
+}

@@ -209,6 +209,7 @@ fn describe(
             "budget      {} tokens of all members; --size and --tokens choose others",
             format_si(tokens, "")
         ))?;
+        genesis::print_privacy(genesis, out)?;
     } else {
         genesis::show(genesis, out)?;
         speedup::print_expected(genesis, config.slowest, &times, out)?;

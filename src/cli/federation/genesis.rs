@@ -53,8 +53,24 @@ pub fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     show_numerics(genesis, out)?;
     show_training(genesis, out)?;
     show_protocol(genesis, out)?;
+    print_privacy(genesis, out)?;
     show_membership(genesis, out)?;
     show_members(genesis, out)
+}
+
+/// Prints the noise of private members, because no amendment can change it.
+pub fn print_privacy(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
+    let text = match (genesis.privacy.epsilon, genesis.privacy.noise) {
+        (Some(epsilon), _) => {
+            format!("a private member spends an epsilon of {epsilon} on its text")
+        }
+        (None, Some(noise)) => {
+            format!("noise {noise}; a private member's epsilon depends on its text")
+        }
+        (None, None) if genesis.private_members().is_empty() => return Ok(()),
+        (None, None) => "no budget, so a private member's updates can reveal its text".to_owned(),
+    };
+    out.line(format_args!("privacy     {text}"))
 }
 
 /// Prints the arithmetic and the devices that it admits, because no amendment can change it.

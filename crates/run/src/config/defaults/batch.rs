@@ -82,8 +82,7 @@ impl Derivation<'_> {
             (usual, "It is the usual length for a model of this size.")
         };
         let is_scarce = |tokens: usize| {
-            // A federation's private members have other texts.
-            let text = self.text.as_ref().filter(|_| !self.config.privacy.is_on());
+            let text = self.text.as_ref();
             text.is_some_and(|text| text.training_tokens() / (tokens as u64) < MIN_SEQUENCES)
         };
         while tokens > least && is_scarce(tokens) {
@@ -155,9 +154,7 @@ impl Derivation<'_> {
         let half = self.usual_batch() / 2;
         let half_tokens = half.saturating_mul(seq_len) as u64;
         // A federation's batches add up, and a smaller one also leaves it more rounds.
-        let is_federated = self.context.federation.is_some()
-            && self.is_from_scratch()
-            && !self.config.privacy.is_on();
+        let is_federated = self.context.federation.is_some() && self.is_from_scratch();
         let may_halve = (self.may_be_short() && is_small_model(&self.dims) || is_federated)
             && half >= DEFAULT_SHARDS
             && half_tokens >= MIN_BATCH_TOKENS
@@ -309,8 +306,8 @@ impl Derivation<'_> {
     fn steps_for_chats(&self, batches: u64, round: u64) -> Option<u64> {
         let RunConfig { data, train, optim, privacy, .. } = &self.config;
         let chats = self.chats.as_ref().filter(|_| data.mixture.is_empty())?;
-        // A private run has one chat in each sequence. A federation's public members do not.
-        let sequences = if privacy.is_on() && self.context.federation.is_none() {
+        // A private run has one chat in each sequence.
+        let sequences = if privacy.is_on() {
             2 * privacy.public_size(chats.training_documents)
         } else {
             chats.fine_tuning_tokens().div_ceil((train.seq_len as u64).saturating_add(1))

@@ -90,7 +90,9 @@ impl NewGenesis {
         }
         all.layer = all.layer.under(&inputs);
         let usual = all.load()?;
-        let Some(founding) = self.founding.filter(|_| is_fitted && !usual.privacy.is_on()) else {
+        // Private founders read other texts.
+        let is_fitted = is_fitted && usual.private_members().is_empty();
+        let Some(founding) = self.founding.filter(|_| is_fitted) else {
             return Ok(usual);
         };
         if !all.layer.keys().iter().any(|key| keys::is_size(key)) {
@@ -135,7 +137,7 @@ fn complete(genesis: &mut Genesis, given: &BTreeSet<String>, founding: Founding)
         grows_to: sizes.into_iter().skip(1).next_back(),
         outer_loop: &|train| outer_loop(&with_rounds.borrow(), train),
     };
-    let config = RunConfig {
+    let mut config = RunConfig {
         model: genesis.model.clone(),
         data: genesis.data.clone(),
         numerics: genesis.numerics.clone(),
@@ -148,8 +150,21 @@ fn complete(genesis: &mut Genesis, given: &BTreeSet<String>, founding: Founding)
     };
     let context = Context { federation: Some(federation), ..Context::default() };
     let mut errors = ValidationErrors::new();
-    let RunConfig { numerics, train, optim, privacy, .. } =
-        derive(config, &context, &mut errors).config;
+    // A privacy budget is for the private members, and must not change what the others train.
+    let public = RunConfig { privacy: train::PrivacyConfig::OFF, ..config.clone() };
+    let mut derived = derive(public, &context, &mut errors).config;
+    if config.privacy.is_on() && errors.is_empty() {
+        let train::Config { seq_len, batch_sequences, steps, .. } = derived.train;
+        config.train =
+            train::Config { seq_len, batch_sequences, steps, tokens: None, ..config.train };
+        config.given.remove("train.tokens");
+        config.given.extend(SETTLED_KEYS.map(str::to_owned));
+        let inner_steps = with_rounds.borrow().outer.inner_steps;
+        let federation = Federation { derive_rounds: &|_, _, _| inner_steps, ..federation };
+        let context = Context { federation: Some(federation), ..Context::default() };
+        derived = derive(config, &context, &mut errors).config;
+    }
+    let RunConfig { numerics, train, optim, privacy, .. } = derived;
     // A successor goes on with the mechanism that has begun the budget.
     let privacy = genesis.federation.privacy_steps.map_or(privacy, |_| genesis.privacy);
     // Only the token budget can fail here. If it stays in the file, validation rejects it.
@@ -170,3 +185,6 @@ fn outer_loop(genesis: &Genesis, train: &train::Config) -> Option<OuterLoop> {
         momentum_decays: genesis.outer.momentum.is_none(),
     })
 }
+
+/// With the rounds, these make the length of a run.
+const SETTLED_KEYS: [&str; 3] = ["train.seq_len", "train.batch_sequences", "train.steps"];
