@@ -158,3 +158,16 @@ fn a_privacy_budget_is_shown_and_does_not_change_the_length() {
         assert_eq!(lengths("private", " --set=privacy.epsilon=8"), expected);
     }
 }
+
+#[test]
+fn an_invitation_that_cannot_work_is_refused() {
+    let temp = with_texts();
+    let dir = temp.path();
+    run(dir, &create("--no-start")).ok();
+    let _node = start_node(dir);
+    for (flags, words) in [("--private", "no privacy budget"), ("--hours=0", "expire at once")] {
+        let refused = run(dir, &format!("federation invite lab --yes {flags}")).exited(1);
+        assert!(refused.stdout.is_empty() && refused.stderr.contains(words), "{}", refused.stderr);
+    }
+    run(dir, "federation invite lab --yes --private --without-noise").ok();
+}

@@ -57,6 +57,9 @@ pub struct Args {
     /// not to harm the model. It earns nothing for its training.
     #[arg(long)]
     private: bool,
+    /// Invite it although the federation has no privacy budget. Its updates can reveal its text.
+    #[arg(long, requires = "private")]
+    without_noise: bool,
     #[command(flatten)]
     consent: ConsentArgs,
     /// Print an address for the volunteer with this name, which admits the first key that uses it.
@@ -105,9 +108,8 @@ fn invite_member(
     args: &Args,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
-    let Args { hours, votes, .. } = *args;
-    let config =
-        InvitationConfig { hours, only_for, votes, shares: args.shares, is_private: args.private };
+    let Args { hours, votes, shares, private: is_private, without_noise, .. } = *args;
+    let config = InvitationConfig { hours, only_for, votes, shares, is_private, without_noise };
     let change = dir.tolerance_after_invitation(&config)?;
     if let Some(change) = &change {
         let lines = change_lines(change, "once the invitee has joined");

@@ -2,7 +2,9 @@
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
+use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
 use neuroshard_node::node::{InvitationTerms, JoinAddress, JoinCodes, MemberList};
 use neuroshard_protocol::Grant;
@@ -26,15 +28,58 @@ pub struct InvitationConfig {
     pub shares: u16,
     /// Whether it trains on text of its own, which nobody can audit. Default: no.
     pub is_private: bool,
+    /// Whether a private member is invited although the federation has no privacy budget. It can
+    /// then join only if it agrees to publish updates without noise. Default: no.
+    pub without_noise: bool,
 }
 
 impl Default for InvitationConfig {
     fn default() -> Self {
-        Self { hours: 48, only_for: None, votes: 0, shares: 1, is_private: false }
+        Self {
+            hours: 48,
+            only_for: None,
+            votes: 0,
+            shares: 1,
+            is_private: false,
+            without_noise: false,
+        }
     }
 }
 
 impl InvitationConfig {
+    /// Refuses what no invitee could use in the federation of `genesis`.
+    fn check(&self, genesis: &Genesis) -> Result<(), Error> {
+        if self.hours == 0 {
+            return Err(Error::invalid(
+                &named("hours"),
+                "it would expire at once; give at least 1",
+            ));
+        }
+        let has_noise = genesis.privacy.is_on();
+        if self.without_noise && (has_noise || !self.is_private) {
+            let reason = "is only for a private member of a federation without a privacy budget";
+            return Err(Error::invalid(&named("without_noise"), reason));
+        }
+        let steps = genesis.privacy_steps();
+        if self.is_private && has_noise && steps.spent >= steps.total {
+            let problem = "earlier federations have spent the whole privacy budget, so a private \
+                           member could not train";
+            return Err(Diagnostic::new(problem).with_remedy("found a new federation").into());
+        }
+        if self.is_private && !has_noise && !self.without_noise {
+            let problem = "this federation has no privacy budget, so a private member's updates \
+                           would have no noise, and it would refuse to join";
+            let remedy = format!(
+                "no amendment can add one, so found a federation with {}. If the invitee accepts \
+                 that its text may be revealed, add {}",
+                named("privacy.epsilon").with(8),
+                named("without_noise")
+            );
+            return Err(Diagnostic::new(problem).with_remedy(remedy).into());
+        }
+        Ok(())
+    }
+
     fn grant(&self) -> Grant {
         Grant {
             votes: self.votes,
@@ -52,12 +97,13 @@ impl NodeDir {
     ///
     /// # Errors
     /// [`FederationError::CannotAmend`] if the grant is invalid, or the federation is full;
-    /// [`FederationError::Node`] if the node has never run.
+    /// [`FederationError::Node`] if the node has never run; others if no invitee could use it.
     pub fn tolerance_after_invitation(
         &self,
         config: &InvitationConfig,
     ) -> Result<Option<ToleranceChange>, Error> {
         let LedgerView { genesis, ledger, names, .. } = LedgerView::open(self)?;
+        config.check(&genesis)?;
         let members = ledger.members();
         // Any key that no member has can stand in for the bearer of an invitation.
         let is_unused = |key: &PeerId| key.is_valid_key() && !members.contains_key(key);
@@ -81,10 +127,11 @@ impl NodeDir {
     ///
     /// # Errors
     /// [`FederationError::Node`] if this member has no votes, the grant is empty, or the node has
-    /// never run.
+    /// never run; others if no invitee could use it, such as a private one without noise.
     pub fn invite(&self, config: &InvitationConfig) -> Result<String, Error> {
         self.open_for_writing()?;
         let genesis = self.genesis()?;
+        config.check(&genesis)?;
         let key = self.signing_key()?;
         let grant = config.grant();
         let terms = InvitationTerms { hours: config.hours, only_for: config.only_for, grant };
