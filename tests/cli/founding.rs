@@ -171,3 +171,28 @@ fn an_invitation_that_cannot_work_is_refused() {
     }
     run(dir, "federation invite lab --yes --private --without-noise").ok();
 }
+
+#[test]
+fn a_private_text_and_its_limit_are_checked_before_the_invitation_is_used() {
+    // With a fixed noise, the epsilon depends on the number of records.
+    for privacy in ["epsilon=8", "noise=0.6"] {
+        let temp = with_texts();
+        let dir = temp.path();
+        let records = (0..100).map(|number| format!("{{\"text\": \"patient {number}\"}}\n"));
+        fs::write(dir.join("records.jsonl"), String::from_iter(records)).unwrap();
+        run(dir, &create(&format!("--no-start --set=privacy.{privacy}"))).ok();
+        let _node = start_node(dir);
+        let invitation = run(dir, "federation invite lab --yes --private").ok().stdout;
+        fs::write(dir.join("invitation"), invitation).unwrap();
+        let join = "join invitation --dir=hospital --listen=127.0.0.1:0";
+        for (flags, words) in [
+            ("--private-text=records.jsonl --max-epsilon=0.5", "but your limit is 0.5"),
+            ("--private-text=more.txt", "the text has only 1"),
+        ] {
+            let refusal = run(dir, &format!("{join} {flags}")).exited(1).stderr;
+            assert!(refusal.contains(words), "{refusal}");
+        }
+        // Another key can still use it.
+        run(dir, "join invitation --dir=clinic --listen=127.0.0.1:0 --no-start").ok();
+    }
+}

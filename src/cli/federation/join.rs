@@ -239,7 +239,8 @@ fn join_member(
             listen: args.listen,
             ..NodeNetwork::default()
         },
-        trainer: (!args.no_start).then(|| trainer.clone()),
+        // An invitee that is private has probably meant DATA to be its private text.
+        trainer: (!args.no_start || offer.is_some()).then(|| trainer.clone()),
         ..NodeConfig::new(dir)
     };
     let stop = StopSignal::with_signal_handlers()?;

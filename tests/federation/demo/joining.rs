@@ -290,7 +290,10 @@ fn a_trainer_that_could_not_start_uses_up_no_invitation() {
     join(&public, &["--set=optim.lr=1"], "optim.lr");
     join(&public, &[&format!("{text}=30%")], "no valid weight");
     join(&public, &["--listen", &federation.address(0)], "choose another port with --listen");
-    let private = federation.invite_with(0, &["--private"]);
+    join(&public, &["--trust", &"0".repeat(32)], "do not have the fingerprint");
+    let private = federation.invite_with(0, &["--private", "--without-noise"]);
+    join(&private, &[], "--private-text PATH");
+    join(&private, &[&text, "--no-start"], "--private-text PATH");
     join(&private, &["--private-text", &text], "--max-epsilon unlimited");
     federation.start_invitee(invitee, &private);
 }

@@ -16,11 +16,13 @@ use neuroshard_node::node::{
     Welcome, load_or_create_key, short_id,
 };
 use neuroshard_run::config::{GenesisFile, load_genesis};
-use neuroshard_run::job::{Error, FederationError};
+use neuroshard_run::job::{Error, FederationError, MemberWeights};
 use neuroshard_train::train::StopSignal;
 
 use super::process::{NodeConfig, NodeEvent};
 use crate::agreed::FederatedJob;
+use crate::founding::Predecessor;
+use crate::trainer::KeptLimit;
 
 /// A node that may have to join before it can start. Its directory is locked.
 pub(super) struct Joiner<'a> {
@@ -91,8 +93,37 @@ impl Joiner<'_> {
             None => received_genesis(&welcome, federation, self.config.data.clone())?,
         };
         let format = UpdateFormat::new(&genesis)?;
-        let checks = check_machine(dir, &genesis, &format, &welcome)?;
+        self.check_readiness(&genesis, &format, &welcome)?;
+        let show = |validators: &[String], fingerprint: &str| {
+            (self.observer)(NodeEvent::Trusting { validators, fingerprint });
+        };
+        let trust = TrustCheck { expected: self.config.trust.as_deref(), show: &show };
+        trust.check_welcome(&welcome)?;
+        if !self.config.dir.has_genesis() {
+            self.compare_with_predecessor(&genesis)?;
+        }
+        if let Some(trainer) = &self.config.trainer {
+            trainer.check_before_joining(&genesis, welcome.grant)?;
+        }
+        self.wait_for_admission(&invitee, id)?;
+        let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
+        let ledger = invitee.fetch_ledger(&genesis, &rules, &welcome, trust)?;
+        let members = ledger.members().len();
+        (self.observer)(NodeEvent::Joined { height: ledger.height(), members });
+        self.config.dir.set_genesis(&genesis)?;
+        Ok(genesis)
+    }
+
+    /// Shows the checks of this machine, and fails unless it can run a node.
+    fn check_readiness(
+        &self,
+        genesis: &Genesis,
+        format: &UpdateFormat,
+        welcome: &Welcome,
+    ) -> Result<(), Error> {
+        let checks = check_machine(self.config.dir.path(), genesis, format, welcome)?;
         let name = &genesis.federation.name;
+        let federation = genesis.hash();
         let grant = welcome.grant;
         (self.observer)(NodeEvent::Welcomed { name, federation, grant, checks: &checks });
         let failed = checks.iter().filter(|(_, check)| matches!(check, Readiness::Bad(..)));
@@ -105,20 +136,21 @@ impl Joiner<'_> {
             .with_remedy("see above. An invitation stays valid")
             .into());
         }
-        if let Some(trainer) = &self.config.trainer {
-            trainer.check_before_joining(&genesis, grant)?;
-        }
-        self.wait_for_admission(&invitee, id)?;
-        let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
-        let show = |validators: &[String], fingerprint: &str| {
-            (self.observer)(NodeEvent::Trusting { validators, fingerprint });
+        Ok(())
+    }
+
+    /// Compares `genesis` with the federation that the member has been in before, if it names one.
+    pub fn compare_with_predecessor(&self, genesis: &Genesis) -> Result<(), Error> {
+        let NodeConfig { dir, previous_dir: Some(previous), .. } = self.config else {
+            return Ok(());
         };
-        let trust = TrustCheck { expected: self.config.trust.as_deref(), show: &show };
-        let ledger = invitee.fetch_ledger(&genesis, &rules, &welcome, trust)?;
-        let members = ledger.members().len();
-        (self.observer)(NodeEvent::Joined { height: ledger.height(), members });
-        self.config.dir.set_genesis(&genesis)?;
-        Ok(genesis)
+        match Predecessor::open_with(previous, MemberWeights::Unchecked) {
+            Ok(predecessor) => predecessor.compare_with(genesis, dir),
+            Err(error) => {
+                tracing::warn!("{}: nothing was compared: {error}", named("previous_dir"));
+                KeptLimit::new(dir.path()).exhaust_after(previous.path())
+            }
+        }
     }
 
     /// Polls until the node is a member.

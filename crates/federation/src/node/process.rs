@@ -32,11 +32,10 @@ use super::measuring::Measuring;
 use super::network::{NodeNetwork, bind_dashboard, with_free_port};
 use crate::agreed::{check_dataset_is_named, check_local_copy};
 use crate::archiving::Archiving;
-use crate::founding::Predecessor;
 use crate::governance::check_name;
 use crate::node_dir::NodeDir;
 use crate::publishing::Publishing;
-use crate::trainer::{KeptLimit, TrainerConfig};
+use crate::trainer::TrainerConfig;
 
 /// How a `Node` starts: the node's arguments of `neuroshard join` and `federation start`.
 #[derive(Clone)]
@@ -315,14 +314,9 @@ impl NodeConfig {
     fn enter(&self, joiner: &Joiner<'_>) -> Result<Genesis, Error> {
         let is_first_start = !self.dir.has_genesis();
         let genesis = self.find_genesis(joiner)?;
-        if let Some(previous) = self.previous_dir.as_ref().filter(|_| is_first_start) {
-            match Predecessor::open_with(previous, neuroshard_run::job::MemberWeights::Unchecked) {
-                Ok(predecessor) => predecessor.compare_with(&genesis, &self.dir)?,
-                Err(error) => {
-                    tracing::warn!("{}: nothing was compared: {error}", named("previous_dir"));
-                    KeptLimit::new(self.dir.path()).exhaust_after(previous.path())?;
-                }
-            }
+        let is_given = matches!(self.entry, Some(NodeEntry::Genesis(_)));
+        if is_given && is_first_start {
+            joiner.compare_with_predecessor(&genesis)?;
         }
         let dir = self.dir.path();
         let genesis = self.with_data(genesis)?;
@@ -332,7 +326,6 @@ impl NodeConfig {
             // Fail now, not after the trainer's job has waited in its queue.
             check_local_copy(&genesis, dir)?;
         }
-        let is_given = matches!(self.entry, Some(NodeEntry::Genesis(_)));
         node::check_directory(dir, (!is_given).then(|| genesis.hash()))?;
         if is_given && is_first_start && !self.archive && !self.no_archive {
             // An operator can free a disk later, but nobody can bring back a deleted round.

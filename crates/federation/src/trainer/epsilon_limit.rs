@@ -93,8 +93,29 @@ impl KeptLimit {
         units: u64,
         named: Option<EpsilonLimit>,
     ) -> Result<(), Error> {
-        let needed = whole_epsilon(genesis, plan, units)?;
-        let limit = match self.read_unless(named)? {
+        let needed = whole_epsilon(genesis, plan.privacy, units)?;
+        let limit = self.choose(genesis, needed, named)?;
+        self.write(limit)?;
+        self.compare(genesis, needed, limit)
+    }
+
+    /// The same check for an epsilon that is `needed`. It keeps nothing.
+    pub fn check(
+        &self,
+        genesis: &Genesis,
+        needed: f64,
+        named: Option<EpsilonLimit>,
+    ) -> Result<(), Error> {
+        self.compare(genesis, needed, self.choose(genesis, needed, named)?)
+    }
+
+    fn choose(
+        &self,
+        genesis: &Genesis,
+        needed: f64,
+        named: Option<EpsilonLimit>,
+    ) -> Result<EpsilonLimit, Error> {
+        Ok(match self.read_unless(named)? {
             Some(limit) => limit,
             // It has begun under a release that kept no limit.
             None if self.has_secret() && needed.is_finite() => EpsilonLimit::AtMost(needed),
@@ -108,8 +129,10 @@ impl KeptLimit {
                     .into());
             }
             None => DEFAULT,
-        };
-        self.write(limit)?;
+        })
+    }
+
+    fn compare(&self, genesis: &Genesis, needed: f64, limit: EpsilonLimit) -> Result<(), Error> {
         self.check_noise(genesis, Some(limit))?;
         let problem = match limit {
             SPENT => "this federation does not count what its model has spent already".to_owned(),
@@ -171,11 +194,15 @@ impl KeptLimit {
 }
 
 /// The epsilon of all steps that the budget covers. A large delta cannot make it look smaller.
-fn whole_epsilon(genesis: &Genesis, plan: &Plan, units: u64) -> Result<f64, Error> {
-    let Some(noise) = plan.privacy.noise else { return Ok(f64::INFINITY) };
-    let usual = PrivacyConfig { delta: None, ..plan.privacy }.delta(units);
-    let delta = plan.privacy.delta(units).min(usual);
-    let rate = plan.privacy.sampling_rate(plan.train.batch_sequences, units);
+pub(super) fn whole_epsilon(
+    genesis: &Genesis,
+    config: PrivacyConfig,
+    units: u64,
+) -> Result<f64, Error> {
+    let Some(noise) = config.noise else { return Ok(f64::INFINITY) };
+    let usual = PrivacyConfig { delta: None, ..config }.delta(units);
+    let delta = config.delta(units).min(usual);
+    let rate = config.sampling_rate(genesis.train.batch_sequences, units);
     DpSgd::new(rate, noise, genesis.privacy_steps().total)
         .and_then(|training| privacy::epsilon(&training, delta))
         .map(|bound| bound.epsilon)

@@ -9,6 +9,7 @@ mod dispute_memory;
 mod epsilon_limit;
 mod member_run;
 mod process;
+mod trial;
 
 pub use catalog::JobCatalog;
 pub use dispute_memory::leader_budget_warning;

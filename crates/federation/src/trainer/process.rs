@@ -10,6 +10,7 @@ use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole};
+use neuroshard_kernels::backend;
 use neuroshard_node::node::access::{AUDITOR, STATE};
 use neuroshard_node::node::{KEY_FILE, access};
 use neuroshard_protocol::Grant;
@@ -19,6 +20,7 @@ use neuroshard_train::train::StopSignal;
 
 use super::epsilon_limit::{EpsilonLimit, KeptLimit};
 use super::member_run::{MemberEvent, MemberRun};
+use super::trial::epsilon_for_text;
 use crate::agreed::FederatedJob;
 use crate::node_dir::NodeDir;
 
@@ -170,7 +172,8 @@ impl TrainerConfig {
         self.check(&genesis, &settings).map(|()| settings)
     }
 
-    /// The same check for an invitee, which would get `grant` unless it has a seat already.
+    /// All that would keep an invitee from training, as far as it can tell without the dataset. It
+    /// would get `grant`, unless it has a seat already.
     pub(crate) fn check_before_joining(
         &self,
         genesis: &Genesis,
@@ -184,7 +187,24 @@ impl TrainerConfig {
             );
             return Err(Diagnostic::new(problem).with_remedy(remedy).into());
         }
-        self.check(genesis, &self.settings(genesis)?)
+        if self.private_text.is_none()
+            && grant.is_some_and(|grant| grant.is_private && grant.shares > 0)
+        {
+            let problem = "this invitation is for a member that trains on a text of its own";
+            let remedy = format!(
+                "name that text with {}, which shows it to nobody",
+                named("private_text").with("PATH")
+            );
+            return Err(Diagnostic::new(problem).with_remedy(remedy).into());
+        }
+        let settings = self.settings(genesis)?;
+        self.check(genesis, &settings)?;
+        if settings.device.kind != backend::DeviceKind::Auto {
+            backend::select(&settings.device)?;
+        }
+        let Some(text) = &self.private_text else { return Ok(()) };
+        let needed = epsilon_for_text(genesis, settings, text, self.dir.path())?;
+        KeptLimit::new(self.dir.path()).check(genesis, needed, self.max_epsilon)
     }
 
     fn check(&self, genesis: &Genesis, settings: &RunConfig) -> Result<(), Error> {

@@ -78,6 +78,22 @@ pub struct TrustCheck<'a> {
 }
 
 impl TrustCheck<'_> {
+    /// Refuses a new seat among other validators than the expected ones, while the invitation is
+    /// still unused. That is only the inviter's word, so the ledger is compared later too.
+    ///
+    /// # Errors
+    /// [`JoinError::OtherValidators`].
+    pub fn check_welcome(&self, welcome: &Welcome) -> Result<(), JoinError> {
+        let Some(expected) = self.expected.filter(|_| welcome.grant.is_some()) else {
+            return Ok(());
+        };
+        let sets = [&welcome.validators, &welcome.last_validators];
+        match sets.into_iter().any(|set| validator_fingerprint(set) == expected) {
+            true => Ok(()),
+            false => Err(JoinError::OtherValidators),
+        }
+    }
+
     /// The validators on whose word the node would adopt `ledger`: the current ones, those before
     /// its last block, or those besides its `own` key, whichever the operator expects. All come
     /// from the ledger, or the true fingerprint would vouch for any old one with retired keys.
