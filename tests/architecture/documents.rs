@@ -11,6 +11,7 @@ const PARTS: [&str; 6] = ["start", "train", "federate", "understand", "evidence"
 const MAX_BOOK_WORDS: usize = 50_000;
 const MAX_INTERNALS_WORDS: usize = 86_000;
 
+const GPU_TABLES: [&str; 2] = ["<!-- gpu_records.py writes", "<!-- to here"];
 const INTERNALS: &str = "docs/internals";
 const SUMMARY: &str = "docs/SUMMARY.md";
 
@@ -205,7 +206,11 @@ fn the_docs_stay_short() {
         pages().into_iter().partition(|page| page.starts_with(INTERNALS));
     // A comment supplies the inputs of a test, and no reader sees it.
     let words = |page: &PathBuf| -> usize {
-        let text = read(page);
+        let mut text = read(page);
+        // Whoever adds the record of a GPU need not shorten the book for its tables.
+        if let [Some(start), Some(end)] = GPU_TABLES.map(|mark| text.find(mark)) {
+            text.replace_range(start..end, "");
+        }
         let visible = text.lines().filter(|line| !line.starts_with("<!--"));
         visible.flat_map(str::split_whitespace).count()
     };
