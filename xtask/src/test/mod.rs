@@ -27,7 +27,7 @@ only Rust and a C compiler. The logs are in target/steps.
 
   --all        run everything that CI runs, with a random sample of the long sweeps. This installs
                the tools that are missing, and the network labs need root
-  --full       also run the complete sweeps, fuzzing, Arm under qemu and the GPU check's dry run
+  --full       also run the complete sweeps, fuzzing, and Arm under qemu
   STEP...      run only these steps and their prerequisites
   --skip STEP  leave a step out, even if another needs it
   --list       list the steps that would run
