@@ -24,11 +24,11 @@ git describe --always --dirty >"$top/COMMIT"
 strip -o "$top/neuroshard" "$program"
 cat >"$top/check" <<'END'
 #!/bin/sh
-here=$(dirname "$0")
+here=$(dirname "$(readlink -f "$0")")
 NEUROSHARD_BIN=$here/neuroshard exec "${PYTHON:-python3}" "$here/scripts/bench/gpu_check.py" "$@"
 END
 chmod +x "$top/check"
 mkdir -p "$(dirname "$bundle")"
 XZ_OPT='-1 -T0' tar -C "$staging" --owner=0 --group=0 --auto-compress -cf "$bundle" neuroshard-gpu
 echo "$bundle has $(($(stat -c %s "$bundle") / 1000000)) MB."
-echo "On the GPU's machine, run: tar xf $(basename "$bundle") && neuroshard-gpu/check"
+echo "On the GPU's machine, run: tar xf $(basename "$bundle") && neuroshard-gpu/check first"

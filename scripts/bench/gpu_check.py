@@ -29,9 +29,16 @@ PART_LIMIT_S = 480
 
 
 def run_part(name: str, session: Session) -> None:
-    # One signal then reaches all that the part has started.
-    os.setpgrp()
+    os.setsid()
     PARTS[name](session)
+
+
+def kill_all_of(leader: int) -> None:
+    """Kills every process in the Unix session of `leader`."""
+    for entry in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # The process has ended.
+            if os.getsid(int(entry.name)) == leader:
+                os.kill(int(entry.name), signal.SIGKILL)
 
 
 def run_in_child(name: str, machine: Machine, path: Path, rounds: int) -> None:
@@ -44,8 +51,9 @@ def run_in_child(name: str, machine: Machine, path: Path, rounds: int) -> None:
         child.join(PART_LIMIT_S)
         code = child.exitcode
     finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(child.pid or 0, signal.SIGKILL)
+        child.kill()
+        if child.pid:
+            kill_all_of(child.pid)
         child.join()
     record = Record.load(path)
     record.parts[name] = {"date": time.strftime("%Y-%m-%d"), "program": program(), "peers": peer_versions(),
@@ -86,6 +94,9 @@ def parse_arguments() -> argparse.Namespace:
         parser.error(f"there is no part {min(unknown)}; choose from {', '.join(PARTS)}")
     if not BINARY.is_file():
         parser.error(f"there is no {BINARY}; run `cargo build --release`, or set NEUROSHARD_BIN")
+    for variable in "NEUROSHARD_KERNELS", "CUDA_FORCE_PTX_JIT":
+        if os.environ.get(variable):
+            parser.error(f"a record is about the program's own machine code; unset {variable}")
     return args
 
 
@@ -111,7 +122,10 @@ def check(args: argparse.Namespace, work: Path) -> Record:
 
 def main() -> None:
     args = parse_arguments()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    for number in signal.SIGTERM, signal.SIGHUP:
+        # Under nohup, SIGHUP stays ignored.
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, lambda received, _: sys.exit(128 + received))
     try:
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
             record = check(args, args.work or Path(temporary))
@@ -120,7 +134,7 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(130)
     print(f"\n{tables(record)}\nThe record is {args.out / 'record.json'}.")
-    if failures := record.failures():
+    if failures := record.checks_that("FAILED"):
         sys.exit(f"FAILED: {', '.join(failures)}; the logs are in {args.out / 'logs'}")
 
 

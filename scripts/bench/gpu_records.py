@@ -9,6 +9,7 @@ NEUROSHARD_BIN names the program, which needs its kernels. The default is the re
 """
 
 import argparse
+import html
 import json
 import re
 import sys
@@ -20,7 +21,9 @@ from comparisons.page import PAGE
 from comparisons.workspace import ROOT, Failure
 from gpu.bits import expect_equal, train_on_cpu
 from gpu.machine import Machine
+from gpu.parts import PARTS
 from gpu.record import PASSED, Record, program_kernels, to_text
+from gpu.sizes import REAL
 from gpu.table import tables
 
 RECORDS = ROOT / "docs/evidence/gpus.json"
@@ -32,15 +35,26 @@ def load_all() -> list[Record]:
     return [Record.from_json(fields) for fields in json.loads(RECORDS.read_bytes())]
 
 
+def check_is_complete(record: Record) -> None:
+    """It must have this version's short runs, which also keeps a stranger's record from choosing what `train` does."""
+    if "first" not in record.parts or not record.kernels:
+        raise Failure("the record lacks the part `first` on a real GPU")
+    arguments = {name: run.get("arguments") for name, run in record.runs.items()}
+    if arguments != REAL.short_runs or any(record.checks.get(f"run {name}") != PASSED for name in arguments):
+        raise Failure("the record lacks a short run of this version, or one has failed; please open an issue with it")
+    if not all(width.isdigit() and rate for rates in record.flops_per_s.values() for width, rate in rates.items()):
+        raise Failure("the record's flops_per_s is damaged")
+
+
 def add(path: Path) -> None:
     """It replaces an earlier record of the same model of GPU."""
     record = Record.load(path)
-    if not record.kernels or not record.runs or "first" not in record.parts:
-        raise Failure(f"{path} lacks the part `first` on a real GPU")
-    # A record that CI would refuse belongs in a bug report.
+    check_is_complete(record)
+    records = sorted({it.gpu: it for it in [*load_all(), record]}.values(), key=lambda it: it.gpu)
+    page = page_with(records)
     repeat_runs([record])
-    records = {it.gpu: it for it in [*load_all(), record]}
-    RECORDS.write_text(to_text([asdict(records[gpu]) for gpu in sorted(records)]))
+    RECORDS.write_text(to_text(list(map(asdict, records))))
+    PAGE.write_text(page, encoding="utf-8")
 
 
 def describe_changes(record: Record, kernels: dict[str, dict[str, str]]) -> str:
@@ -54,19 +68,29 @@ def describe_changes(record: Record, kernels: dict[str, dict[str, str]]) -> str:
     return f"**These kernels have changed since, and have not run on it:** {names}{others}."
 
 
+def describe_checks(record: Record) -> str:
+    sentences = [f"{len(record.checks_that(PASSED))} checks passed."]
+    others = {"**Failed:**": record.checks_that("FAILED"), "Skipped:": record.checks_that("skipped"),
+              "Parts that have not run:": [name for name in PARTS if name not in record.parts]}
+    sentences += [f"{label} {', '.join(f'`{name}`' for name in names)}." for label, names in others.items() if names]
+    return " ".join(sentences)
+
+
 def describe(record: Record, kernels: dict[str, dict[str, str]]) -> str:
-    last = max(record.parts.values(), key=lambda part: part["date"])
-    unpassed = [f"`{name}`" for name, outcome in record.checks.items() if outcome != PASSED]
-    checks = f"These checks failed or were skipped: {', '.join(unpassed)}." if unpassed else "All checks passed."
-    return (f"### {record.gpu}\n\n{tables(record)}\n[The record]({RECORDS.name}) is from "
-            f"{last['date']}, with driver {record.driver}, and {last['peers'] or 'no peer'}.\n"
-            f"{checks} {describe_changes(record, kernels)}\n")
+    try:
+        last = max(record.parts.values(), key=lambda part: part["date"])
+        text = (f"### {record.gpu}\n\n{tables(record)}\n[The record]({RECORDS.name}) is from {last['date']}, "
+                f"with driver {record.driver}, and {last['peers'] or 'no peer'}.\n"
+                f"{describe_checks(record)} {describe_changes(record, kernels)}\n")
+    except (LookupError, TypeError, ValueError, ArithmeticError) as error:
+        raise Failure(f"the record of {record.gpu} is damaged: {error!r}") from None
+    return html.escape(text, quote=False)
 
 
-def current_page() -> str:
+def page_with(records: list[Record]) -> str:
     kernels = program_kernels()
-    records = "\n".join(describe(record, kernels) for record in load_all())
-    section = "\n" + (records or "**No GPU has a record yet.**\n") + "\n"
+    described = "\n".join(describe(record, kernels) for record in records)
+    section = "\n" + (described or "**No GPU has a record yet.**\n") + "\n"
     page, found = SECTION.subn(lambda _: section, PAGE.read_text(encoding="utf-8"))
     if not found:
         raise Failure(f"{PAGE} has no section for the records")
@@ -83,7 +107,7 @@ def repeat_runs(records: list[Record]) -> None:
                 arguments = run["arguments"]
                 try:
                     hashes[arguments] = hashes.get(arguments) or train_on_cpu(machine, "run", arguments)
-                    expect_equal(hashes[arguments], run["state_hash"], "in the record")
+                    expect_equal(hashes[arguments], run.get("state_hash", "nothing"), "in the record")
                 except Failure as failure:
                     log = machine.log("run-cpu").read_text() if machine.log("run-cpu").exists() else ""
                     raise Failure(f"{record.gpu}, run {name}: {failure}\n{log}") from None
@@ -100,13 +124,13 @@ def main() -> None:
     try:
         if args.action == "add":
             add(args.record)
-        if args.action != "check":
-            PAGE.write_text(current_page(), encoding="utf-8")
-        elif current_page() != PAGE.read_text(encoding="utf-8"):
+        elif args.action == "write":
+            PAGE.write_text(page_with(load_all()), encoding="utf-8")
+        elif page_with(load_all()) != PAGE.read_text(encoding="utf-8"):
             raise Failure(f"a kernel or a record has changed; run `{sys.argv[0]} write`, and commit {PAGE.name}")
         else:
             repeat_runs(load_all())
-    except (Failure, OSError) as error:
+    except (Failure, OSError, ValueError) as error:
         sys.exit(f"error: {error}")
 
 

@@ -14,7 +14,7 @@ from .machine import COMMAND_LIMIT_S, ONLY_STEPS, Machine
 from .session import Session, Skipped
 from .sizes import README_RUN, layer_of
 
-FALLBACK = "fail the self-test"
+DOCTOR_LIMIT_S = 200
 SANITIZERS = ["memcheck", "racecheck", "synccheck", "initcheck"]
 # The checks share the cores, so none may bind itself to some.
 SHARING = [f"--set=device.threads={max(1, THREADS // 4)}", "--set=parallel.bind=false",
@@ -22,19 +22,17 @@ SHARING = [f"--set=device.threads={max(1, THREADS // 4)}", "--set=parallel.bind=
 
 
 def state_hash(machine: Machine, name: str, output: str) -> str:
-    if FALLBACK in output:
-        raise machine.failure(name, "the run fell back to simpler kernels")
     if found := re.search(r"^state hash +([0-9a-f]{64})$", output, re.MULTILINE):
         return found[1]
     raise machine.failure(name, "the run has printed no state hash")
 
 
 def train(machine: Machine, name: str, arguments: str, *more: object, under: Sequence[str] = (),
-          variables: Mapping[str, str] | None = None) -> str:
+          variables: Mapping[str, str] | None = None, limit_s: float = COMMAND_LIMIT_S) -> str:
     """The state hash of a new run, on the GPU unless `more` names another device."""
     run = machine.fresh(name)
     output = machine.run(name, "train", *arguments.split(), "--out", run, *ONLY_STEPS, *SHARING, machine.device, *more,
-                         under=under, variables=variables)
+                         under=under, variables=variables, limit_s=limit_s)
     shutil.rmtree(run)
     return state_hash(machine, name, output)
 
@@ -64,7 +62,7 @@ def needs_gpu(machine: Machine) -> None:
 def doctor(machine: Machine) -> None:
     """The self-test in both profiles, packed documents, decoding, and a run on each GPU and on all."""
     needs_gpu(machine)
-    output = machine.run("doctor", "doctor", "--gpu", under=["env", "-C", str(machine.logs)])
+    output = machine.run("doctor", "doctor", "--gpu", under=["env", "-C", str(machine.logs)], limit_s=DOCTOR_LIMIT_S)
     if "FALLBACK" in output:
         raise machine.failure("doctor", "a kernel has failed the self-test")
 
@@ -127,8 +125,14 @@ def sanitizer(machine: Machine, tool: str) -> None:
     # The heads have 128 elements in one run and 64 in the other.
     for heads in 2, 4:
         arguments = f"{layer_of(256, heads, 1, 704)} --steps 1 --batch 1 --seq-len 300 --set=optim.kind=muon"
-        train(machine, f"{tool}-{heads}", arguments, "--set=device.self_test=false",
-              under=["compute-sanitizer", "--tool", tool, "--error-exitcode", "9"])
+        name = f"{tool}-{heads}"
+        try:
+            train(machine, name, arguments, "--set=device.self_test=false", limit_s=COMMAND_LIMIT_S / 2,
+                  under=["compute-sanitizer", "--tool", tool, "--error-exitcode", "9"])
+        except Failure:
+            if "Device not supported" in machine.output(name):
+                raise Skipped("compute-sanitizer cannot use this device") from None
+            raise
 
 
 def check_bits(session: Session) -> None:

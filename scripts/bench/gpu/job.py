@@ -7,27 +7,28 @@ from statistics import median
 
 from comparisons.workspace import Failure
 
-from .bits import state_hash
+from .bits import state_hash, train
 from .machine import metrics
 from .session import Session
+from .sizes import layer_of
 
 # Runs that differ only in their rounding drift apart, by about as much as two seeds do.
 MAX_LOSS_RATIO = 1.02
 CURVE_POINTS = 8
-LIMIT_S = 280
+LIMIT_S = 220
 
 
 def train_job(session: Session, profile: str) -> None:
     machine = session.machine
     name = f"job-{profile}"
     run = machine.fresh(name)
-    arguments: list[object] = [machine.dataset(), "--size", machine.sizes.job_size]
-    arguments += ["--tokens", machine.sizes.job_tokens]
-    if machine.is_dry:
-        arguments.append(machine.device)
+    settings = [machine.device] if machine.is_dry else []
     if profile != "grid":
-        arguments.append(f"--set=numerics.profile={'f32' if machine.is_dry else profile}")
+        settings.append(f"--set=numerics.profile={'f32' if machine.is_dry else profile}")
+    arguments = [machine.dataset(), "--size", machine.sizes.job_size, "--tokens", machine.sizes.job_tokens, *settings]
     session.record.jobs.pop(profile, None)
+    # Only a machine's first run waits for the self-test, so that is not timed.
+    train(machine, f"{name}-self-test", f"{layer_of(128, 2, 1, 256)} --steps 1 --batch 1 --seq-len 64", *settings)
     started = time.perf_counter()
     output = machine.run(name, "train", *arguments, "--out", run, limit_s=LIMIT_S)
     seconds = time.perf_counter() - started

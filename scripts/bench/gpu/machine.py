@@ -5,6 +5,7 @@ import json
 import os
 import random
 import shutil
+import signal
 import subprocess
 import sysconfig
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,6 +20,7 @@ from .sizes import DRY, REAL, Sizes
 
 ONLY_STEPS = ["--set=train.eval_sequences=0", "--set=train.checkpoint_every=0"]
 COMMAND_LIMIT_S = 150
+FALLBACK = "fail the self-test"
 # Larger files are mostly generated tables.
 MAX_SOURCE_BYTES = 400_000
 
@@ -54,16 +56,17 @@ class Machine:
     @contextlib.contextmanager
     def start(self, name: str, *arguments: object, under: Sequence[str] = (),
               variables: Mapping[str, str] | None = None) -> Iterator[subprocess.Popen[bytes]]:
-        """Starts the program in the repository, and kills it at the end."""
+        """Starts the program in the repository, and at the end kills it with its children."""
         words = [*under, str(BINARY), *map(str, arguments)]
         with self.log(name).open("w") as log:
             print("$", *words, file=log, flush=True)
             with subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=ROOT,
-                                  env={**os.environ, **(variables or {})}) as process:
+                                  env={**os.environ, **(variables or {})}, process_group=0) as process:
                 try:
                     yield process
                 finally:
-                    process.kill()
+                    with contextlib.suppress(ProcessLookupError):
+                        os.killpg(process.pid, signal.SIGKILL)
 
     def run(self, name: str, *arguments: object, under: Sequence[str] = (),
             variables: Mapping[str, str] | None = None, limit_s: float = COMMAND_LIMIT_S) -> str:
@@ -75,7 +78,14 @@ class Machine:
                 raise self.failure(name, f"no end within {limit_s} s") from None
         if process.returncode:
             raise self.failure(name, f"exit code {process.returncode}")
-        return self.log(name).read_text(errors="replace")
+        return self.output(name)
+
+    def output(self, name: str) -> str:
+        """What a command has printed. Neither its bits nor its speed count if it has avoided the fastest kernels."""
+        text = self.log(name).read_text(errors="replace")
+        if FALLBACK in text:
+            raise self.failure(name, "it fell back to simpler kernels")
+        return text
 
     def failure(self, name: str, what: str) -> Failure:
         return Failure(f"{what}; see {self.log(name).name}")

@@ -3,6 +3,7 @@
 import contextlib
 import multiprocessing
 import os
+import time
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -14,7 +15,8 @@ from .machine import Machine
 
 # Compiles what a peer needs, and returns its measurement. It must be picklable.
 WarmUp = Callable[[], Side]
-LIMIT_S = 200
+WARM_UP_LIMIT_S = 270
+TURN_LIMIT_S = 60
 
 
 class Peer:
@@ -28,6 +30,7 @@ class Peer:
         self.process = context.Process(target=serve, args=(its_pipe, machine.log(name), machine.kind, warm_up))
         self.process.start()
         its_pipe.close()
+        self.deadline = time.monotonic() + WARM_UP_LIMIT_S
         self.is_ready = False
 
     def __enter__(self) -> Self:
@@ -40,20 +43,20 @@ class Peer:
         value = None
         if self.is_ready:
             self.pipe.send(None)
-            value = self.receive()
+            value = self.receive(TURN_LIMIT_S)
         if value is None:
             raise self.machine.failure(self.name, "the peer has failed")
         return value
 
     def wait(self) -> None:
         """Until it has warmed up, or has failed to."""
-        self.is_ready = self.receive() is not None
+        self.is_ready = self.receive(max(0, self.deadline - time.monotonic())) is not None
         if not self.is_ready:
             self.stop()
 
-    def receive(self) -> float | None:
+    def receive(self, limit_s: float) -> float | None:
         with contextlib.suppress(EOFError):
-            if self.pipe.poll(LIMIT_S):
+            if self.pipe.poll(limit_s):
                 return float(self.pipe.recv())
         return None
 

@@ -1,12 +1,13 @@
 """What one GPU has shown. docs/start/test-a-gpu.md describes the fields."""
 
 import json
+import math
 import re
 import shutil
 import threading
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, is_dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args, get_origin, get_type_hints
 
 from comparisons.timing import Result
 from comparisons.workspace import Failure, neuroshard, run
@@ -41,6 +42,8 @@ class Record:
             record.timings = {name: Result(**result) for name, result in fields["timings"].items()}
         except (KeyError, TypeError, AttributeError) as error:
             raise Failure(f"this record is damaged: {error}") from None
+        if not has_type(record, cls):
+            raise Failure("this record is damaged: a field has the wrong type")
         return record
 
     @classmethod
@@ -59,8 +62,20 @@ class Record:
         """Whether both are about the same GPU, driver and machine code."""
         return (self.description, self.driver, self.kernels) == (other.description, other.driver, other.kernels)
 
-    def failures(self) -> list[str]:
-        return [name for name, outcome in self.checks.items() if outcome.startswith("FAILED")]
+    def checks_that(self, outcome: str) -> list[str]:
+        """The names of those that have `passed`, were `skipped`, or have `FAILED`."""
+        return [name for name, its in self.checks.items() if its.startswith(outcome)]
+
+
+def has_type(value: Any, annotation: Any) -> bool:
+    if is_dataclass(annotation):
+        return all(has_type(getattr(value, name), it) for name, it in get_type_hints(annotation).items())
+    if get_origin(annotation) in (dict, list):
+        return isinstance(value, get_origin(annotation)) and all(
+            has_type(it, get_args(annotation)[-1]) for it in (value.values() if isinstance(value, dict) else value))
+    if annotation is float:
+        return isinstance(value, int | float) and 0 <= value < math.inf
+    return annotation is Any or isinstance(value, annotation)
 
 
 def to_text(value: object) -> str:

@@ -49,7 +49,7 @@ REAL = Sizes(
                   "--set=model.tied=true --set=model.recompute=true",
     },
     steps={"125m": SMALL, "1b": MEDIUM, "8b": LARGE},
-    turn_s=4, text_bytes=200_000_000, job_size="125m", job_tokens="30M",
+    turn_s=4, text_bytes=200_000_000, job_size="125m", job_tokens="20M",
     model=MEDIUM._replace(sequences=8), eval_sequences=256, choice_items=1024, completion_tokens=128,
     small_model=SMALL._replace(sequences=32),
 )

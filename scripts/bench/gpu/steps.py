@@ -25,6 +25,7 @@ def sustained(machine: Machine, name: str, *job: object) -> dict[str, float]:
         while True:
             steps = metrics(run, "step")[WARM_UP_STEPS:]
             if len(steps) >= MIN_STEPS and sum(step["step_ms"] for step in steps) >= 1e3 * machine.sizes.turn_s:
+                machine.output(name)
                 return {key: median(step[key] for step in steps) for key in ("tokens_per_s", "gflops")}
             if process.poll() is not None or time.monotonic() > deadline:
                 raise machine.failure(name, "the run has not trained for a turn")

@@ -6,12 +6,12 @@ from .record import Record
 
 # The labels of the benchmarks take the place of the braces. A benchmark's name starts with that of its row.
 ROWS = {
-    "adamw": "A step with AdamW: {}",
-    "muon": "A step with Muon: {}",
-    "bf16": "A step with AdamW in `bf16`, which is not exact: {}",
+    "adamw": "A step of one micro-batch with AdamW: {}",
+    "muon": "The same with Muon: {}",
+    "bf16": "The same with AdamW in `bf16`, which is not exact: {}",
     "lora": "LoRA of {}",
-    "eval": "`eval` of {}",
-    "choices": "Multiple choice with {}",
+    "eval": "`eval` of {}, with its start",
+    "choices": "Multiple choice with {}, likewise",
     "serve": "Serve 1b to {} clients",
     "start": "Start {} and answer",
     "private": "A private step of {}",
