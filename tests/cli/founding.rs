@@ -192,6 +192,9 @@ fn a_private_text_and_its_limit_are_checked_before_the_invitation_is_used() {
             let refusal = run(dir, &format!("{join} {flags}")).exited(1).stderr;
             assert!(refusal.contains(words), "{refusal}");
         }
+        // The refusals have left a key, which does not own the funds of an earlier federation.
+        let refusal = run(dir, &format!("{join} --no-start --continue=lab")).exited(1).stderr;
+        assert!(refusal.contains("hospital has another key already"), "{refusal}");
         // Another key can still use it.
         run(dir, "join invitation --dir=clinic --listen=127.0.0.1:0 --no-start").ok();
     }

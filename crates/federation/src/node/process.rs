@@ -369,29 +369,36 @@ impl NodeConfig {
         }
         let file = match &self.entry {
             None => return self.dir.genesis(),
-            Some(NodeEntry::Invitation(text)) => return joiner.join(text),
+            Some(NodeEntry::Invitation(text)) => {
+                if !self.dir.has_genesis() {
+                    self.check_has_previous_key("")?;
+                }
+                return joiner.join(text);
+            }
             Some(NodeEntry::Genesis(file)) => file,
         };
         let genesis = self.with_data(read_genesis(file)?)?;
         let key = self.dir.load_or_create_key()?;
         if genesis.members.iter().all(|member| member.key != key) {
-            if let Some(previous) = &self.previous_dir
-                && previous.signing_key()?.public_key() != key
-            {
-                let reason = format!(
-                    "{} has another key already, which the genesis file does not list; name a new \
-                     {dir}",
-                    self.dir.path().display(),
-                    dir = named("dir")
-                );
-                return Err(Error::invalid(&named("previous_dir"), reason));
-            }
+            self.check_has_previous_key(", which the genesis file does not list")?;
             return Err(FederationError::NotAFounder { key, dir: self.dir.path().into() }.into());
         }
         if let Some(previous) = &self.previous_dir {
             self.dir.vote_at_once_in_successor(previous, genesis.hash())?;
         }
         Ok(genesis)
+    }
+
+    /// A directory with a key of its own, as a refused `join` leaves it, has inherited nothing: no
+    /// funds, and no record of a spent privacy budget.
+    fn check_has_previous_key(&self, remark: &str) -> Result<(), Error> {
+        let Some(previous) = &self.previous_dir else { return Ok(()) };
+        if previous.signing_key()?.public_key() == self.dir.signing_key()?.public_key() {
+            return Ok(());
+        }
+        let dir = self.dir.path().display();
+        let reason = format!("{dir} has another key already{remark}; name a new {}", named("dir"));
+        Err(Error::invalid(&named("previous_dir"), reason))
     }
 
     /// Sets the local dataset directory: [`Self::data`], else that of `genesis` if it exists, else
