@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use neuroshard_collective::DeviceTransport;
+use neuroshard_kernels::backend::cuda::machine_code;
 use neuroshard_kernels::backend::{self, DeviceKind};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_run::config::{Devices, Hardware};
@@ -113,10 +114,12 @@ impl<'a> PlannedMachine<'a> {
         }
     }
 
-    /// The record from which [`Self::speeds`] takes the FLOP/s, if it does.
-    pub fn record(&self) -> Option<&'static GpuRecord> {
+    /// Describes the record from which [`Self::speeds`] takes the FLOP/s, if it does.
+    pub fn describe_record(&self) -> Option<String> {
         let is_given = self.args.hardware.iter().any(|it| matches!(it, HardwareValue::Flops(_)));
-        GpuRecord::assumed().filter(|_| self.has_gpus && !self.is_this_one() && !is_given)
+        let is_used = self.has_gpus && !self.is_this_one() && !is_given;
+        let record = GpuRecord::assumed().filter(|_| is_used)?;
+        Some(record.describe(&machine_code::hashes()))
     }
 
     /// The speeds of a rank: as given, else as measured here, else those of a GPU cluster.

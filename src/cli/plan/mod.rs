@@ -12,7 +12,7 @@ use neuroshard_kernels::ops::Precision;
 use neuroshard_run::config::Layer;
 use neuroshard_run::job::{PreparationLevel, RunPreview, check_gpu_heads};
 use neuroshard_train::parallel::{
-    DoesNotFit, Forecast, GpuRecord, Layout, LayoutSearch, MachineSpeeds, PlacementInput, place,
+    DoesNotFit, Forecast, Layout, LayoutSearch, MachineSpeeds, PlacementInput, place,
 };
 
 use super::job_args::request;
@@ -65,7 +65,7 @@ struct PlannedRun {
     /// The machine, in words.
     machine: String,
     /// Where the speed of its GPUs is from, unless that is measured here or given.
-    record: Option<&'static GpuRecord>,
+    record: Option<String>,
     speeds: MachineSpeeds,
     layout: Result<Layout, Box<DoesNotFit>>,
     /// The overrides with which `train` takes this layout.
@@ -200,7 +200,7 @@ impl PlannedRun {
             && check_gpu_heads(Precision::Bf16, usual.job.dims.head_dim).is_ok();
         let profiles = [Precision::Grid, Precision::Bf16].into_iter().filter(|_| has_choice);
         let profiles = profiles.map(in_profile).collect();
-        let record = machine.record();
+        let record = machine.describe_record();
         let machine = machine.describe();
         Ok(Self { preview, machine, record, speeds, layout, chosen, scaling_limit, profiles })
     }

@@ -111,7 +111,7 @@ fn print_cost(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure> {
         ))?;
     }
     out.line(format_args!("machine     {}", planned.machine))?;
-    match planned.record {
+    match &planned.record {
         Some(record) => out.line(format_args!("            {record}")),
         None => Ok(()),
     }

@@ -3,10 +3,8 @@
 //! docs/internals/gpu-status.md describes the records.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::LazyLock;
 
-use neuroshard_kernels::backend::cuda::machine_code::{self, KernelHashes};
 use neuroshard_kernels::ops::Precision;
 use serde::Deserialize;
 
@@ -35,7 +33,10 @@ pub fn slowdown_source() -> &'static str {
     GpuRecord::assumed().map_or("H100", |record| &record.gpu)
 }
 
-/// What a forecast needs of a record. It displays as the source of a forecast's speed.
+/// The hash of each kernel's machine code, by its name.
+type KernelHashes = BTreeMap<String, String>;
+
+/// What a forecast needs of a record.
 #[derive(Debug, Deserialize)]
 pub struct GpuRecord {
     gpu: String,
@@ -60,6 +61,15 @@ impl GpuRecord {
         ASSUMED.as_ref()
     }
 
+    /// Says where a forecast's speed is from, for a program with these kernels by architecture.
+    pub fn describe(&self, kernels: &BTreeMap<&str, KernelHashes>) -> String {
+        let source = format!("steps were timed on an {}", self.gpu);
+        match kernels.get(self.architecture.as_str()) {
+            Some(kernels) => format!("{source}; {}", self.describe_changes(kernels)),
+            None => source,
+        }
+    }
+
     fn find(records: Vec<Self>) -> Option<Self> {
         let record = records.into_iter().find(|record| record.gpu == ASSUMED_GPU)?;
         let Rates { grid, bf16 } = &record.flops_per_s;
@@ -80,16 +90,6 @@ impl GpuRecord {
             _ if named.is_empty() => "no kernel has changed since".to_owned(),
             0 => format!("changed since: {}", named.join(", ")),
             more => format!("changed since: {} and {more} more", named.join(", ")),
-        }
-    }
-}
-
-impl fmt::Display for GpuRecord {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "steps were timed on an {}", self.gpu)?;
-        match machine_code::hashes().get(self.architecture.as_str()) {
-            Some(kernels) => write!(f, "; {}", self.describe_changes(kernels)),
-            None => Ok(()),
         }
     }
 }
@@ -124,7 +124,7 @@ mod tests {
     fn find(gpu: &str, rates: Value) -> Option<GpuRecord> {
         let kernels = json!({ "a": "1", "b": "2", "deleted": "3" });
         let record = json!({
-            "gpu": gpu, "architecture": "sm_90a", "kernels": kernels, "flops_per_s": rates, "runs": {}
+            "gpu": gpu, "architecture": "sm_90a", "kernels": kernels, "flops_per_s": rates
         });
         GpuRecord::find(serde_json::from_str(&json!([record]).to_string()).unwrap())
     }
@@ -161,5 +161,6 @@ mod tests {
         assert_eq!(describe(json!({ "a": "1", "b": "9", "c": "1" })), "changed since: b, c");
         let all = json!({ "a": "9", "b": "9", "c": "9", "d": "9", "e": "9" });
         assert_eq!(describe(all), "changed since: a, b, c and 2 more");
+        assert_eq!(record.describe(&BTreeMap::new()), "steps were timed on an NVIDIA H200");
     }
 }
