@@ -22,8 +22,8 @@ pub struct ModelArgs {
 /// The flag of every command that can read a federation's weights.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub struct UncheckedArg {
-    /// Take the newest weights of a federation's member, even if they have an update that was
-    /// proven false, or its chain does not confirm them.
+    /// Take the newest weights of a federation's member, even if they are untrained, have a
+    /// convicted member's work, or differ from its chain. The model's card then says so.
     #[arg(long, help_heading = "Advanced")]
     unchecked: bool,
 }

@@ -1,10 +1,12 @@
 //! `neuroshard serve`: an OpenAI-compatible inference server.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::thread;
+use std::time::Duration;
 
 use neuroshard_base::shell::quote;
 use neuroshard_http as http;
-use neuroshard_run::job::{DEFAULT_CONTEXT, MAX_TOKENS, free_bytes};
+use neuroshard_run::job::{DEFAULT_CONTEXT, MAX_TOKENS, ModelStore, free_bytes};
 use neuroshard_serve::{AccessPolicy, ServedModel, Server, ServerOptions, parse_origin};
 use neuroshard_train::train::StopSignal;
 use serde_json::json;
@@ -86,7 +88,7 @@ pub fn lead_pool(
     let device = if saved.is_on_gpu() { device } else { device.with_gpu(None) };
     let leader = pool.start("serving-pool".as_ref(), device, &stop, out)?;
     let (pool, model) = neuroshard_pool::ServingPool::open(leader, &saved, context)?;
-    std::thread::scope(|scope| {
+    thread::scope(|scope| {
         let stages = scope.spawn(|| pool.run().inspect_err(|_| stop.request()));
         let served = serve(args, &saved, model, pool.cache_bytes, listener, &stop, out);
         stop.request();
@@ -163,8 +165,25 @@ fn serve(
     let server = args.federation.expose(server, out)?;
     // In one write, because a script may close the pipe once it has the address.
     out.line(format_args!("serves   http://{address}/v1\ntry      {example}"))?;
-    server.run(listener, || stop.is_requested())?;
-    Ok(CommandStatus::Done)
+    let store = saved.store();
+    thread::scope(|scope| {
+        let watch = scope.spawn(|| stop_when_in_doubt(store, stop));
+        let served = server.run(listener, || stop.is_requested());
+        stop.request();
+        watch.thread().unpark();
+        watch.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        served?;
+        Ok(CommandStatus::Done)
+    })
+}
+
+/// Requests a `stop` and fails, once a conviction has put the weights in doubt.
+fn stop_when_in_doubt(model: &ModelStore, stop: &StopSignal) -> Result<(), Failure> {
+    while !stop.is_requested() {
+        model.check_still_clean().inspect_err(|_| stop.request())?;
+        thread::park_timeout(Duration::from_secs(1));
+    }
+    Ok(())
 }
 
 /// A `curl` command that `model` can answer.

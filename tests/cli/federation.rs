@@ -395,7 +395,8 @@ fn small_settings(more: &str) -> Vec<String> {
 fn a_demo_ends_with_its_run_and_restarts_without_its_cheater() {
     let temp = tempfile::tempdir().unwrap();
     let again = ["demo", "--dir", "f", "--minutes", "5", "--cheat", "false_step"];
-    let sets = small_settings("train.steps=90 federation.audit_percent=100");
+    // One span is a tenth of this run, so the nodes leave the rollback to their operators.
+    let sets = small_settings("train.steps=60 federation.audit_percent=100");
     let first: Vec<_> = again.into_iter().chain(sets.iter().map(String::as_str)).collect();
     let ran = run_in(temp.path(), &[&first[..], &["--json"]].concat()).ok();
     let printed = ran.stderr + &ran.stdout;
@@ -405,7 +406,7 @@ fn a_demo_ends_with_its_run_and_restarts_without_its_cheater() {
         "move 1: david answers",
         "david was caught cheating",
         "david is removed",
-        "resumes from the weights before round 0",
+        "The model is not clean: david",
         "identical on 3 members",
     ] {
         assert!(printed.contains(words), "no `{words}` in {printed}");
@@ -421,15 +422,15 @@ fn a_demo_ends_with_its_run_and_restarts_without_its_cheater() {
     let (_, slashed) = ledger.split_once("\nslashed ").expect(&ledger);
     assert!(slashed.contains("\ndavid "), "{ledger}");
     let printed = run_in(temp.path(), &again).ok().stdout;
-    assert!(printed.contains("It was removed, and its false work was rolled back"), "{printed}");
+    assert!(printed.contains("It was removed\n"), "{printed}");
     assert!(printed.contains("identical on 3 members"), "{printed}");
     assert!(Path::new(proof).exists(), "the node restores the file");
     let offered = printed.split_once("\nnext:\n").expect(&printed).1.lines();
     let offered = Vec::from_iter(offered.map(|line| line.rsplit("  ").next().unwrap()));
-    for (line, command) in offered.iter().zip(["verify", "chat", "export", "audit"]) {
+    for (line, command) in offered.iter().zip(["verify", "status"]) {
         assert_eq!(line.split(' ').nth(1), Some(command), "{printed}");
     }
-    assert_eq!(offered.len(), 4, "a finished run cannot be resumed: {printed}");
+    assert_eq!(offered.len(), 2, "a finished run cannot be resumed: {printed}");
 }
 
 #[test]

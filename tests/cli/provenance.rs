@@ -428,6 +428,7 @@ fn the_model_of_a_federation_is_tied_to_its_archive() {
 /// The false update of the golden archive is in round 0, and was never rolled back.
 #[test]
 fn false_work_is_handed_out_only_on_request_and_its_conviction_is_inherited() {
+    let _transcript = Transcript::start();
     let archive = copy_golden("archive");
     let archive = archive.path().display();
     let temp = tempfile::tempdir().unwrap();
@@ -435,15 +436,14 @@ fn false_work_is_handed_out_only_on_request_and_its_conviction_is_inherited() {
     let is_in_weights = |export: &str| {
         let card = fs::read_to_string(dir.join(export).join("README.md")).unwrap();
         assert!(card.contains("its update of round 0 was proven false"), "{card}");
+        assert!(card.contains("were taken unchecked"), "{card}");
         let manifest = read_manifest(&dir.join(export));
         let convictions = manifest["lineage"]["convictions"].as_array().unwrap();
         assert_eq!(convictions.len(), 1);
         convictions[0]["is_in_weights"].as_bool().unwrap()
     };
-    let warned = run(dir, &format!("export {archive} clean")).ok().stderr;
-    assert!(warned.contains("Taking the last clean weights"), "{warned}");
-    assert_eq!(read_manifest(&dir.join("clean"))["origin"]["federation"]["rounds"], 0);
-    assert!(!is_in_weights("clean"));
+    let refused = run(dir, &format!("export {archive} clean")).refused(1).stderr;
+    assert!(refused.contains("no clean, trained weights") && refused.contains("--unchecked"));
     run(dir, &format!("export {archive} newest --unchecked")).ok();
     assert!(is_in_weights("newest"));
 
@@ -452,14 +452,12 @@ fn false_work_is_handed_out_only_on_request_and_its_conviction_is_inherited() {
     manifest["lineage"].as_object_mut().unwrap().remove("convictions");
     fs::write(dir.join("newest/provenance.json"), manifest.to_string()).unwrap();
     fs::write(dir.join("text.txt"), String::from_iter((0..900).map(|n| format!("w{n} ")))).unwrap();
-    for (name, parent, expected) in [
-        ("a", archive.to_string(), false),
-        ("b", format!("{archive} --unchecked"), true),
-        ("c", "newest --lora 2".to_owned(), true),
-    ] {
-        let small = "--steps 1 --seq-len 16 --batch 2 --set train.eval_sequences=2";
+    let small = "--steps 1 --seq-len 16 --batch 2 --set train.eval_sequences=2";
+    run(dir, &format!("train text.txt --from {archive} --out a {small}")).refused(1);
+    for (name, parent) in [("b", format!("{archive} --unchecked")), ("c", "newest --lora 2".into())]
+    {
         run(dir, &format!("train text.txt --from {parent} --out {name} {small}")).ok();
         run(dir, &format!("export {name} {name}-hf")).ok();
-        assert_eq!(is_in_weights(&format!("{name}-hf")), expected, "{parent}");
+        assert!(is_in_weights(&format!("{name}-hf")), "{parent}");
     }
 }

@@ -19,6 +19,7 @@ fn a_federation_convicts_a_cheater_and_undoes_its_work() {
     assert_eq!(caught["member"], "david", "{printed}");
     assert_eq!(caught["standing"], "removed", "{printed}");
     assert_eq!(result["agree"], true, "{printed}");
+    assert!(printed.contains("It was removed, and its work was rolled back"), "{printed}");
     assert_eq!(result["open_disputes"], Value::Array(Vec::new()), "{printed}");
 
     let proof = caught["fraud_proof"].as_str().unwrap();

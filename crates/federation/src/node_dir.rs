@@ -13,8 +13,8 @@ use neuroshard_node::node::access::STATE;
 use neuroshard_node::node::{NodeStatus, StartCommands};
 use neuroshard_protocol::{Ledger, Payload, Transaction};
 use neuroshard_run::job::{
-    AgreedModel, Error, FederationError, GENESIS_FILE, MemberWeights, ModelWork, command_line,
-    genesis_in, node_history,
+    AgreedModel, Error, FederationError, GENESIS_FILE, MemberWeights, command_line, genesis_in,
+    node_history,
 };
 use neuroshard_train::train::StopSignal;
 
@@ -135,20 +135,11 @@ impl NodeDir {
     /// includes.
     ///
     /// # Errors
-    /// If `run` is not empty, or the node lacks the dataset or the history.
+    /// If `run` is not empty, or the node lacks the dataset or clean, trained weights.
     pub fn write_model(&self, run: &Path) -> Result<u64, Error> {
         let model = AgreedModel::open(&self.path, MemberWeights::default())?;
         model.write_run(run)?;
         Ok(model.rounds())
-    }
-
-    /// The oldest round in the model that has an update by one of the `authors`. It looks no
-    /// further back than the node's chain does.
-    #[doc(hidden)]
-    pub fn first_round_with(&self, authors: &[PeerId]) -> Result<Option<u64>, Error> {
-        let work = ModelWork::read(&self.path, &self.genesis()?, self.ledger()?.open_round())?;
-        let first = work.updates().find(|update| authors.contains(&update.span.author));
-        Ok(first.map(|update| update.round))
     }
 
     /// Refuses the restore point before `round` if it would bring back a cheater's work, and warns

@@ -1,13 +1,14 @@
 //! Amendments: the changes to a running federation that its members can vote for.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::ops::RangeInclusive;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Domain, Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
-use super::transaction::encode;
+use super::transaction::{encode, pack_flags, read_flags};
 use super::{ByzantineFraction, DataChange, Economy, Grant, Ledger, PublicCorpus, Seat, Seats};
 
 /// A peak learning rate, as the bits of an `f64`. Positive floats are ordered like their bits.
@@ -35,7 +36,7 @@ impl LearningRate {
 
 /// Sets the named fields of the [`Charter`](super::Charter) to absolute values, once more than two
 /// thirds of the votes back it. It is the only way in which the configuration changes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Amendment {
     /// New members, by key. The ledger picks their seats.
     pub join: BTreeMap<PeerId, Grant>,
@@ -66,6 +67,76 @@ pub struct Amendment {
     /// Cancels the open round, and continues from the restore point before this earlier one, with
     /// the model size of that time. 0 names the initial weights.
     pub rollback: Option<u64>,
+    /// Members whose work stays in the model and is no longer in doubt, each with the
+    /// [`end`](super::Doubt::end) of that doubt. So no backing outlasts a further conviction.
+    pub keep: BTreeMap<Seat, u64>,
+}
+
+/// The fields in their order. The last two share one tag, so an amendment that keeps no work has
+/// the bytes, and the ID, of one without that field.
+impl BorshSerialize for Amendment {
+    fn serialize<W: io::Write>(&self, writer: &mut W) -> io::Result<()> {
+        let Self {
+            join,
+            members,
+            remove,
+            reinstate,
+            byzantine_fraction,
+            volunteer_percent,
+            model_size,
+            lr,
+            total_batches,
+            inner_steps,
+            audit_percent,
+            data,
+            economy,
+            rollback,
+            keep,
+        } = self;
+        let keep = Some(keep).filter(|keep| !keep.is_empty());
+        let parts = (
+            (join, members, remove, reinstate, byzantine_fraction, volunteer_percent, model_size),
+            (lr, total_batches, inner_steps, audit_percent, data, economy),
+            pack_flags([rollback.is_some(), keep.is_some()]),
+        );
+        BorshSerialize::serialize(&parts, writer)?;
+        rollback.map_or(Ok(()), |round| BorshSerialize::serialize(&round, writer))?;
+        keep.map_or(Ok(()), |keep| BorshSerialize::serialize(keep, writer))
+    }
+}
+
+impl BorshDeserialize for Amendment {
+    fn deserialize_reader<R: io::Read>(reader: &mut R) -> io::Result<Self> {
+        fn read<T: BorshDeserialize>(reader: &mut impl io::Read) -> io::Result<T> {
+            T::deserialize_reader(reader)
+        }
+        let (join, members, remove, reinstate) = read(reader)?;
+        let (byzantine_fraction, volunteer_percent, model_size, lr) = read(reader)?;
+        let (total_batches, inner_steps, audit_percent, data, economy) = read(reader)?;
+        let [rolls_back, keeps] = read_flags(reader)?;
+        let rollback = rolls_back.then(|| read(reader)).transpose()?;
+        let keep: BTreeMap<_, _> = keeps.then(|| read(reader)).transpose()?.unwrap_or_default();
+        if keeps && keep.is_empty() {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the list to keep is empty"));
+        }
+        Ok(Self {
+            join,
+            members,
+            remove,
+            reinstate,
+            byzantine_fraction,
+            volunteer_percent,
+            model_size,
+            lr,
+            total_batches,
+            inner_steps,
+            audit_percent,
+            data,
+            economy,
+            rollback,
+            keep,
+        })
+    }
 }
 
 /// The fields of a member that an amendment sets. See [`Grant`].
@@ -166,6 +237,11 @@ impl Amendment {
         }
         lines.extend(self.remove.iter().map(|seat| format!("remove {}", seated(seat))));
         lines.extend(self.reinstate.iter().map(|seat| format!("reinstate {}", seated(seat))));
+        let doubts = ledger.model_history().map_or(&[][..], |history| &history.doubts);
+        for seat in self.keep.keys() {
+            let author = doubts.iter().rfind(|it| it.seat == *seat).map(|it| name(&it.author));
+            lines.push(format!("keep the work of {}", author.unwrap_or_else(|| seated(seat))));
+        }
         lines.extend(self.model_size.map(|size| format!("grow the model to size {size}")));
         lines.extend(self.lr.map(|lr| format!("optim.lr = {:?}", lr.get())));
         let tokens = self.total_batches.map(|batches| batches.saturating_mul(rules.batch_tokens));

@@ -14,15 +14,17 @@ pub struct StorageBounds {
     pub updates: u64,
     /// Snapshots of the outer state.
     pub snapshots: u64,
-    /// The encoded ledger, apart from its accounts (48 bytes each), its convictions (100 bytes
-    /// each) and the amendments that members back (5 KiB each, and 100 bytes per member).
+    /// The encoded ledger, apart from its accounts (48 bytes each), its convictions (170 bytes
+    /// each), its rollbacks (12 bytes per member) and the amendments that members back (5 KiB each,
+    /// and 100 bytes per member).
     pub ledger_bytes: u64,
 }
 
 impl StorageBounds {
     /// The peak, just before a snapshot is complete, while no audit is open and snapshots keep up
     /// with the rounds. The history reaches back two snapshots, or to the one before the oldest
-    /// span that can be drawn. Without a planned round time, a draw window counts as one round.
+    /// span that can be drawn. Without a planned round time, a draw window counts as one round. A
+    /// member that has joined within the last tenth of the run can add one snapshot.
     pub fn usual(rules: &Rules, charter: &Charter, members: u64) -> Self {
         let round_ms = rules.planned_round_ms(charter);
         let window = (2_000 * rules.draw_window_s).checked_div(round_ms).unwrap_or(0);
@@ -37,8 +39,10 @@ impl StorageBounds {
     pub fn worst(rules: &Rules, charter: &Charter, members: u64) -> Self {
         let ranges = 1 + (rules.max_drawn_rounds() + MAX_CHALLENGES as u64) * members;
         let bounds = Self::new(rules, charter, members, rules.max_history(), ranges);
-        // The snapshot before a fraud, and those of the rollbacks that a third of the votes backs.
-        let pinned = 1 + 3 * MAX_BACKINGS as u64;
+        // The snapshot before a fraud, those of the rollbacks that a third of the votes backs, and
+        // that before each member's work.
+        let before_members = if rules.flags.keeps_model_history { members } else { 0 };
+        let pinned = 1 + 3 * MAX_BACKINGS as u64 + before_members;
         Self { snapshots: bounds.snapshots + u64::from(rules.restore_points) + pinned, ..bounds }
     }
 

@@ -12,6 +12,7 @@
 //!   the only way to change it, except that hosts fill their own [`PlaceId`]s with volunteers.
 //!   [`Rules`]: what the genesis file fixes for good.
 //! * [`Corpora`]: what the members train on. Each corpus has an owner, who may have no votes.
+//! * [`ModelHistory`]: whose work is in the weights, and whether they are clean.
 //! * [`participant`]: what a node states, fetches, keeps and asks of its trainer, given the ledger.
 //! * [`consensus`]: Byzantine fault tolerant agreement on the next block (Tendermint).
 //! * [`CertifiedLedger`]: a ledger snapshot with its proof, for state sync.
@@ -70,7 +71,7 @@ pub use ledger::{
 pub use ledger::{Credits, DatasetTotals, MemberTotals, Totals};
 pub(crate) use ledger::{MAX_ACCOUNTS, MAX_DISPUTES};
 pub use member::{Grant, Member, Members, Seat, Seats, Validator};
-pub use model_history::{FalseUpdate, ModelHistory, rounds_in_model};
+pub use model_history::{Doubt, DoubtedWork, ModelHistory, rounds_in_model};
 pub use receipt::{
     AcceptedUpdate, BATCH_WEIGHT, BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePosition,
     UpdateReceipt, UpdateScale, WorkResult,

@@ -1,100 +1,155 @@
-//! Which rounds are in a federation's model, and whether that is clean.
+//! Whose work is in a federation's weights, and whether they are clean (I9).
 //!
-//! The ledger keeps its convictions, but forgets a rollback with the round that it has cancelled.
-//! So a node takes the rollbacks from its own log, and a reader from the chain.
+//! Audits are a sample, so a conviction of an author puts all of its earlier work in doubt. Weights
+//! are *clean* if they have no work that is in doubt. Nodes, commands and pages all ask
+//! [`ModelHistory::doubted_work`].
+//!
+//! The ledger holds these facts if the genesis file asks for that. Otherwise they come from a
+//! node's log or from the whole chain, and may be incomplete.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::PeerId;
 use serde::{Deserialize, Serialize};
 
-use crate::{Amendment, Ledger};
+use crate::{Offence, Seat};
 
-/// An invited member's update that a fraud proof or a concession has shown to be false.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct FalseUpdate {
-    /// The round for which it was computed.
-    pub round: u64,
+/// The slashing of a member whose work was in dispute.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
+)]
+pub struct Doubt {
+    pub seat: Seat,
+    /// The member's key at that time.
     pub author: PeerId,
+    /// The round that the conviction is about.
+    pub round: u64,
+    pub offence: Offence,
+    /// The round that was open then. The member's updates in all earlier rounds are in doubt.
+    pub end: u64,
+    /// The batches that had counted by then, if the ledger holds this.
+    pub batches: u64,
+    /// Whether the operators have voted to keep that work.
+    pub is_kept: bool,
 }
 
-/// The false updates and the rollbacks that somebody knows of.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Work in some weights on which a conviction has cast doubt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DoubtedWork {
+    pub doubt: Doubt,
+    /// The first round in the weights that has some of it.
+    pub first_round: u64,
+    /// `false` if the weights only may have it, because rounds were missed.
+    pub is_certain: bool,
+    /// Whether it includes the update that was proven false or conceded.
+    pub has_false_update: bool,
+}
+
+/// The facts that decide which weights are clean.
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
+)]
 pub struct ModelHistory {
-    pub false_updates: BTreeSet<FalseUpdate>,
+    /// Oldest first.
+    pub doubts: Vec<Doubt>,
     /// From the round that each rollback has restored to the one that it has cancelled, oldest
     /// first.
     pub rollbacks: Vec<Range<u64>>,
-    /// No rollback from this round on is missing.
+    /// For each invited member, the first round that has counted an update of it, and the first
+    /// after each rollback. Weights with any of its updates have one of these rounds.
+    pub first_rounds: BTreeSet<(Seat, u64)>,
+    /// Nothing is missing from this round on.
     pub seen_from: u64,
-    /// The false updates before that round which the ledger shows to be rolled back.
-    pub undone: BTreeSet<FalseUpdate>,
 }
 
+/// Questions about the weights before a round `end`.
 impl ModelHistory {
-    /// The false updates in the weights before round `end`, oldest first. The weights are *clean*
-    /// if there is none. One counts unless it is known to be rolled back.
-    pub fn false_work(&self, end: u64) -> Vec<FalseUpdate> {
+    /// Their work that is in doubt, the oldest first.
+    pub fn doubted_work(&self, end: u64) -> Vec<DoubtedWork> {
+        let mut work = self.convicted_work(end);
+        work.retain(|work| !work.doubt.is_kept);
+        work
+    }
+
+    pub fn is_clean(&self, end: u64) -> bool {
+        self.doubted_work(end).is_empty()
+    }
+
+    /// As [`Self::doubted_work`], with the work that the operators have voted to keep.
+    pub fn convicted_work(&self, end: u64) -> Vec<DoubtedWork> {
         let rounds = self.rounds(end);
-        let is_in_weights = |update: &&FalseUpdate| {
-            rounds.iter().any(|range| range.contains(&update.round))
-                && !(end >= self.seen_from && self.undone.contains(update))
+        let first_missed = self.first_missed(&rounds);
+        let in_weights = |doubt: &Doubt| {
+            let seen = self.first_round_in(&rounds, doubt.seat).filter(|first| *first < doubt.end);
+            let is_certain = seen.is_some_and(|first| first >= self.seen_from);
+            let has_round = rounds.iter().any(|range| range.contains(&doubt.round));
+            Some(DoubtedWork {
+                doubt: *doubt,
+                first_round: first_missed.or(seen)?,
+                is_certain: is_certain || has_round && doubt.round >= self.seen_from,
+                has_false_update: has_round && doubt.offence.proves_update_false(),
+            })
         };
-        self.false_updates.iter().filter(is_in_weights).copied().collect()
+        let mut work = Vec::from_iter(self.doubts.iter().filter_map(in_weights));
+        work.sort_by_key(|work| work.first_round);
+        work
     }
 
-    /// Whether every rollback since `update` is known.
-    pub fn has_followed(&self, update: &FalseUpdate) -> bool {
-        update.round >= self.seen_from
+    /// Whether they are the initial weights, as far as that is known.
+    pub fn is_untrained(&self, end: u64) -> bool {
+        let rounds = self.rounds(end);
+        let has_round = |(_, first): &(Seat, u64)| rounds.iter().any(|it| it.contains(first));
+        self.first_missed(&rounds).is_none() && !self.first_rounds.iter().any(has_round)
     }
 
-    /// The rounds that lead to the weights before round `end`.
+    /// The first of their rounds that has counted an update of the member on `seat`.
+    pub fn first_round(&self, seat: Seat, end: u64) -> Option<u64> {
+        self.first_round_in(&self.rounds(end), seat)
+    }
+
+    /// The rounds that lead to them.
     pub fn rounds(&self, end: u64) -> Vec<Range<u64>> {
         rounds_in_model(&self.rollbacks, end)
     }
 
-    /// Whether the weights before round `end` have come from those before `round`.
+    /// Whether they have come from the weights before `round`.
     pub fn descends_from(&self, end: u64, round: u64) -> bool {
         self.rounds(end).iter().any(|range| (range.start..=range.end).contains(&round))
     }
 
-    /// Adds the convictions of `ledger`, and what it tells of the rollbacks before `seen_from`.
-    pub fn add_ledger(&mut self, ledger: &Ledger) {
-        let proven = ledger.convictions().recent().iter();
-        let proven = proven.filter(|conviction| conviction.offence.proves_update_false());
-        self.false_updates
-            .extend(proven.map(|it| FalseUpdate { round: it.round, author: it.member }));
-        for update in &self.false_updates {
-            if !self.has_followed(update)
-                && !self.undone.contains(update)
-                && has_rolled_back_span(ledger, update.round)
-            {
-                self.undone.insert(*update);
-            }
-        }
+    fn first_round_in(&self, rounds: &[Range<u64>], seat: Seat) -> Option<u64> {
+        let mut own = self.first_rounds.range((seat, 0)..=(seat, u64::MAX)).map(|(_, it)| *it);
+        own.find(|first| rounds.iter().any(|range| range.contains(first)))
     }
 
-    /// Adds what a `later` history knows, which reaches at least as far. This one ends before the
-    /// round `end`.
-    pub fn merge(&mut self, end: u64, later: Self) {
-        self.false_updates.extend(later.false_updates);
-        self.undone.extend(later.undone);
-        self.rollbacks.extend(later.rollbacks);
-        self.rollbacks.sort_by_key(|undone| undone.end);
-        self.rollbacks.dedup();
-        if later.seen_from > end || later.seen_from < self.seen_from {
-            self.seen_from = later.seen_from;
-        }
+    /// A missed rollback can have restored anything, so no round before a gap is certain.
+    fn first_missed(&self, rounds: &[Range<u64>]) -> Option<u64> {
+        let first = rounds.iter().find(|range| !range.is_empty())?.start;
+        (first < self.seen_from).then_some(first)
     }
 }
 
-/// Whether one of the last accepted amendments was a rollback to just before the span of `round`.
-/// The ledger has only their IDs, so this finds none that has changed anything else.
-fn has_rolled_back_span(ledger: &Ledger, round: u64) -> bool {
-    let reach = ledger.rules().span_rounds.saturating_add(ledger.rules().snapshot_rounds);
-    let accepted = ledger.proposals().accepted();
-    (round.saturating_sub(reach)..=round).any(|to| accepted.contains(&Amendment::rollback(to).id()))
+/// What happens in a federation, in the order of the chain.
+impl ModelHistory {
+    /// Notes that `round` has counted an update of an invited member.
+    pub fn add_update(&mut self, seat: Seat, round: u64) {
+        let since = self.rollbacks.last().map_or(0, |undone| undone.end);
+        if self.first_rounds.range((seat, since)..=(seat, u64::MAX)).next().is_none() {
+            self.first_rounds.insert((seat, round));
+        }
+    }
+
+    /// Ends the doubt from a member's timeouts, but not that from a proof or a concession.
+    pub fn reinstate(&mut self, seat: Seat) {
+        self.doubts.retain(|it| it.seat != seat || it.offence.proves_update_false());
+    }
+
+    /// Notes the operators' vote to keep all work of a member so far.
+    pub(crate) fn keep(&mut self, seat: Seat) {
+        self.doubts.iter_mut().filter(|it| it.seat == seat).for_each(|it| it.is_kept = true);
+    }
 }
 
 /// The rounds that lead to the model before round `end`, in order. Each range starts from the state
@@ -122,31 +177,5 @@ mod tests {
         assert_eq!(rounds_in_model(&[4..9, 12..15], 20), [0..4, 10..12, 16..20]);
         assert_eq!(rounds_in_model(&[4..9, 2..15], 20), [0..2, 16..20]);
         assert_eq!(rounds_in_model(&[4..9, 8..19], 20), [0..8, 20..20]);
-    }
-
-    fn update(round: u64) -> FalseUpdate {
-        FalseUpdate { round, author: PeerId::from_index(1) }
-    }
-
-    #[test]
-    fn weights_are_clean_before_a_false_update_and_after_its_rollback() {
-        let history = ModelHistory {
-            false_updates: [update(5), update(13)].into(),
-            rollbacks: vec![4..9, 12..15, 14..20],
-            ..ModelHistory::default()
-        };
-        let dirty = (0..25).filter(|end| !history.false_work(*end).is_empty());
-        // The last rollback has restored round 13.
-        assert_eq!(Vec::from_iter(dirty), [6, 7, 8, 9, 14, 15, 21, 22, 23, 24]);
-    }
-
-    #[test]
-    fn a_history_is_complete_only_as_far_as_its_parts_touch() {
-        let seen_from = |first, end, second| {
-            let mut history = ModelHistory { seen_from: first, ..ModelHistory::default() };
-            history.merge(end, ModelHistory { seen_from: second, ..ModelHistory::default() });
-            history.seen_from
-        };
-        assert_eq!([seen_from(0, 9, 9), seen_from(0, 9, 10), seen_from(5, 9, 0)], [0, 10, 0]);
     }
 }

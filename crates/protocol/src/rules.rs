@@ -102,18 +102,22 @@ pub struct RuleFlags {
     /// Whether the updates of private members skip the filter for agreement, as long as the charter
     /// [tolerates](Charter::tolerates_private_members) them.
     pub exempts_private: bool,
+    /// Whether the ledger keeps the [`ModelHistory`](super::ModelHistory), and the restore points
+    /// that undo all work of a cheater.
+    pub keeps_model_history: bool,
 }
 
 impl BorshSerialize for RuleFlags {
     fn serialize<W: io::Write>(&self, writer: &mut W) -> io::Result<()> {
-        pack_flags([self.has_explicit_fraction, self.exempts_private]).serialize(writer)
+        let Self { has_explicit_fraction, exempts_private, keeps_model_history } = *self;
+        pack_flags([has_explicit_fraction, exempts_private, keeps_model_history]).serialize(writer)
     }
 }
 
 impl BorshDeserialize for RuleFlags {
     fn deserialize_reader<R: io::Read>(reader: &mut R) -> io::Result<Self> {
-        let [has_explicit_fraction, exempts_private] = read_flags(reader)?;
-        Ok(Self { has_explicit_fraction, exempts_private })
+        let [has_explicit_fraction, exempts_private, keeps_model_history] = read_flags(reader)?;
+        Ok(Self { has_explicit_fraction, exempts_private, keeps_model_history })
     }
 }
 

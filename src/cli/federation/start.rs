@@ -63,7 +63,8 @@ pub struct Args {
     #[arg(long, value_name = "KIND,...", value_delimiter = ',', help_heading = "Advanced")]
     auto_back: Vec<ProposalKind>,
     /// Leave every rollback to your vote. By default, a validator's node backs one after proven
-    /// fraud, if it undoes at most a tenth of the run. Later starts do not remember it.
+    /// fraud, if it undoes at most a tenth of the run. Later starts remember it for the
+    /// convictions so far.
     #[arg(long, help_heading = "Advanced")]
     no_rollback: bool,
     /// Vote immediately although this member's files were lost. Use it only if the others need this

@@ -113,6 +113,7 @@ fn member_view(dir: &Path) -> Result<StatusView, Failure> {
     json["health"] = serde_json::to_value(health)?;
     let own = OwnStatement::read(&status, &node);
     json["judgment"] = serde_json::to_value(status.judgment(&own.commands, now))?;
+    json["is_clean"] = status.model_history().is_clean(status.round).into();
     own.add_to(&mut json);
     json["pool_leader"] = json!(pool.as_ref().map(|pool| &pool.json));
     let view = StatusView::new(json, move |out| {

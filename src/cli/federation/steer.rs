@@ -77,6 +77,9 @@ pub struct ProposeArgs {
     /// End the suspension of a slashed member.
     #[arg(long, value_name = "MEMBER", group = "change", help_heading = "Advanced")]
     reinstate: Vec<String>,
+    /// Keep the work of a slashed member in the model, and let it count as clean.
+    #[arg(long, value_name = "MEMBER", group = "change", help_heading = "Advanced")]
+    keep: Vec<String>,
     #[command(flatten)]
     labels: LabelArgs,
     #[command(flatten, next_help_heading = CORPORA)]
@@ -136,6 +139,7 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
         members: grants.chain(keys).collect::<Result<_, _>>()?,
         remove: args.remove.clone(),
         reinstate: args.reinstate.clone(),
+        keep: args.keep.clone(),
         grow: args.grow,
         rollback: args.rollback,
         data: args.data.clone().map(|path| (path, 1)),

@@ -8,7 +8,7 @@ use neuroshard_protocol::Offence;
 use neuroshard_view::dashboard::FederationRecord;
 
 use super::{Federation, Signal, refused};
-use crate::program::{ok, program};
+use crate::program::{Process, ok, program};
 
 impl Federation {
     /// Starts all members, of which the last runs an attack. Every span has an audit rate of 100%.
@@ -76,23 +76,36 @@ impl Federation {
         }
     }
 
-    /// Neither the running first member nor its site hands out weights with the `false_round`.
-    fn check_that_only_clean_weights_are_offered(&self, false_round: u64) {
+    /// Neither the running first member nor its site hands out weights with the cheater's work.
+    fn check_that_only_clean_weights_are_offered(&self) {
+        let status = NodeStatus::read(&self.path(0)).unwrap();
+        let first = status.convicted_work[0].first_round().unwrap();
         let output = program(&["export", &self.dir(0), &self.file("clean"), "--json"]).output();
         let output = output.unwrap();
         let warning = String::from_utf8(output.stderr).unwrap();
         if output.status.success() {
             let result: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-            assert!(result["rounds"].as_u64().unwrap() <= false_round, "{result}");
+            assert!((1..=first).contains(&result["rounds"].as_u64().unwrap()), "{result}");
             assert!(warning.contains("Taking the last clean weights"), "{warning}");
         } else {
-            assert!(warning.contains("no clean weights are left"), "{warning}");
+            assert!(warning.contains("no clean, trained weights"), "{warning}");
         }
         for entry in fs::read_dir(self.site().join("weights")).unwrap() {
             let name = entry.unwrap().file_name().into_string().unwrap();
             let rounds = name.split('-').nth(1).and_then(|it| it.parse::<u64>().ok());
-            assert!(rounds.is_none_or(|rounds| rounds <= false_round), "{name}");
+            assert!(rounds.is_none_or(|rounds| rounds <= first), "{name}");
         }
+    }
+
+    /// After the vote to keep the cheater's work, the export, its card and its audit say so.
+    fn check_that_the_operators_can_keep_the_work(&self) {
+        self.pass_amendment(&[0, 1, 2], &["--keep", "m3"]);
+        self.wait_for_clean_model(0);
+        let export = self.file("kept");
+        ok(&["export", &self.dir(0), &export]);
+        let card = fs::read_to_string(format!("{export}/README.md")).unwrap();
+        assert!(card.contains("have voted to keep") && !card.contains("unchecked"), "{card}");
+        assert!(ok(&["verify", &export]).contains("have voted to keep"));
     }
 
     /// Waits until the first member's model is clean after so many `rollbacks`.
@@ -100,9 +113,9 @@ impl Federation {
     fn wait_for_clean_model(&self, rollbacks: usize) {
         let is_clean = |status: NodeStatus| {
             let history = status.model_history();
-            history.rollbacks.len() == rollbacks && history.false_work(status.round).is_empty()
+            history.rollbacks.len() == rollbacks && history.is_clean(status.round)
         };
-        self.wait("the nodes roll back", |this| this.shows(0, is_clean));
+        self.wait("the model is clean", |this| this.shows(0, is_clean));
     }
 
     /// The slashings that `verify` finds in the first node's chain.
@@ -153,10 +166,11 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
     let genesis = federation.genesis();
     refused(&["join", &genesis, "--dir", &dir], "slashed and removed");
 
-    // The page of a node that has restarted still tells all this.
+    // A node that has restarted still declines the rollback, and its page tells all this.
     federation.stop_node(0);
-    federation.start_node_with(0, &opt_out);
+    federation.start_node_with(0, &[]);
     federation.wait_for_rounds(0, 1);
+    assert!(NodeStatus::read(&federation.path(0)).unwrap().proposals.is_empty());
     let frauds = FederationRecord::read(&federation.path(0)).unwrap().frauds();
     let [fraud] = &frauds[..] else { panic!("{frauds:?}") };
     let round = convictions[0].round;
@@ -164,7 +178,8 @@ fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
     assert_eq!(fraud.headline, headline);
     assert!(fraud.proof.is_some() && federation.get("/").contains(&headline));
     federation.check_that_all_tell_of_the_conviction();
-    federation.check_that_only_clean_weights_are_offered(round);
+    federation.check_that_only_clean_weights_are_offered();
+    federation.check_that_the_operators_can_keep_the_work();
     federation.stop_node(0);
     let record = federation.check_picture();
     assert_eq!(record.picture().rows[3].state, "removed for fraud");
@@ -216,8 +231,47 @@ fn a_conceder_is_reinstated_only_once() {
     // A slashing ends all its spans, so it has trained again in between.
     assert!(convictions[0].round < convictions[1].round, "{convictions:?}");
     assert!(convictions.iter().all(|it| it.lost.0 > 0), "{convictions:?}");
+    // The first rollback undoes only the false span, and the second all that is left.
     federation.wait_for_clean_model(2);
     federation.wait_for_rounds(0, 2);
+}
+
+#[test]
+fn all_work_of_a_cheater_is_undone_for_a_running_server_and_for_a_later_member() {
+    let mut federation = Federation::with(42, 2, &["federation.audit_percent=100"]);
+    federation.start_node_with(0, &["--archive"]);
+    federation.start_node(1);
+    // Nobody audits it until the other trainer runs, so its first spans settle.
+    federation.start_cheater(1, &["--cheat", "false_step"]);
+    federation.wait_for_rounds(0, 2 * SPAN_ROUNDS);
+    let log = federation.temp.path().join("serve.log");
+    let serve = ["serve", &federation.dir(0), "--address=127.0.0.1:0", "--set=device.threads=1"];
+    let mut server = Process::start(&log, program(&serve));
+    let has_logged = |words| fs::read_to_string(&log).unwrap().contains(words);
+    federation.wait("the server runs", |_| has_logged("http://"));
+    federation.start_trainer(0);
+    federation.wait("the server ends", |_| has_logged("no longer clean"));
+    assert_eq!(server.0.wait().unwrap().code(), Some(1));
+    federation.wait_for_removal();
+    federation.wait_for_clean_model(1);
+
+    federation.trainers.fill_with(|| None);
+    federation.pass_amendment(&[0], &["--rollback=0", "--set=optim.lr=0.002"]);
+    federation.wait_for_clean_model(2);
+    let invitation = federation.invite(0);
+    let late = federation.add_dir();
+    federation.start_invitee(late, &invitation);
+    let [dir, export] = [federation.dir(late), federation.file("export")];
+    federation.wait("it has a status", |this| this.shows(late, |status| status.round > 0));
+    refused(&["export", &dir, &export], "initial weights");
+    federation.start_trainer(0);
+    federation.wait_for_rounds(0, 2);
+    let end = federation.next(0);
+    federation.wait("it follows", |this| this.next(late) >= end);
+    federation.trainers.fill_with(|| None);
+    ok(&["export", &dir, &export]);
+    let card = fs::read_to_string(format!("{export}/README.md")).unwrap();
+    assert!(card.contains("has none of that member's work"), "{card}");
 }
 
 /// The rounds of a span, with the fixture's settings.

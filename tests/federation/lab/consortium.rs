@@ -220,8 +220,11 @@ impl Scenario {
         });
         let status = self.lab.status(BERN);
         // In a short run, the dispute can outlast a tenth of it.
-        if let Some(update) = status.model_history().false_work(status.round).first() {
-            self.amend(BERN, &format!("--rollback={}", update.round));
+        let doubted = status.model_history().doubted_work(status.round);
+        if let Some(work) = doubted.first() {
+            let points = status.losses.restore_points.iter().filter(|it| it.taint.is_none());
+            let clean = points.map(|it| it.round).filter(|it| *it <= work.first_round).max();
+            self.amend(BERN, &format!("--rollback={}", clean.unwrap()));
         }
     }
 

@@ -169,8 +169,7 @@ impl<'a> InputSearch<'a> {
             );
             return Err(Error::invalid(&naming::named("from"), reason));
         }
-        let last = MemberWeights::for_parent(&self.audit.manifest.lineage);
-        let member_weights = rounds.map_or(last, MemberWeights::AfterRounds);
+        let member_weights = MemberWeights::AfterRounds(rounds);
         let options = ModelOptions { step: Some(step), member_weights, ..ModelOptions::default() };
         self.parent = match Model::open_as_recorded(&name, &options) {
             Err(ModelError::NoSuchStep(..)) => {

@@ -321,6 +321,7 @@ impl ExportAudit {
     ) -> Result<(), Error> {
         let claimed = &self.manifest;
         let mut lineage = claimed.with_stated_convictions(lineage);
+        lineage.exceptions().into_iter().for_each(|text| report.fact("in doubt", text));
         if claimed.may_predate(&lineage) {
             let earlier = named("from").with("EARLIER_ARCHIVE").to_string();
             report.not_checked("the lineage", NEWER_TOTALS, Some(earlier));

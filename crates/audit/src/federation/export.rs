@@ -9,8 +9,8 @@ use neuroshard_base::{files, naming};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, OuterModel, OuterSetup};
 use neuroshard_run::job::{
-    AgreedModel, Error, Model, ModelStore, ModelWork, RoundMixture, check_file, lineage_of,
-    model_files, origin_of,
+    AgreedModel, Error, MemberWeights, Model, ModelStore, ModelWork, RoundMixture, check_file,
+    lineage_of, lineage_with_history, model_files, origin_of,
 };
 use neuroshard_train::train::StopSignal;
 use neuroshard_train::train::provenance::{ExportFormat, FederationOrigin, Lineage, is_fixed_path};
@@ -163,7 +163,8 @@ impl ArchivedExport<'_> {
         let mixture = mixture.as_ref();
         let lineage = self.lineage(work)?;
         export.compare_export(lineage, report, |out, manifest| {
-            let model = AgreedModel::after_rounds(genesis, history, rounds, mixture)?;
+            let model =
+                AgreedModel::after_rounds(genesis, history, rounds, mixture, &work.history)?;
             if origin.is_from_site && manifest.export == ExportFormat::default() {
                 return model.export_for_site(out, manifest, &StopSignal::new());
             }
@@ -184,7 +185,11 @@ impl ArchivedExport<'_> {
         totals.updates = totals.updates.saturating_add(earlier.updates);
         totals.public_updates = totals.public_updates.saturating_add(earlier.public_updates);
         let least = lineage_of(&model_files(self.genesis, self.history)?, totals)?;
+        let (end, weights) = (self.origin.rounds, MemberWeights::Newest);
+        let all =
+            lineage_with_history(least.clone(), self.origin.hash, &work.history, end, weights);
         Ok(Lineage {
+            kept_work: all.kept_work,
             volunteer_updates: least.volunteer_updates.max(claimed.volunteer_updates),
             anonymous_updates: least.anonymous_updates.max(claimed.anonymous_updates),
             has_private_work: least.has_private_work || claimed.has_private_work,

@@ -10,10 +10,14 @@ use neuroshard_diloco::history::{Bundle, BundleFile, History};
 use neuroshard_federation::{InitialModel, NodeDir, Predecessor};
 use neuroshard_formats::export::{BaseModelName, KeptFile};
 use neuroshard_protocol::BlobRef;
+use neuroshard_run::job::MemberWeights::AfterRounds;
 use neuroshard_run::job::{
-    ConvertedRun, Error, ModelWork, PathKind, check_bundle, model_files, with_local_data,
+    ConvertedRun, Error, ModelWork, PathKind, check_bundle, genesis_in, model_files,
+    with_local_data,
 };
-use neuroshard_train::train::provenance::{CARD_FILE, ExportFormat, Lineage, TrainingTexts};
+use neuroshard_train::train::provenance::{
+    CARD_FILE, ExportFormat, FederationOrigin, Lineage, TrainingTexts,
+};
 
 use super::export::ArchivedExport;
 use crate::{AuditReport, ClaimedDataset, check_datasets, find_parent, report_reading};
@@ -161,19 +165,35 @@ impl ArchivedExport<'_> {
             check_bundle(history, id)?;
         }
         let Some(name) = find_parent(named, None, report)? else { return Ok(None) };
-        let inherited = Lineage::from_attachments(&model_files(genesis, history)?)?;
-        let weights = neuroshard_run::job::MemberWeights::for_parent(&inherited);
-        let parent = InitialModel::open_as_recorded(&name, weights)?;
+        let is_member = PathKind::detect(&name).ok() == Some(PathKind::Member);
+        let rounds = if is_member { self.rounds_of_parent(&name)? } else { None };
+        let mut parent = InitialModel::open_as_recorded(&name, AfterRounds(rounds))?;
         let mut attempt = report.clone();
         self.compare_parent(&parent, scratch, &mut attempt)?;
-        if attempt.has_difference() && PathKind::detect(&name).ok() == Some(PathKind::Member) {
-            // `federation create --continue` starts from the last agreed snapshot instead.
-            let parent = Predecessor::open_with(&NodeDir::new(&name), weights)?.model()?;
-            self.compare_parent(&parent, scratch, report)?;
-            return Ok(Some(parent));
+        if attempt.has_difference() && is_member && rounds.is_none() {
+            // `federation create --continue` starts from the restore point that was clean then.
+            let dir = NodeDir::new(&name);
+            let points = Vec::from_iter(dir.ledger()?.restore_points().keys().copied());
+            for point in points.into_iter().rev().chain([0]) {
+                parent = Predecessor::open_with(&dir, AfterRounds(Some(point)))?.model()?;
+                attempt = report.clone();
+                self.compare_parent(&parent, scratch, &mut attempt)?;
+                if !attempt.has_difference() {
+                    break;
+                }
+            }
         }
         *report = attempt;
         Ok(Some(parent))
+    }
+
+    /// The rounds of the initial model, if it was taken from the federation of the `member`.
+    fn rounds_of_parent(&self, member: &Path) -> Result<Option<u64>, Error> {
+        let files = model_files(self.genesis, self.history)?;
+        let file = files.iter().find(|file| file.name == FederationOrigin::FILE);
+        let origin: Option<FederationOrigin> = file.and_then(|file| file.parse_json().ok());
+        let federation = genesis_in(member)?.hash();
+        Ok(origin.filter(|origin| origin.hash == federation).map(|origin| origin.rounds))
     }
 
     /// Founds the federation again from `parent`, in the directory `scratch`, and compares the
@@ -217,7 +237,8 @@ impl ArchivedExport<'_> {
         let by_name = |genesis, history| -> Result<BTreeMap<_, _>, Error> {
             let mut files = model_files(genesis, history)?;
             let lineage = Lineage::from_attachments(&files)?;
-            Lineage { convictions: Vec::new(), ..lineage }.attach(&mut files);
+            let (convictions, kept_work, is_unchecked) = Default::default();
+            Lineage { convictions, kept_work, is_unchecked, ..lineage }.attach(&mut files);
             Ok(files.into_iter().map(|it| (it.name, it.bytes)).collect())
         };
         // The parent may have had more convictions since, and earlier releases passed on none.

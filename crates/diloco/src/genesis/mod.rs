@@ -118,6 +118,10 @@ pub struct FederationConfig {
     /// statement. `federation create` sets it to true. Default: it does not.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credits: Option<bool>,
+    /// Whether the ledger keeps whose work is in the model, so that nodes can undo all of a
+    /// cheater's. `federation create` sets it to true. Default: it does not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub model_history: Option<bool>,
     /// The inner steps that the privacy budget covers (`total`), and those of them that earlier
     /// federations have taken (`spent`). `federation create --continue` sets it. Default: all
     /// of `train.steps` are left.
@@ -187,6 +191,7 @@ impl Default for FederationConfig {
             model_files: None,
             volunteer_totals: None,
             credits: None,
+            model_history: None,
             privacy_steps: None,
             tokens: None,
             byzantine_fraction: None,

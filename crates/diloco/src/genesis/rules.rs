@@ -29,6 +29,7 @@ impl Genesis {
             flags: RuleFlags {
                 has_explicit_fraction: federation.byzantine_fraction.is_some(),
                 exempts_private: self.aggregate.exempts_private(),
+                keeps_model_history: federation.model_history == Some(true),
             },
             round_ms: round_s.saturating_mul(1000),
             max_update_bytes: max_update_bytes.first().copied().unwrap_or(0),

@@ -105,6 +105,7 @@ pub fn set_dataset(
         bundle: genesis.federation.data_bundle,
     }];
     genesis.federation.credits.get_or_insert(true);
+    genesis.federation.model_history.get_or_insert(true);
     genesis.use_newest_version();
     Ok(())
 }

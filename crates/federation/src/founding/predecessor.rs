@@ -10,13 +10,15 @@ use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::verify_blob;
 use neuroshard_model::optim;
 use neuroshard_model::optim::Schedule;
-use neuroshard_node::node::MemberList;
-use neuroshard_protocol::{Amount, ByzantineFraction, DataSource, Ledger, Member, RestorePoint};
+use neuroshard_node::node::{MemberList, model_history_in};
+use neuroshard_protocol::{
+    Amount, ByzantineFraction, DataSource, Ledger, Member, ModelHistory, RestorePoint,
+};
 use neuroshard_run::job::{
-    AgreedModel, Error, MemberWeights, inherited_convictions, last_clean_rounds, model_files,
+    AgreedModel, Error, MemberWeights, last_clean_point, lineage_with_history, model_files,
     node_history, read_model_history, with_local_data,
 };
-use neuroshard_train::train::provenance::{InheritedConviction, Lineage};
+use neuroshard_train::train::provenance::Lineage;
 
 use super::inheritance::{balance_differences, grant_differences, largest_balances};
 use crate::agreed::InitialModel;
@@ -42,7 +44,8 @@ pub struct Predecessor {
     names: Names,
     /// The last agreed snapshot, and the round before which it was taken.
     snapshot: Option<(u64, RestorePoint)>,
-    convictions: Vec<InheritedConviction>,
+    known: ModelHistory,
+    weights: MemberWeights,
     may_drop_balances: bool,
 }
 
@@ -62,23 +65,31 @@ impl Predecessor {
     pub fn open_with(dir: &NodeDir, weights: MemberWeights) -> Result<Self, Error> {
         let LedgerView { genesis, ledger, names, .. } = LedgerView::open(dir)?;
         let points = Vec::from_iter(ledger.restore_points().keys().copied());
-        let mut round = points.last().copied().unwrap_or(0);
-        let mut known = read_model_history(dir.path(), &genesis, round);
-        known.add_ledger(&ledger);
-        if weights == MemberWeights::LastClean
-            && let Some(clean) = last_clean_rounds(&known, round, &points, |_| false)?
-        {
-            round = clean.start;
-        }
+        let newest = points.last().copied().unwrap_or(0);
+        // The status of a running node may lack the last conviction of its ledger.
+        let has_all = |known: &ModelHistory| {
+            let mut proven = ledger.convictions().recent().iter();
+            proven.all(|it| {
+                !it.offence.proves_update_false() || known.doubts.iter().any(|d| d.seat == it.seat)
+            })
+        };
+        let read = || read_model_history(dir.path(), &genesis, newest).filter(has_all);
+        let known = ledger.model_history().cloned().or_else(read);
+        let known = known.unwrap_or_else(|| model_history_in(dir.path(), &ledger));
+        let round = match weights {
+            MemberWeights::LastClean => last_clean_point(&known, &points)?,
+            MemberWeights::AfterRounds(Some(round)) => round,
+            _ => newest,
+        };
         let snapshot = ledger.restore_points().get(&round).map(|point| (round, *point));
-        let convictions = inherited_convictions(genesis.hash(), &known, round);
         Ok(Self {
             dir: dir.clone(),
             genesis,
             ledger,
             names,
             snapshot,
-            convictions,
+            known,
+            weights,
             may_drop_balances: false,
         })
     }
@@ -275,9 +286,12 @@ impl Predecessor {
         }
         let mut files = model_files(&self.genesis, &history)?;
         neuroshard_run::job::training_texts(&self.genesis, &history, &files)?.attach(&mut files);
-        if !self.convictions.is_empty() {
-            let lineage = Lineage::from_attachments(&files)?;
-            lineage.with_convictions(self.convictions.iter().copied()).attach(&mut files);
+        let Self { known, weights, .. } = self;
+        let before = Lineage::from_attachments(&files)?;
+        let lineage =
+            lineage_with_history(before.clone(), self.federation(), known, round, *weights);
+        if lineage != before {
+            lineage.attach(&mut files);
         }
         let snapshot = AgreedModel::from_snapshot(&self.genesis, &history, round, files)?;
         Ok(InitialModel::from_snapshot(snapshot, self.dataset_dir()?.as_deref()))

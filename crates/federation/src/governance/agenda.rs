@@ -68,7 +68,7 @@ impl<'a> LedgerView<'a> {
     pub fn open(dir: &'a NodeDir) -> Result<Self, Error> {
         let genesis = dir.genesis()?;
         let ledger = dir.ledger()?;
-        let names = Names::read(dir.path()).with_genesis(&genesis);
+        let names = Names::read(dir.path()).with_genesis(&genesis).with_convicted(dir.path());
         Ok(Self { dir, genesis, ledger, names })
     }
 

@@ -9,11 +9,12 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_data::TextOptions;
 use neuroshard_protocol::{
-    Amendment, ByzantineFraction, DataChange, Economy, LearningRate, Ledger, MemberChange,
+    Amendment, ByzantineFraction, DataChange, Economy, LearningRate, Ledger, MemberChange, Seat,
 };
 use neuroshard_run::job::Error;
 
 use super::agenda::LedgerView;
+use super::names::Names;
 use super::offer::{OfferConfig, OfferedText, change_of_listed};
 use crate::corpora::CorpusLabels;
 
@@ -31,6 +32,8 @@ pub struct Changes {
     pub remove: Vec<String>,
     /// Slashed members whose suspension ends.
     pub reinstate: Vec<String>,
+    /// Slashed members whose work stays in the model, and is no longer in doubt.
+    pub keep: Vec<String>,
     /// Whether the model grows to its next size.
     pub grow: bool,
     /// Continues from the newest restore point at or before this round.
@@ -98,6 +101,7 @@ impl Changes {
             reinstate: self.reinstate.iter().map(seat).collect::<Result<_, _>>()?,
             model_size: self.grow.then(|| next_size(ledger)).transpose()?,
             rollback: self.rollback.map(|round| restore_point(view, round)).transpose()?,
+            keep: self.keep.iter().map(|it| doubted_work(view, it)).collect::<Result<_, _>>()?,
             data: self.resolve_corpus(view)?,
             ..Amendment::default()
         };
@@ -122,6 +126,25 @@ impl Changes {
         }
         Ok(amendment)
     }
+}
+
+/// The seat of the slashed `member`, whose record may be gone, and the end of its doubted work.
+fn doubted_work(view: &LedgerView<'_>, member: &str) -> Result<(Seat, u64), Error> {
+    let Some(history) = view.ledger.model_history() else {
+        let reason = "the genesis file lacks federation.model_history, so only a rollback or a \
+                      reinstatement ends a doubt";
+        return Err(Error::invalid(&named("keep"), reason));
+    };
+    let seat = match Names::parse_seat(member) {
+        Some(seat) => Some(seat),
+        None => {
+            let key = view.names.find(member)?;
+            history.doubts.iter().rfind(|doubt| doubt.author == key).map(|doubt| doubt.seat)
+        }
+    };
+    let work = seat.and_then(|seat| Some((seat, view.ledger.doubted_until(seat)?)));
+    let reason = format!("the model has no work of {member} that is in doubt");
+    work.ok_or_else(|| Error::invalid(&named("keep"), reason))
 }
 
 fn next_size(ledger: &Ledger) -> Result<u8, Error> {

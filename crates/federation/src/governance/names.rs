@@ -5,7 +5,7 @@ use std::path::Path;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_diloco::genesis::{Genesis, is_plain_name};
-use neuroshard_node::node::{MemberList, short_id};
+use neuroshard_node::node::{MemberList, NodeStatus, short_id};
 use neuroshard_protocol::{Ledger, Member, Seat};
 use neuroshard_run::job::{Error, FederationError};
 
@@ -23,10 +23,20 @@ impl Names {
     }
 
     /// Adds the names of the founding members.
-    pub fn with_genesis(mut self, genesis: &Genesis) -> Self {
-        for member in &genesis.members {
-            if !self.0.iter().any(|(key, _)| *key == member.key) {
-                self.0.push((member.key, member.name.clone()));
+    pub fn with_genesis(self, genesis: &Genesis) -> Self {
+        self.with(genesis.members.iter().map(|member| (member.key, member.name.clone())))
+    }
+
+    /// Adds those of the members that the node in `dir` has seen slashed.
+    pub(super) fn with_convicted(self, dir: &Path) -> Self {
+        let convictions = NodeStatus::read(dir).into_iter().flat_map(|status| status.convictions);
+        self.with(convictions.map(|conviction| (conviction.id, conviction.name)))
+    }
+
+    fn with(mut self, more: impl Iterator<Item = (PeerId, String)>) -> Self {
+        for (key, name) in more {
+            if !self.0.iter().any(|(known, _)| *known == key) {
+                self.0.push((key, name));
             }
         }
         self

@@ -336,6 +336,7 @@ fn risks(ledger: &Ledger, amendment: &Amendment) -> Vec<&'static str> {
         (changes_weight, "removes a corpus or changes its weight"),
         (trusts_private, "trusts a private member, whose work nobody can audit"),
         (changes_economy, "changes rewards or fees"),
+        (!amendment.keep.is_empty(), "keeps work that may be false, and lets it count as clean"),
         (amendment.rollback.is_some(), "rolls the model back"),
     ];
     risks.into_iter().filter_map(|(applies, risk)| applies.then_some(risk)).collect()

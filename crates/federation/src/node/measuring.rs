@@ -85,7 +85,7 @@ fn measure(
     if rounds.end != statement.rounds || bundles.any(|id| is_downloading(&history, id)) {
         return Ok(false);
     }
-    let model = AgreedModel::after_rounds(genesis, &history, rounds, None)?;
+    let model = AgreedModel::after_rounds(genesis, &history, rounds, None, &Default::default())?;
     let records = model.measure(statement.corpora.iter().filter(|it| it.is_in_use), 1, stop)?;
     if !records.is_empty() && !stop.is_requested() {
         let records = Vec::from_iter(records.into_iter().map(MetricsRecord::SourceEval));

@@ -77,7 +77,7 @@ pub use status::rollback::FraudStatus;
 pub use status::server::{LatestStatus, StatusServer};
 pub use status::statement::{corpus_bundle, read_statement};
 pub use status::storage::{ArchiveStatus, LostFile};
-pub use status::work::{RowOwner, WORK_FILE, WorkHistory, WorkRow, WorkTotals};
+pub use status::work::{RowOwner, WORK_FILE, WorkHistory, WorkRow, WorkTotals, model_history_in};
 pub use status::{
     AwaitedPart, NodePhase, NodeStatus, OwnContribution, OwnWork, RoundStatus, RoundWait,
     describe_batches, short_id, unix_time,

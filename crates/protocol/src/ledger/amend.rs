@@ -27,6 +27,7 @@ impl Ledger {
                 return invalid("the member to reinstate is not suspended");
             }
         }
+        self.check_kept_work(amendment)?;
         let grows = next.model_size > self.charter.model_size;
         if grows && (amendment.rollback.is_some() || !self.has_work_left(&next)) {
             return invalid("the model cannot grow in a rollback, or once the run has finished");
@@ -36,7 +37,8 @@ impl Ledger {
         }
         next.check(&self.rules)?;
         let is_same = Charter { number: self.charter.number, ..next.clone() } == self.charter;
-        if is_same && amendment.reinstate.is_empty() && amendment.rollback.is_none() {
+        let ends_nothing = amendment.reinstate.is_empty() && amendment.keep.is_empty();
+        if is_same && ends_nothing && amendment.rollback.is_none() {
             return invalid("the amendment changes nothing");
         }
         Ok(next)
@@ -117,6 +119,7 @@ impl Ledger {
             self.proposals.void_unrecorded(validator.seat, self.height);
         }
         self.follow_members(&before, &amendment, events);
+        self.end_doubts(&amendment);
         if has_open_round {
             self.end_charter(&before, &amendment, events);
         }

@@ -126,7 +126,11 @@ impl Ledger {
         self.pending.remove(seat);
         let accused = self.spans.challenged_by(seat).map(|span| span.seat).collect();
         let spans = self.spans.forfeit(seat);
-        // Whatever the offence: a cheater must not erase false spans by getting itself slashed.
+        // Whatever the offence: a cheater must not end a challenge, or erase false spans, by
+        // getting itself slashed.
+        if spans.iter().any(|(_, span)| span.disputes().next().is_some()) {
+            self.cast_doubt(&conviction);
+        }
         for (id, _) in &spans {
             self.restore_points.pin(self.rounds.snapshot_before(id.first), &self.clocks);
         }
@@ -168,6 +172,7 @@ impl Ledger {
             }
         }
         self.credit_round(&closed);
+        self.note_updates(&closed);
         let batches_per_step = counted_batches(&closed, self.members());
         self.rounds.close(&self.rules, &self.charter, closed, batches_per_step);
         self.change_places(places, events);
@@ -233,13 +238,14 @@ impl Ledger {
     /// Forgets the rounds that are neither recent nor pinned by an audit, and old restore points.
     fn prune_history(&mut self) {
         // A vote can take days, and a cheater can withdraw its own backing.
-        let targets = self.proposals.backed_rollbacks(self.members());
+        let mut targets = self.proposals.backed_rollbacks(self.members());
         for target in &targets {
             self.restore_points.pin(*target, &self.clocks);
         }
         let drawn = self.spans.iter().filter(|(_, span)| span.phase == SpanPhase::Drawn);
         let pinned =
             Vec::from_iter(drawn.map(|(id, it)| self.rounds.replay_range(id.first, it.end)));
+        targets.extend(self.points_before_members());
         self.rounds.prune(self.history_start(), &pinned);
         self.restore_points.rotate(&self.rules, &self.rounds, &targets);
     }

@@ -11,6 +11,7 @@
 //! * `examine` validates a transaction, and `record` stores it. Neither decides anything.
 //! * `finish` ends the block: it settles spans, slashes, and closes the round.
 //! * `amend` accepts an amendment, `volunteers` fills the places, and `pay` moves funds.
+//! * `doubts` keeps the facts that decide which weights are clean.
 //! * `credit` keeps the totals of each member, which decide nothing.
 //!
 //! `block_building` fills a block as an honest proposer does, and `snapshot` encodes the state.
@@ -21,6 +22,7 @@
 mod amend;
 mod block_building;
 mod credit;
+mod doubts;
 mod event;
 mod examine;
 mod finish;
@@ -61,8 +63,8 @@ use super::economy::share;
 use super::transaction::encode;
 use super::{
     AuditLot, BlobRef, Block, Charter, ClosedRound, CorpusEntry, DataSource, DisputeId,
-    MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Member, Members, Payload, Rules, Seat, SpanId, Transaction,
-    Transcript, Validator, VolunteerTotals,
+    MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Member, Members, ModelHistory, Payload, Rules, Seat, SpanId,
+    Transaction, Transcript, Validator, VolunteerTotals,
 };
 
 /// The state that all members share, after a block.
@@ -85,7 +87,9 @@ pub struct Ledger {
     deposits: Deposits,
     accounts: Accounts,
     volunteer_totals: VolunteerTotals,
-    /// A snapshot ends with them, so one without them has the bytes that it has always had.
+    /// A snapshot ends with these two, so one without them has the bytes that it has always had.
+    #[borsh(skip)]
+    model_history: Option<ModelHistory>,
     #[borsh(skip)]
     credits: Option<Credits>,
 }
@@ -111,6 +115,7 @@ impl Ledger {
             deposits: Deposits::new(&charter.members),
             accounts: Accounts::new(&rules.balances),
             volunteer_totals: rules.volunteer_totals,
+            model_history: rules.flags.keeps_model_history.then(ModelHistory::default),
             credits: rules.keeps_credits.then(|| Credits::new(&charter.members)),
         }
     }

@@ -50,6 +50,7 @@ impl Ledger {
             deposits,
             accounts,
             volunteer_totals,
+            model_history: _,
             credits,
         } = self;
         let root = digest(&(
@@ -58,6 +59,7 @@ impl Ledger {
             (digest(proposals), digest(restore_points), digest(convictions)),
             (digest(deposits), accounts.commitment(), volunteer_totals),
         ));
+        let root = self.agreed_history().map_or(root, |history| digest(&(root, digest(history))));
         credits.as_ref().map_or(root, |credits| digest(&(root, digest(credits))))
     }
 
@@ -87,18 +89,21 @@ impl Ledger {
             deposits,
             accounts,
             volunteer_totals,
+            model_history: _,
             credits: _,
         } = self;
         digest(&(
             (charter, rounds, pending, trainers.projected(), spans.projected(clocks)),
             (clocks.projected(), proposals.projected(), restore_points.projected(clocks)),
             (convictions.projected(), deposits.projected(), accounts.projected(), volunteer_totals),
+            self.agreed_history(),
         ))
     }
 
     /// The ledger as bytes. Equal ledgers have equal bytes.
     pub fn to_snapshot(&self) -> Vec<u8> {
         let mut bytes = encode(&(VERSION, self));
+        bytes.extend(self.agreed_history().iter().flat_map(encode));
         bytes.extend(self.credits.iter().flat_map(encode));
         bytes
     }
@@ -110,6 +115,10 @@ impl Ledger {
         let found = u32::deserialize(&mut rest).map_err(malformed)?;
         OtherVersion::check(found, VERSION).map_err(SnapshotError::Version)?;
         let mut ledger = Self::deserialize(&mut rest).map_err(malformed)?;
+        if ledger.rules.flags.keeps_model_history {
+            ledger.model_history =
+                Some(BorshDeserialize::deserialize(&mut rest).map_err(malformed)?);
+        }
         if !rest.is_empty() {
             ledger.credits = Some(borsh::from_slice(rest).map_err(malformed)?);
         }

@@ -143,14 +143,18 @@ impl Participant {
         orders: &mut Orders,
     ) -> Option<Payload> {
         self.rollbacks.prune(ledger, own);
-        let due = inventory.policy.due_rollback(ledger, &inventory.model_history);
+        let Inventory { policy, model_history, .. } = inventory;
+        if policy.declines_rollbacks {
+            self.rollbacks.decline(model_history);
+        }
+        let due = self.rollbacks.due(policy, ledger, model_history);
         let ready = due.filter(|to| rollback::has_or_fetches(*to, ledger, inventory, orders));
         // A block takes one `Back` per member.
         if self.in_flight.iter().any(|(sent, _)| matches!(sent, Payload::Back { .. })) {
             return None;
         }
         let withdrawal = self.rollbacks.withdrawal(ledger, own, due);
-        let other = withdrawal.or_else(|| inventory.policy.next_backing(ledger, own.seat));
+        let other = withdrawal.or_else(|| policy.next_backing(ledger, own.seat));
         other.or_else(|| self.rollbacks.back(ledger, own, ready?))
     }
 

@@ -10,8 +10,8 @@ use neuroshard_base::crypto::PeerId;
 
 use crate::economy::share;
 use crate::{
-    Amendment, ByzantineFraction, CodeKind, FalseUpdate, Grant, Ledger, MAX_BACKINGS, Member,
-    ModelHistory, Offence, Payload, PlaceApplication, Seat,
+    Amendment, ByzantineFraction, CodeKind, Grant, Ledger, MAX_BACKINGS, Member, Offence, Payload,
+    PlaceApplication, Seat,
 };
 
 /// What an operator allows its node to back. Whatever this says, a node backs requests to leave, a
@@ -70,18 +70,6 @@ impl Policy {
         wanted
     }
 
-    /// The restore point to which this policy rolls back now: that before the oldest false update
-    /// which a short rollback removes. A node that may have missed a rollback waits for its
-    /// operator, and so does not back a second one for the same update.
-    pub fn due_rollback(&self, ledger: &Ledger, history: &ModelHistory) -> Option<u64> {
-        if self.declines_rollbacks {
-            return None;
-        }
-        let false_work = history.false_work(ledger.open_round());
-        let known = false_work.iter().filter(|update| history.has_followed(update));
-        known.map(|it| point_before_span(ledger, history, it)).find(|to| is_short(ledger, *to))
-    }
-
     /// The validator's next `Back`. If it has no room for the most urgent amendment, it withdraws
     /// from a less urgent one, but never from one that only its operator wants.
     pub(super) fn next_backing(&self, ledger: &Ledger, seat: Seat) -> Option<Payload> {
@@ -97,25 +85,6 @@ impl Policy {
         })?;
         Some(Payload::Back { amendment: Box::new(last), is_backed: false, height })
     }
-}
-
-/// The newest restore point in the model that precedes the span of `update`. That is the one which
-/// its conviction has pinned, unless an earlier slashing holds the pin.
-fn point_before_span(ledger: &Ledger, history: &ModelHistory, update: &FalseUpdate) -> u64 {
-    let earliest_start = update.round.saturating_add(1).saturating_sub(ledger.rules().span_rounds);
-    let points = ledger.restore_points().range(..=update.round).map(|(round, _)| *round);
-    let before = points.filter(|it| *it <= earliest_start || Some(*it) == ledger.pinned_point());
-    before.filter(|it| history.descends_from(ledger.open_round(), *it)).max().unwrap_or(0)
-}
-
-/// Whether a rollback to the restore point `to` undoes at most a tenth of the run. No rollback
-/// returns a privacy budget, so where that limits the rounds, it must be a tenth of those too.
-fn is_short(ledger: &Ledger, to: u64) -> bool {
-    let kept = ledger.restore_points().get(&to).map_or(0, |point| point.batches);
-    let batches = ledger.rounds().counted_batches().saturating_sub(kept);
-    let rounds = ledger.open_round().saturating_sub(to);
-    batches <= ledger.charter().total_batches / 10
-        && ledger.rules().max_rounds.is_none_or(|most| rounds <= most / 10)
 }
 
 /// A hardware fault can make anybody concede once. A timeout is no evidence: a cheater can

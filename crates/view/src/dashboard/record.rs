@@ -111,7 +111,7 @@ impl FederationRecord {
     /// The loss curves, by closed rounds.
     pub fn loss_chart(&self) -> Chart {
         let series = self.losses().into_iter().filter(|it| !it.points.is_empty()).collect();
-        let rollbacks = self.work.rollbacks.iter().map(|undone| {
+        let rollbacks = self.work.model.rollbacks.iter().map(|undone| {
             (format!("rolled back to round {}", undone.start), undone.end as f64 + 1.0)
         });
         Chart { vertical_lines: rollbacks.collect(), ..loss_chart("Loss", series) }

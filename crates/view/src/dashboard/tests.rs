@@ -61,6 +61,7 @@ fn directory() -> TempDir {
         caught_by: Some("ben".into()),
         round: 1,
         offence: Offence::FalseTraining,
+        was_challenged: None,
         lost: Amount(0),
         proof_hash: Some(proof_hash),
         proof: None,

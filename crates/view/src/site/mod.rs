@@ -193,7 +193,8 @@ impl SiteWriter {
         if is_early || self.export.is_some() || self.stop.is_requested() {
             return Ok(());
         }
-        let available = clean_rounds(&self.history, &status.model_history())?;
+        let known = status.model_history();
+        let available = clean_rounds(&self.history, &known)?;
         let Some(rounds) = due_rounds(status, available, current.as_ref()) else { return Ok(()) };
         let export = WeightsExport {
             genesis: self.genesis.clone(),
@@ -201,6 +202,7 @@ impl SiteWriter {
             member: self.dir.path().to_owned(),
             dir: dir.to_owned(),
             rounds,
+            known,
             current: current.map(|current| current.name),
         };
         let stop = self.stop.clone();

@@ -47,6 +47,7 @@ pub(super) struct WeightsExport {
     pub dir: PathBuf,
     /// The rounds from a snapshot up to the weights.
     pub rounds: Range<u64>,
+    pub known: ModelHistory,
     /// The directory of the version that the page links to.
     pub current: Option<String>,
 }
@@ -75,14 +76,14 @@ pub(super) fn withdraw_false_work(
     known: &ModelHistory,
 ) -> Result<(), Error> {
     let suffix = version_suffix(genesis);
-    let is_clean = |rounds| known.false_work(rounds).is_empty();
+    let is_clean = |rounds| known.is_clean(rounds);
     Ok(retain(dir, |name| rounds_of(name, &suffix).is_none_or(is_clean))?)
 }
 
 /// [`History::newest_rounds`] if their weights are clean, and else the last snapshot that is.
 pub(super) fn clean_rounds(history: &History, known: &ModelHistory) -> Result<Range<u64>, Error> {
     let newest = history.newest_rounds()?;
-    if known.false_work(newest.end).is_empty() {
+    if known.is_clean(newest.end) {
         return Ok(newest);
     }
     let snapshot = last_clean_snapshot(known, newest.end, &history.snapshots()?);
@@ -115,16 +116,17 @@ pub(super) fn due_rounds(
     current: Option<&PublishedWeights>,
 ) -> Option<Range<u64>> {
     let published = current.map_or(0, |current| current.rounds);
+    let known = status.model_history();
+    let is_new = |rounds| rounds > published && !known.is_untrained(rounds);
     if status.wait == RoundWait::Nothing {
-        let is_final = available.end == status.round
-            || !status.model_history().false_work(status.round).is_empty();
-        return (is_final && available.end > published).then_some(available);
+        let is_final = available.end == status.round || !known.is_clean(status.round);
+        return (is_final && is_new(available.end)).then_some(available);
     }
     let snapshot = available.start;
     // Weights from before a rollback may be the reason for it.
     let is_superseded = (published + 1..=snapshot).contains(&status.losses.since);
     let is_old = current.is_none_or(|current| current.age >= lifetime(current.bytes));
-    (snapshot > published && (is_old || is_superseded)).then_some(snapshot..snapshot)
+    (is_new(snapshot) && (is_old || is_superseded)).then_some(snapshot..snapshot)
 }
 
 /// How long a version stays the newest, and then the previous one: long enough for a slow download.
@@ -137,8 +139,8 @@ impl WeightsExport {
     pub fn run(&self, stop: &StopSignal) -> Result<(), Error> {
         let mixture = newest_mixture(&self.history)?;
         let rounds = self.rounds.clone();
-        let model =
-            AgreedModel::after_rounds(&self.genesis, &self.history, rounds, mixture.as_ref())?;
+        let Self { genesis, history, known, .. } = self;
+        let model = AgreedModel::after_rounds(genesis, history, rounds, mixture.as_ref(), known)?;
         let suffix = version_suffix(&self.genesis);
         files::remove_unfinished(&self.dir, "")?;
         retain(&self.dir, |name| !is_obsolete(name, &suffix, self.current.as_deref()))?;

@@ -72,7 +72,7 @@ pub struct Args {
     /// model and its learning rate, and device.threads is for each member's trainer.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE", help_heading = "Advanced")]
     pub overrides: Vec<String>,
-    /// Leave the work of a removed cheater in the model.
+    /// Decline the rollback, and so leave the work of a removed cheater in the model.
     #[arg(long, help_heading = "Advanced")]
     pub no_rollback: bool,
     /// Train this member with differential privacy on the dataset in this directory

@@ -1,9 +1,9 @@
 //! `neuroshard demo`: a whole federation on this machine, or with `--pool` a pool.
 
 mod arguments;
+mod cheaters;
 mod disk;
 mod member;
-mod operators;
 mod outcome;
 mod pool;
 mod schedule;
@@ -15,6 +15,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 pub use arguments::Args;
+use cheaters::{Cheaters, has_timed_out};
 use disk::DiskWatch;
 use member::LocalMember;
 use neuroshard_base::event::Notice;
@@ -24,7 +25,6 @@ use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::node::{NodePhase, NodeStatus, Standing, unix_time};
 use neuroshard_run::job::AgreedModel;
 use neuroshard_train::train::StopSignal;
-use operators::Operators;
 use outcome::Outcome;
 use schedule::{DemoSchedule, PATIENCE};
 use view::{DemoView, report};
@@ -50,24 +50,20 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let host = &dirs[0];
     let present = remaining_members(&genesis, host);
     out.show(&view::opening(&genesis, &present, &attacks, &dir)?)?;
-    let model = AgreedModel::open_with(host, &genesis, MemberWeights::Unchecked)?;
+    let model = AgreedModel::open_with(host, &genesis, MemberWeights::AfterRounds(None))?;
     let earlier = NodeStatus::read(host);
-    let mut operators =
-        Operators::new(&genesis, &attacks, !args.no_rollback, NodeDir::new(host), &stop);
-    if let Some(earlier) = &earlier {
-        operators.find_rollback(earlier)?;
-    }
+    let cheaters = Cheaters::new(&genesis, &attacks);
     let started = unix_time();
     let start = |index: usize| start_member(args, &genesis, index, &dirs[index], attacks[index]);
     let members = present.into_iter().map(start).collect::<Result<Vec<_>, _>>()?;
     let view = DemoView::new(&dir, members[0].id, earlier.as_ref(), &model, &stop)?;
     drop(model);
-    let has_cheaters = !operators.cheaters.is_empty()
-        && !earlier.as_ref().is_some_and(|earlier| operators.are_done(earlier));
+    let has_cheaters = !cheaters.keys.is_empty()
+        && !earlier.as_ref().is_some_and(|earlier| cheaters.are_dealt_with(earlier));
     let mut demo = Demo {
         members,
         volunteers: args.volunteers.map(|count| Volunteers::new(&dir, host, count)),
-        operators,
+        cheaters,
         started,
         first_round: earlier.map_or(0, |earlier| earlier.round),
         schedule: DemoSchedule::new(begun, args.minutes, has_cheaters),
@@ -77,8 +73,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     let last = demo.watch(&stop, out)?;
     let running = demo.stop(last.as_ref(), &dirs);
-    let Demo { operators, volunteers, view, .. } = demo;
-    let mut outcome = Outcome::find(&running, &operators.cheaters, &genesis)?;
+    let Demo { cheaters, volunteers, view, .. } = demo;
+    let mut outcome = Outcome::find(&running, &cheaters.keys, &genesis)?;
     outcome.volunteers = volunteers.as_ref().map(Volunteers::summarize).transpose()?;
     outcome.save(&dir, host)?;
     drop(view);
@@ -123,7 +119,7 @@ fn remaining_members(genesis: &Genesis, dir: &Path) -> Vec<usize> {
 struct Demo {
     members: Vec<LocalMember>,
     volunteers: Option<Volunteers>,
-    operators: Operators,
+    cheaters: Cheaters,
     /// The Unix time at which the members started, and the round that was open then.
     started: u64,
     first_round: u64,
@@ -156,18 +152,18 @@ impl Demo {
             let mut is_over = status.phase == NodePhase::Finished
                 && statuses.all(|it| it.is_some_and(|it| it.phase == NodePhase::Finished));
             self.view.follow(&status, out)?;
-            self.operators.follow(&self.members, &status)?;
+            self.cheaters.announce_rollbacks(&status);
             if let Some(volunteers) = &mut self.volunteers {
                 volunteers.follow(&self.members, &status)?;
             }
             let now = Instant::now();
             let rounds = status.next_round.saturating_sub(self.first_round);
-            self.schedule.follow(now, rounds, self.operators.are_done(&status));
+            self.schedule.follow(now, rounds, self.cheaters.are_dealt_with(&status));
             if self.schedule.is_due(now) {
                 let last_round = *last_round.get_or_insert(status.round);
                 is_over |= !self.schedule.is_timed() || are_audits_over(&status, last_round);
             }
-            is_over &= are_slashings_settled(&status) && !self.operators.are_rolling_back(&status);
+            is_over &= are_slashings_settled(&status) && status.due_rollback().is_none();
             last = Some(status);
             if is_over {
                 break;
@@ -237,7 +233,10 @@ fn are_audits_over(status: &NodeStatus, last_round: u64) -> bool {
 /// slashed member.
 fn are_slashings_settled(status: &NodeStatus) -> bool {
     status.convictions.iter().all(|it| it.proof.is_some() || it.proof_hash.is_none())
-        && status.members.iter().all(|member| member.standing != Standing::Suspended)
+        && status
+            .members
+            .iter()
+            .all(|it| it.standing != Standing::Suspended || has_timed_out(status, &it.id))
 }
 
 const POLL_PERIOD: Duration = Duration::from_millis(250);

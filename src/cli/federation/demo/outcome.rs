@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 
 use super::Args;
 use super::arguments::GENESIS_FILE;
+use super::cheaters::has_timed_out;
 use super::view::{copy_proofs, sample};
 use super::volunteers::VolunteerSummary;
 use crate::cli::federation::narrator::open_matters;
@@ -44,6 +45,8 @@ pub struct Outcome {
     model: AgreedModel,
     sample: Sample,
     evaluation: Option<Evaluation>,
+    /// Whether there were clean, trained weights to save.
+    has_saved_model: bool,
     /// The file in which the page was saved.
     page: Option<PathBuf>,
     pub volunteers: Option<VolunteerSummary>,
@@ -58,7 +61,7 @@ impl Outcome {
         let reported = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_round));
         let done = reported.zip(dirs).map(|(rounds, dir)| stored_rounds(dir, rounds));
         let rounds = done.min().unwrap_or(0);
-        let model = AgreedModel::open_with(observer, genesis, MemberWeights::Unchecked)?;
+        let model = AgreedModel::open_with(observer, genesis, MemberWeights::AfterRounds(None))?;
         let state = |(status, dir): (&Option<NodeStatus>, &PathBuf)| {
             let status = status.as_ref().filter(|_| rounds > 0)?;
             let current = status.outer_state.filter(|_| status.next_round == rounds);
@@ -73,12 +76,13 @@ impl Outcome {
             sample: sample(&model)?,
             evaluation: evaluate_model(&model)?,
             model,
+            has_saved_model: false,
             page: None,
             volunteers: None,
         })
     }
 
-    /// Writes the last clean model to `dir` as a run, and the page of the member in `host`.
+    /// Writes any clean model to `dir` as a run, and the page of the member in `host`.
     pub fn save(&mut self, dir: &Path, host: &Path) -> Result<(), Failure> {
         let run = dir.join(MODEL);
         if run.exists() {
@@ -86,9 +90,10 @@ impl Outcome {
         }
         if self.model.is_clean() {
             self.model.write_run(&run)?;
-        } else {
-            NodeDir::new(host).write_model(&run)?;
+        } else if let Ok(earlier) = AgreedModel::open(host, MemberWeights::LastClean) {
+            earlier.write_run(&run)?;
         }
+        self.has_saved_model = run.exists();
         if self.status.is_some() {
             let path = dir.join("index.html");
             match self.save_page(host, &path) {
@@ -178,13 +183,15 @@ impl Outcome {
     fn describe_unfinished(&self, status: &NodeStatus) -> Vec<ScreenLine> {
         let mut lines = open_matters(status);
         let remedy = if self.is_finished() { "" } else { "; resume training to see the end" };
-        for key in self.cheaters.iter().filter(|key| !status.is_removed(**key)) {
+        let is_in = |key: &&PeerId| !status.is_removed(**key) && !has_timed_out(status, key);
+        for key in self.cheaters.iter().filter(is_in) {
             let name = status.name(key);
             let text = format!("Still open: {name} cheats, and has not been removed{remedy}");
             lines.push(ScreenLine::warning(text));
         }
-        for work in status.convicted_work.iter().filter(|work| work.has_false_update()) {
-            lines.push(ScreenLine::warning(work.describe(&status.name(&work.author))));
+        for work in status.model_history().doubted_work(status.round) {
+            let text = format!("The model is not clean: {}", status.describe_doubt(&work));
+            lines.push(ScreenLine::warning(text));
         }
         lines
     }
@@ -200,11 +207,16 @@ impl Outcome {
         }
         let [host, run, export] = [host.to_owned(), dir.join(MODEL), dir.join("export")]
             .map(|path| path.display().to_string());
-        commands.push(("try the model", command_line(["chat", &run])));
-        commands.push(("export it", command_line(["export", &host, &export])));
         let genesis = dir.join(GENESIS_FILE).display().to_string();
         let audit = ["audit", &hub::as_path(&export), "--data", &host, "--trust", &genesis];
-        commands.push(("audit the export", command_line(audit)));
+        if self.status.as_ref().is_some_and(|it| !it.model_history().is_clean(it.round)) {
+            commands.push(("see what to decide", command_line(["status", &host])));
+        }
+        if self.has_saved_model {
+            commands.push(("try the model", command_line(["chat", &run])));
+            commands.push(("export it", command_line(["export", &host, &export])));
+            commands.push(("audit the export", command_line(audit)));
+        }
         if !self.is_finished() {
             commands.push(("resume training", args.command(dir)));
         }
@@ -247,10 +259,12 @@ fn describe_checks(status: &NodeStatus) -> Vec<ScreenLine> {
             Standing::Suspended => "suspended",
         }
         .to_owned();
-        if status.work_of(conviction).is_some_and(|it| it.is_proven_false && !it.has_false_update())
-        {
-            fate += ", and its false work was rolled back";
-        }
+        let work = status.work_of(conviction).filter(|it| it.is_proven_false);
+        fate += match work.filter(|it| !it.has_false_update()).map(|it| it.first_round()) {
+            Some(Some(first)) if first < *round => ", and only its false span was rolled back",
+            Some(_) => ", and its work was rolled back",
+            None => "",
+        };
         let text = format!("{name}: {offence}, in round {round}. It was {fate}");
         lines.push(ScreenLine::field("slashed", text));
     }

@@ -30,7 +30,7 @@ pub struct DemoSchedule {
 #[derive(Clone, Copy, PartialEq)]
 enum End {
     At(Instant),
-    /// The cheaters, or their work, are still there.
+    /// The nodes have not finished with the cheaters.
     AfterCleanup,
     /// After so many rounds in all.
     AfterRounds(u64),

@@ -14,11 +14,10 @@ use rustix::process::Signal;
 use serde::Serialize;
 
 use super::member::{LocalMember, Process};
-use super::operators::vote;
 use super::view::report;
 use crate::cli::Failure;
 use crate::cli::terminal::ScreenLine;
-use crate::job::federation::{Changes, MemberChange, NodeDir, PUBLIC_CODE};
+use crate::job::federation::{Ballot, Changes, MemberChange, NodeDir, PUBLIC_CODE};
 
 /// The volunteers, and what the members have seen of them in this invocation.
 pub struct Volunteers {
@@ -121,7 +120,17 @@ impl Volunteers {
         let change = MemberChange { places: Some(places), ..MemberChange::default() };
         let changes = Changes::default().member(&id.to_string(), change);
         if self.host.ledger()?.members().total_places() != u64::from(places) {
-            vote(members.iter(), &changes, &StopSignal::new());
+            for member in members {
+                let dir = NodeDir::new(&member.dir);
+                let ballot = dir.draft_proposal(&changes, &StopSignal::new(), |_| {});
+                match ballot.and_then(Ballot::cast) {
+                    Ok(outcome) if outcome.is_accepted() => break,
+                    Ok(_) => {}
+                    Err(why) => {
+                        report(&Notice::warning(format!("{} could not vote: {why}", member.name)))
+                    }
+                }
+            }
         }
         for volunteer in &mut self.all {
             let code = if volunteer.has_personal_code { &volunteer.name } else { PUBLIC_CODE };

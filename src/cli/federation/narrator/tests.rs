@@ -52,6 +52,7 @@ fn slashed() -> FederationEvent {
         caught_by: Some("anna".into()),
         round: 2,
         offence: Offence::FalseTraining,
+        was_challenged: None,
         lost: Amount(3000),
         proof_hash: Some(Hash([1; 32])),
         proof: Some(KeptProof { path: "/a.proof".into(), finding, narrowing: Vec::new() }),

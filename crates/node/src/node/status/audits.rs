@@ -76,6 +76,9 @@ pub struct ConvictionStatus {
     /// The round that it is about.
     pub round: u64,
     pub offence: Offence,
+    /// Whether its own work was in dispute then. `None` if this node has not seen that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub was_challenged: Option<bool>,
     /// The deposit that it has forfeited.
     pub lost: Amount,
     /// The hash of the fraud proof on which it rests, if any.
@@ -101,7 +104,18 @@ impl ConvictionStatus {
         let Conviction { member: id, seat, round, offence, proof, forfeited, .. } = *conviction;
         let lost = Amount(forfeited);
         let proof_hash = proof.map(|proof| proof.hash);
-        Self { id, seat, name, caught_by: None, round, offence, lost, proof_hash, proof: None }
+        Self {
+            id,
+            seat,
+            name,
+            caught_by: None,
+            round,
+            offence,
+            was_challenged: None,
+            lost,
+            proof_hash,
+            proof: None,
+        }
     }
 
     /// Whether a fraud proof or a concession shows that its update for `round` is false.

@@ -24,3 +24,12 @@ pub(super) fn complete(mut status: Fields) -> Result<Fields, Diagnostic> {
     }
     Ok(status)
 }
+
+/// From version 2 to 3. The history had only the false updates, so the reader takes it from the
+/// node's log.
+pub(super) fn drop_history(mut status: Fields) -> Result<Fields, Diagnostic> {
+    if let Some(fraud) = status.get_mut("fraud").and_then(Value::as_object_mut) {
+        fraud.shift_remove("history");
+    }
+    Ok(status)
+}

@@ -156,7 +156,7 @@ pub struct NodeStatus {
     pub convicted_work: Vec<ConvictedWork>,
     /// The closed rounds that no rollback has undone.
     pub rounds_in_model: Vec<Range<u64>>,
-    /// Whether the model is clean, and what the node does if not. Earlier releases have none.
+    /// Whether the model is clean, and what the node does if not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fraud: Option<FraudStatus>,
     /// How much work has counted, and how much of it was checked.
@@ -319,7 +319,9 @@ pub struct OwnWork {
 
 /// Name of the file in the node's directory.
 const STATUS_FILE: &str = "status.json";
-const FORMAT: Format = Format::json(1, &[migration::complete]);
+const FORMAT: Format = Format::json(1, &[migration::complete, migration::drop_history]);
+/// The first version with the whole history of the model.
+const HISTORY_VERSION: u64 = 3;
 
 impl NodeStatus {
     /// Writes the file in the node's directory.
@@ -342,7 +344,17 @@ impl NodeStatus {
             Some(_) => why,
             None => why.with_remedy("start the node, which writes it again"),
         };
-        FORMAT.read(&dir.join(STATUS_FILE)).map_err(|why| Error::Unreadable(with_remedy(why)))
+        let path = dir.join(STATUS_FILE);
+        let unreadable = |why| Error::Unreadable(with_remedy(why));
+        let Some(bytes) = files::read(&path).map_err(|error| unreadable(error.into()))? else {
+            return Ok(None);
+        };
+        let (mut status, version): (Self, _) =
+            FORMAT.parse_with_version(&bytes).map_err(|error| unreadable(error.in_file(&path)))?;
+        if version < HISTORY_VERSION {
+            status.fraud.get_or_insert_default().history = status.logged_history(dir);
+        }
+        Ok(Some(status))
     }
 
     /// The status from which a starting node resumes.

@@ -86,6 +86,7 @@ fn effects(
         (amendment.volunteer_percent.is_some(), "volunteers could get another weight in a round"),
         (amendment.model_size.is_some(), "every trainer would need more memory and time"),
         (amendment.data != DataChange::None, "all members would train on another mixture of texts"),
+        (!amendment.keep.is_empty(), "work that may be false would count as clean"),
         (amendment.economy.is_some(), "pay or fees would change"),
     ];
     effects.extend(settings.iter().filter(|it| it.0).map(|it| it.1.to_owned()));

@@ -3,16 +3,19 @@
 use neuroshard_base::event::{Event, Notice};
 use neuroshard_page::count;
 use neuroshard_protocol::participant::BackedRollbacks;
-use neuroshard_protocol::{FalseUpdate, ModelHistory, Offence, Seat};
+use neuroshard_protocol::{DoubtedWork, ModelHistory, Seat};
 use neuroshard_train::train::provenance::ConvictedWork;
 use serde::{Deserialize, Serialize};
 
 use crate::node::{ConvictionStatus, Fact, NodeStatus, Severity, Standing, StartCommands, Taint};
 
-/// What a node knows of false updates, and does about them.
+/// What a node knows of work that is in doubt, and does about it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct FraudStatus {
     pub history: ModelHistory,
+    /// Whether the ledger holds that history, so that the operators can vote to keep such work.
+    pub is_agreed: bool,
     /// The restore point to which its policy rolls back without the operator.
     pub due_rollback: Option<u64>,
     /// The backings that it has made for that reason, and will withdraw by itself.
@@ -20,22 +23,9 @@ pub struct FraudStatus {
 }
 
 impl NodeStatus {
-    /// The false updates and the rollbacks that the node knows of.
+    /// The facts that decide which weights are clean.
     pub fn model_history(&self) -> ModelHistory {
-        if let Some(fraud) = &self.fraud {
-            return fraud.history.clone();
-        }
-        let proven = self.convictions.iter().filter(|it| it.proves_round_false());
-        let between = self.rounds_in_model.iter().zip(self.rounds_in_model.iter().skip(1));
-        let has_seen_all = self.work.missed_rounds == 0 && !self.rounds_in_model.is_empty();
-        ModelHistory {
-            false_updates: proven
-                .map(|it| FalseUpdate { round: it.round, author: it.id })
-                .collect(),
-            rollbacks: between.map(|(a, b)| a.end..b.start.saturating_sub(1)).collect(),
-            seen_from: if has_seen_all { 0 } else { self.round },
-            ..ModelHistory::default()
-        }
+        self.fraud.as_ref().map(|fraud| fraud.history.clone()).unwrap_or_default()
     }
 
     /// The restore point to which the node rolls back without its operator, if it does.
@@ -62,20 +52,28 @@ impl NodeStatus {
         })
     }
 
-    /// Removing a cheater leaves its work in the model. The nodes undo only a recent false span by
-    /// themselves.
+    /// Whose `work` is in doubt, why, and in which rounds.
+    #[doc(hidden)]
+    pub fn describe_doubt(&self, work: &DoubtedWork) -> String {
+        let DoubtedWork { doubt, first_round, .. } = *work;
+        let name = self.name(&doubt.author);
+        let is_same = |it: &&ConvictedWork| (it.author, it.round) == (doubt.author, doubt.round);
+        let remains = match self.convicted_work.iter().find(is_same) {
+            _ if !work.is_certain => "this node has missed what became of its work".to_owned(),
+            Some(seen) if self.work.missed_rounds == 0 => seen.describe_remains(),
+            _ => format!("the weights have its work from round {first_round} on"),
+        };
+        format!("{name} was slashed because {}, and {remains}", doubt.offence)
+    }
+
+    /// Removing a cheater leaves its work in the model. What the nodes do not undo by themselves,
+    /// the operators must undo or keep.
     pub(super) fn rollback_notice(&self, commands: &StartCommands, now: u64) -> Option<Fact> {
-        let mut sentences = Vec::new();
-        let mut first = u64::MAX;
-        for (conviction, work) in self.convictions.iter().zip(&self.convicted_work) {
-            if let Some(round) = self.first_doubtful_round(conviction, work) {
-                sentences.push(work.describe(&conviction.name));
-                first = first.min(round);
-            }
-        }
-        if sentences.is_empty() {
-            return None;
-        }
+        let history = self.model_history();
+        let mut doubted = history.doubted_work(self.round);
+        doubted.retain(|work| work.is_certain);
+        let first = doubted.first()?.first_round;
+        let mut sentences = Vec::from_iter(doubted.iter().map(|work| self.describe_doubt(work)));
         if let Some(point) = self.due_rollback() {
             sentences.push(format!(
                 "Nodes back a rollback to round {point} by themselves. It needs more than two \
@@ -84,18 +82,15 @@ impl NodeStatus {
             let fact = Fact::new("rollback", "is being voted on").detail(sentences.join(". "));
             return Some(fact.with_severity(Severity::Waiting));
         }
-        // A restore point that an earlier rollback has undone could bring back false work.
         let points = self.losses.restore_points.iter().filter(|point| !point.is_undone);
-        let points = points.map(|point| point.round);
-        let is_in_model =
-            |point: &u64| self.rounds_in_model.iter().any(|it| (it.start..=it.end).contains(point));
-        let point = points.filter(is_in_model).filter(|point| *point <= first).max().unwrap_or(0);
+        let point = points.map(|point| point.round).filter(|it| *it <= first).max().unwrap_or(0);
+        sentences.extend(self.alternatives(&doubted));
         sentences.push(format!(
             "A rollback to round {point} removes that work, and costs {} of the model's {}",
             self.rounds_from(point),
             count(self.rounds_from(0), "round")
         ));
-        if self.convicted_work.iter().any(ConvictedWork::has_false_update) {
+        if doubted.iter().any(|work| work.has_false_update) {
             sentences.push("Without one, the model fails its audit".to_owned());
         }
         let fact = match self.proposed_rollback(point) {
@@ -105,47 +100,35 @@ impl NodeStatus {
         Some(self.offer_rollback(fact.detail(sentences.join(". ")), point, commands, now))
     }
 
-    /// The oldest round in the model on which a conviction casts doubt. Audits are a sample, so
-    /// that is all of the member's work, unless the others have reinstated it.
-    pub(super) fn first_doubtful_round(
-        &self,
-        conviction: &ConvictionStatus,
-        work: &ConvictedWork,
-    ) -> Option<u64> {
-        if self.doubts_all_work(conviction) {
-            return work.first_round();
-        }
-        work.has_false_update().then_some(work.round)
+    /// The proposal that ends the doubt and keeps the work, if there is one.
+    fn alternatives(&self, doubted: &[DoubtedWork]) -> Option<String> {
+        let may_keep = self.fraud.as_ref().is_some_and(|fraud| fraud.is_agreed);
+        let proposal = |DoubtedWork { doubt, .. }: &DoubtedWork| {
+            let may_return = !doubt.offence.proves_update_false()
+                && self.standing(doubt.seat) == Standing::Suspended;
+            let verb = if may_return { Some("reinstate") } else { may_keep.then_some("keep") };
+            Some(format!("--{} seat:{}", verb?, doubt.seat.0))
+        };
+        let mut flags = doubted.iter().map(proposal).collect::<Option<Vec<_>>>()?;
+        flags.sort();
+        flags.dedup();
+        Some(format!("If you trust that work, propose {}", flags.join(" ")))
     }
 
-    /// Whether a conviction casts doubt on all work of its member.
-    fn doubts_all_work(&self, conviction: &ConvictionStatus) -> bool {
-        // A cheater can let its time run out instead of facing a proof.
-        let is_about_work =
-            conviction.proves_round_false() || conviction.offence == Offence::TimedOut;
-        is_about_work && self.standing(conviction.seat) != Standing::Active
-    }
-
-    /// Marks the restore points with work of a cheater. `has_work` tells whether the weights before
-    /// a round have work of a member, and `has_more` whether they have more of it than the model.
-    pub(super) fn mark_restore_points(
-        &mut self,
-        has_work: impl Fn(Seat, u64) -> bool,
-        has_more: impl Fn(Seat, u64) -> bool,
-    ) {
+    /// Marks the restore points with work that is in doubt. `has_more` tells whether the weights
+    /// before a round have more work of a member than the model.
+    pub(super) fn mark_restore_points(&mut self, has_more: impl Fn(Seat, u64) -> bool) {
         let history = self.model_history();
-        let mut points = std::mem::take(&mut self.losses.restore_points);
-        for point in &mut points {
+        for point in &mut self.losses.restore_points {
             let round = point.round;
-            let mut doubted = self.convictions.iter().filter(|it| self.doubts_all_work(it));
-            point.taint = match history.false_work(round).is_empty() {
-                true => doubted.any(|it| has_work(it.seat, round)).then_some(Taint::DoubtedWork),
-                false => Some(Taint::FalseUpdate),
+            let doubted = history.doubted_work(round);
+            point.taint = match doubted.iter().any(|work| work.has_false_update) {
+                true => Some(Taint::FalseUpdate),
+                false => doubted.first().map(|_| Taint::DoubtedWork),
             };
             point.is_undone = !history.descends_from(self.round, round)
                 || self.convictions.iter().any(|it| has_more(it.seat, round));
         }
-        self.losses.restore_points = points;
     }
 
     /// How many of the model's rounds a rollback to `round` undoes.

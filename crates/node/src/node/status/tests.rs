@@ -211,6 +211,7 @@ fn concession() -> ConvictionStatus {
         name: "anna".into(),
         round: 2,
         offence: Offence::Conceded,
+        was_challenged: None,
         lost: Amount(0),
         proof_hash: None,
         proof: None,

@@ -4,7 +4,7 @@
 //!   local [`policy`].
 //! * Training: [`blocks`], [`rounds`], [`late`] updates, [`volunteers`] and [`history`].
 //! * Audits and funds: [`audits`], [`pay`], [`payments`], and the incentives of [`agents`].
-//! * Fraud: [`disputes`], the [`game`] of a single one, and the [`penalty`].
+//! * Fraud: [`disputes`], the [`game`] of a single one, the [`penalty`], and [`doubts`].
 //! * [`volunteer_attacks`]: what keys without an invitation cannot do (I8).
 //! * [`properties`]: what holds after any transactions.
 
@@ -15,6 +15,7 @@ mod blocks;
 mod corpora;
 mod credits;
 mod disputes;
+mod doubts;
 mod game;
 mod history;
 mod hosts;
@@ -87,8 +88,12 @@ pub fn source(contributor: u32, weight: u32) -> DataSource {
 /// Six members that have earned 10,000 each, of which 4000 are their reserve. Only the last span of
 /// member 5 is unsettled: it has computed `variant`, and these `auditors` have drawn it.
 fn drawn(variant: u8, auditors: &[usize]) -> (Federation, SpanId) {
+    drawn_with(&audited(6), variant, auditors)
+}
+
+fn drawn_with(rules: &Rules, variant: u8, auditors: &[usize]) -> (Federation, SpanId) {
     let draws = Vec::from_iter(auditors.iter().map(|auditor| (*auditor, 5, 8)));
-    let mut f = Federation::with_draws(&audited(6), &draws);
+    let mut f = Federation::with_draws(rules, &draws);
     f.train_to(8, &SIX);
     f.variants[5] = variant;
     f.train_to(10, &SIX);

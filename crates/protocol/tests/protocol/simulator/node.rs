@@ -10,7 +10,8 @@ use neuroshard_protocol::participant::{
     Inventory, Orders, OuterOrder, Participant, ProofOrder, StoredUpdate, UpdateKey,
 };
 use neuroshard_protocol::{
-    Amendment, BlobRef, ClosedRound, DisputeId, Ledger, Payload, SnapshotRef, SpanId,
+    Amendment, BlobRef, ClosedRound, Conviction, DisputeId, Doubt, Ledger, ModelHistory, Payload,
+    SnapshotRef, SpanId,
 };
 
 use super::checks::Checking;
@@ -181,7 +182,8 @@ impl Node {
     /// Whether it has a restore point to which it will back a rollback.
     pub fn will_back_rollback(&self) -> bool {
         let Self { inventory, ledger, .. } = self;
-        let Some(to) = inventory.policy.due_rollback(ledger, &inventory.model_history) else {
+        let backed = self.participant.backed_rollbacks();
+        let Some(to) = backed.due(&inventory.policy, ledger, &inventory.model_history) else {
             return false;
         };
         let seat = ledger.members().by_key(&self.id).unwrap().seat;
@@ -263,9 +265,8 @@ impl Node {
         self.inventory.testimonies.retain(|span, _| self.ledger.spans().get(span).is_some());
         let batch = context.scenario.work_time(self.index, 1, self.ledger.charter().model_size);
         self.inventory.batch_time = self.is_honest.then(|| Duration::from_millis(batch));
-        let seen = context.truth.rollbacks.iter().filter(|it| it.end < self.ledger.open_round());
-        self.inventory.model_history.rollbacks = seen.cloned().collect();
-        self.inventory.model_history.add_ledger(&self.ledger);
+        let agreed = self.ledger.model_history().cloned();
+        self.inventory.model_history = agreed.unwrap_or_else(|| self.logged_history(context.truth));
         self.observe_checks();
         self.orders = self.participant.step(now, &self.ledger, &self.inventory);
         let transfer = self.plan_checks(context);
@@ -298,6 +299,20 @@ impl Node {
             self.outer = self.orders.outer.clone().map(|order| self.start_outer(order, context));
         }
         std::mem::take(&mut self.orders.statements)
+    }
+
+    /// As much as a node needs of its log, where the ledger keeps no history.
+    fn logged_history(&self, truth: &Truth) -> ModelHistory {
+        let end = self.ledger.open_round();
+        let rollbacks = Vec::from_iter(truth.rollbacks.iter().filter(|it| it.end < end).cloned());
+        let mut history = ModelHistory { rollbacks, ..ModelHistory::default() };
+        for it in self.ledger.convictions().recent() {
+            let Conviction { seat, member: author, round, offence, .. } = *it;
+            let doubt = Doubt { seat, author, round, offence, end, batches: 0, is_kept: false };
+            history.doubts.push(doubt);
+            history.first_rounds.insert((seat, round));
+        }
+        history
     }
 
     fn start_outer(&self, order: OuterOrder, context: &Context) -> (Millis, OuterOrder) {

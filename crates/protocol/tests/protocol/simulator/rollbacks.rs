@@ -18,6 +18,7 @@ fn scenario(rounds: u64, strategy: Strategy) -> Scenario {
     scenario.rules.first_charter.total_batches = rounds * ROUND_BATCHES;
     scenario.rules.span_rounds = 2;
     scenario.rules.snapshot_rounds = 2;
+    scenario.rules.flags.keeps_model_history = true;
     scenario
 }
 
@@ -45,10 +46,29 @@ impl World {
         self.truth.rollbacks.iter().map(|it| count(it.end) - count(it.start)).collect()
     }
 
-    fn is_clean(&self) -> bool {
+    fn has_no_proven_update(&self) -> bool {
         let rounds = self.truth.rounds_in_weights(self.ledger.open_round());
         let mut convictions = self.ledger.convictions().recent().iter();
         !convictions.any(|it| it.offence.proves_update_false() && rounds.contains(&it.round))
+    }
+
+    /// The rounds in the newest weights that have an update of the hostile member.
+    fn rounds_of_cheater(&self) -> Vec<u64> {
+        let has_update = |round: &u64| {
+            self.truth.closed[*round as usize]
+                .updates
+                .iter()
+                .any(|it| it.seat.0 as usize == CHEATER)
+        };
+        self.truth
+            .rounds_in_weights(self.ledger.open_round())
+            .into_iter()
+            .filter(has_update)
+            .collect()
+    }
+
+    fn is_clean(&self) -> bool {
+        self.ledger.model_history().unwrap().is_clean(self.ledger.open_round())
     }
 
     fn open_rollback(&self) -> Option<Amendment> {
@@ -57,10 +77,83 @@ impl World {
     }
 }
 
+/// Runs until six rounds after the first conviction. From round `first` on, this share of the
+/// hostile member's updates is false, and an audit is rare enough to miss several.
+fn run_past_conviction(mut scenario: Scenario, first: u64, rate: f64) -> World {
+    scenario.rules.first_charter.audit_percent = 25;
+    let mut end = u64::MAX;
+    World::run_until(scenario, |world| {
+        let round = world.ledger.open_round();
+        world.scenario.strategy.cheat_rate = if round >= first { rate } else { 0.0 };
+        if !world.offences(CHEATER).is_empty() {
+            end = end.min(round + 6);
+        }
+        round >= end
+    })
+}
+
 #[test]
-fn proven_fraud_is_rolled_back_once_although_nodes_restart() {
+fn a_proof_undoes_all_work_of_a_steady_an_occasional_and_a_late_cheater() {
+    for (first, rate) in [(0, 1.0), (0, 0.3), (9, 1.0)] {
+        let world = run_past_conviction(scenario(2000, cheating(&[])), first, rate);
+        let [conviction] = world.ledger.convictions().recent() else { panic!() };
+        assert!(conviction.round >= 2, "it has worked before the span that was proven false");
+        assert_eq!((world.truth.rollbacks.len(), world.rounds_of_cheater()), (1, Vec::new()));
+        assert!(world.is_clean());
+    }
+}
+
+/// No rotation would have kept that restore point.
+#[test]
+fn the_rollback_for_a_newcomer_undoes_no_more_than_it_must() {
+    let mut scenario = scenario(400, cheating(&[]));
+    scenario.members[CHEATER].first_wait = Some(120 * MINUTE);
+    let world = run_past_conviction(scenario, 22, 1.0);
+    let mut closed = world.truth.closed.iter();
+    let first = closed.position(|it| it.updates.iter().any(|it| it.seat.0 as usize == CHEATER));
+    let (first, [undone]) = (first.unwrap() as u64, &world.truth.rollbacks[..]) else { panic!() };
+    assert!((6..16).contains(&first) && undone.start == first / 2 * 2, "{first}, {undone:?}");
+    assert!(world.is_clean() && world.rounds_of_cheater().is_empty());
+}
+
+#[test]
+fn work_from_before_the_last_tenth_stays_in_doubt_until_the_operators_decide() {
+    let mut has_voted = false;
+    let world = run(scenario(100, cheating(&[])), 10, 28, |world| {
+        if world.ledger.open_round() == 24 && !std::mem::replace(&mut has_voted, true) {
+            // Although the first rollback has made the rest shorter than a tenth.
+            let [undone] = &world.truth.rollbacks[..] else { panic!() };
+            assert!(undone.start > 0 && world.has_no_proven_update() && !world.is_clean());
+            let keep = [(Seat(3), world.ledger.doubted_until(Seat(3)).unwrap())].into();
+            world.approve(Amendment { keep, ..Amendment::default() });
+        }
+    });
+    assert!(world.is_clean() && !world.rounds_of_cheater().is_empty());
+}
+
+#[test]
+fn a_declined_rollback_stays_declined_after_a_restart() {
+    let mut scenario = scenario(400, cheating(&[]));
+    scenario.policy.declines_rollbacks = true;
     let mut has_crashed = false;
-    let world = run(scenario(200, cheating(&[])), 5, 20, |world| {
+    let world = run(scenario, 2, 20, |world| {
+        if world.ledger.members().len() == 3 && !std::mem::replace(&mut has_crashed, true) {
+            for node in 0..3 {
+                world.nodes[node].inventory.policy.declines_rollbacks = false;
+                world.crash(node, MINUTE);
+            }
+        }
+        assert_eq!(world.open_rollback(), None);
+    });
+    assert!(has_crashed && !world.is_clean());
+}
+
+#[test]
+fn without_the_history_only_the_false_span_is_rolled_back_and_only_once() {
+    let mut has_crashed = false;
+    let mut scenario = scenario(200, cheating(&[]));
+    scenario.rules.flags.keeps_model_history = false;
+    let world = run(scenario, 5, 20, |world| {
         if !has_crashed && !world.truth.rollbacks.is_empty() {
             has_crashed = true;
             (0..3).for_each(|node| world.crash(node, MINUTE));
@@ -70,7 +163,7 @@ fn proven_fraud_is_rolled_back_once_although_nodes_restart() {
     let [undone] = &world.truth.rollbacks[..] else { panic!("{:?}", world.truth.rollbacks) };
     // A span and a snapshot interval have two rounds each.
     assert!((conviction.round - 2..=conviction.round).contains(&undone.start), "{undone:?}");
-    assert!(world.is_clean() && world.open_rollback().is_none());
+    assert!(world.has_no_proven_update() && world.open_rollback().is_none());
 }
 
 #[test]
@@ -87,7 +180,7 @@ fn a_conviction_after_the_last_round_reopens_the_run() {
     });
     assert!(has_finished && world.offences(CHEATER).len() == 1);
     assert_eq!(world.coverage["runs resumed after their end"], 1);
-    assert!(world.ledger.is_finished() && world.is_clean());
+    assert!(world.ledger.is_finished() && world.has_no_proven_update());
 }
 
 #[test]
@@ -115,7 +208,7 @@ fn a_node_withdraws_from_a_rollback_that_has_grown_too_long_but_its_operator_nee
     let mut has_crashed = false;
     let mut backed = None;
     let mut has_voted = false;
-    let world = run(scenario(120, cheating(&[])), 2, 24, |world| {
+    let world = run(scenario(120, cheating(&[])), 0, 24, |world| {
         for node in [2, CHEATER] {
             world.nodes[node].inventory.policy.declines_rollbacks = true;
         }
@@ -135,7 +228,7 @@ fn a_node_withdraws_from_a_rollback_that_has_grown_too_long_but_its_operator_nee
             _ => {}
         }
     });
-    assert!(has_crashed && has_voted && !world.is_clean());
+    assert!(has_crashed && has_voted && !world.has_no_proven_update());
     let backers = Vec::from_iter(world.ledger.proposals().iter().flat_map(|it| it.backers.clone()));
     assert_eq!(backers, [Seat(1)]);
 }
@@ -143,7 +236,8 @@ fn a_node_withdraws_from_a_rollback_that_has_grown_too_long_but_its_operator_nee
 #[test]
 fn a_node_fetches_the_restore_point_before_it_backs_a_rollback() {
     let mut lost = None;
-    let world = run(scenario(200, cheating(&[])), 5, 20, |world| {
+    // The cheater has worked for more than a tenth, so the rollback needs a snapshot.
+    let world = run(scenario(100, cheating(&[])), 11, 26, |world| {
         world.nodes[CHEATER].inventory.policy.declines_rollbacks = true;
         if let Some(point) = world.ledger.pinned_point().filter(|_| lost.is_none()) {
             lost = world.nodes[0].change_inventory().snapshots.remove(&point);
@@ -154,7 +248,7 @@ fn a_node_fetches_the_restore_point_before_it_backs_a_rollback() {
             assert!(world.nodes[0].inventory.snapshots.values().any(|it| Some(*it) == lost));
         }
     });
-    assert!(lost.is_some() && world.truth.rollbacks.len() == 1 && world.is_clean());
+    assert!(lost.is_some() && world.truth.rollbacks.len() == 1 && world.has_no_proven_update());
 }
 
 /// The worst cheater concedes just before a rollback would exceed a tenth of the run, is
@@ -182,7 +276,9 @@ fn the_worst_cheater_undoes_a_fifth_of_the_run() {
     });
     assert_eq!(world.offences(CHEATER), [Offence::Conceded; 2]);
     let removal = LedgerEvent::MemberRemoved { member: first_id(CHEATER) };
-    assert!(world.is_clean() && world.events.iter().any(|(_, event)| *event == removal));
+    assert!(
+        world.has_no_proven_update() && world.events.iter().any(|(_, event)| *event == removal)
+    );
     let pay = world.ledger.charter().economy.round_pay.0;
     let lost = world.ledger.convictions().recent().iter().map(|it| it.forfeited / pay);
     let percent = 100.0 * world.undone_batches as f64 / BATCHES as f64;

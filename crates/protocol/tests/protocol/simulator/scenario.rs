@@ -205,6 +205,7 @@ impl Scenario {
         let random = &mut Random::new(seed);
         let mut scenario = Self { seed, ..Self::new(0) };
         scenario.rules.federation = digest(&("federation", seed));
+        scenario.rules.flags.keeps_model_history = !seed.is_multiple_of(5);
         scenario.draw_honest_founders(random);
         scenario.draw_coalition(random);
         scenario.draw_hardware(random);

@@ -141,6 +141,12 @@ impl World {
         let members: Vec<_> = ledger.members().iter().copied().collect();
         let member = pick(&mut self.random, &members);
         let mut amendment = Amendment { rollback: self.draw_rollback(), ..Amendment::default() };
+        let doubted = ledger.model_history().map(|it| it.doubted_work(ledger.open_round()));
+        if let Some(seat) = doubted.unwrap_or_default().first().map(|work| work.doubt.seat)
+            && ledger.height().is_multiple_of(2)
+        {
+            amendment.keep.insert(seat, ledger.doubted_until(seat).unwrap());
+        }
         let random = &mut self.random;
         let places = self.scenario.members[self.node_of[&member.key]].grant.places;
         if places > 0 && random.chance(0.5) {

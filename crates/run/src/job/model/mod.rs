@@ -363,6 +363,11 @@ impl Model {
     }
 
     #[doc(hidden)]
+    pub fn store(&self) -> &ModelStore {
+        &self.store
+    }
+
+    #[doc(hidden)]
     pub fn loader(&self) -> WeightLoader<'_> {
         let kernels = self.kernels.as_ref();
         WeightLoader { weights: self.weights(), kernels, precision: self.precision() }

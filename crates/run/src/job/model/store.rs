@@ -79,6 +79,15 @@ impl ModelStore {
         }
     }
 
+    /// Fails once a conviction has put the weights of a federation's member in doubt.
+    pub fn check_still_clean(&self) -> Result<(), Error> {
+        match self {
+            Self::Run(_) | Self::HuggingFace(_) => Ok(()),
+            #[cfg(feature = "federation")]
+            Self::Member(model) => model.check_still_clean(),
+        }
+    }
+
     /// Only a run counts steps.
     pub fn step(&self) -> u64 {
         if let Self::Run(weights) = self { weights.saved().manifest().progress.step } else { 0 }

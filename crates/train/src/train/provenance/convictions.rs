@@ -33,6 +33,29 @@ pub struct InheritedConviction {
     pub round: u64,
     /// Whether the model descends from weights with that update, or cannot rule that out.
     pub is_in_weights: bool,
+    /// Whether it is known to descend from weights without any earlier update of that member.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cleared: bool,
+}
+
+/// A convicted member's work in a model's ancestry, which the operators have voted to keep.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeptWork {
+    pub federation: Hash,
+    /// The member's key at the time of the conviction.
+    pub author: PeerId,
+}
+
+impl KeptWork {
+    pub fn describe(&self) -> String {
+        format!(
+            "The operators of the federation {:.16} have voted to keep the work of the convicted \
+             member {:.16}, and this model has it.",
+            self.federation.to_string(),
+            self.author.to_string()
+        )
+    }
 }
 
 impl InheritedConviction {
@@ -44,6 +67,7 @@ impl InheritedConviction {
     pub fn describe(&self) -> String {
         let remains = match self.is_in_weights {
             true => "This model descends from weights with that update",
+            false if self.is_cleared => "This model has none of that member's work until then",
             false => {
                 "This model descends from weights without that update, which may have others \
                       of that member"

@@ -1,5 +1,6 @@
 //! What a model passes on to every model that is derived from it.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use neuroshard_base::files;
@@ -11,7 +12,7 @@ use serde_json::Value;
 
 use super::{
     ChainSummary, ExportLocation, ExportManifest, ExportWriter, FederationOrigin,
-    InheritedConviction, ModelOrigin,
+    InheritedConviction, KeptWork, ModelOrigin,
 };
 use crate::train::{Error, PrivacyStatement};
 
@@ -31,6 +32,13 @@ pub struct Lineage {
     /// The proven fraud in the federations that it comes from.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub convictions: Vec<InheritedConviction>,
+    /// The work of convicted members that it has by a vote of the operators.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub kept_work: BTreeSet<KeptWork>,
+    /// Whether it comes from a federation's weights that were taken without asking if they are
+    /// clean.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unchecked: bool,
     /// Whether a private member of a federation has trained it, on a text that nothing names, or
     /// may have.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -100,6 +108,8 @@ impl Lineage {
             volunteer_updates: self.volunteer_updates.max(adapter.volunteer_updates),
             anonymous_updates: self.anonymous_updates.max(adapter.anonymous_updates),
             has_private_work: self.has_private_work || adapter.has_private_work,
+            kept_work: &self.kept_work | &adapter.kept_work,
+            is_unchecked: self.is_unchecked || adapter.is_unchecked,
             ..adapter
         }
         .with_convictions(self.convictions)
@@ -110,17 +120,22 @@ impl Lineage {
     pub fn with_convictions(mut self, more: impl IntoIterator<Item = InheritedConviction>) -> Self {
         for conviction in more {
             match self.convictions.iter_mut().find(|known| known.is_same(&conviction)) {
-                Some(known) => known.is_in_weights |= conviction.is_in_weights,
+                Some(known) => {
+                    known.is_in_weights |= conviction.is_in_weights;
+                    known.is_cleared &= conviction.is_cleared;
+                }
                 None => self.convictions.push(conviction),
             }
         }
         self
     }
 
-    /// Whether it names convictions, but has none of their false updates. It may then come from a
-    /// member's last clean weights, and not from its newest.
-    pub fn has_avoided_false_work(&self) -> bool {
-        !self.convictions.is_empty() && self.convictions.iter().all(|it| !it.is_in_weights)
+    /// The reasons for which it may have work that a conviction has put in doubt, as sentences.
+    pub fn exceptions(&self) -> Vec<String> {
+        let unchecked = "This model comes from a federation's weights that were taken unchecked: \
+            they may have a cheater's work, be untrained, or differ from the agreed ones.";
+        let kept = self.kept_work.iter().map(KeptWork::describe);
+        kept.chain(self.is_unchecked.then(|| unchecked.to_owned())).collect()
     }
 
     /// Stores it among the attachments of a checkpoint.
@@ -155,18 +170,21 @@ impl ExportManifest {
     /// Its lineage, with the convictions and the private work that only its origin states.
     fn full_lineage(&self) -> Lineage {
         let ModelOrigin::Federation(origin) = &self.origin else { return self.lineage.clone() };
+        let is_whole = origin.chain.as_ref().is_some_and(|chain| chain.first_round == 0);
         let all = origin.chain.iter().flat_map(|chain| &chain.convictions);
         let proven = all.filter(|work| work.is_proven_false).map(|work| InheritedConviction {
             federation: origin.hash,
             author: work.author,
             round: work.round,
             is_in_weights: work.has_false_update(),
+            is_cleared: is_whole && work.rounds_in_model.is_empty(),
         });
         let has_private_work = self.lineage.has_private_work || origin.has_private_work();
         Lineage { has_private_work, ..self.lineage.clone() }.with_convictions(proven)
     }
 
-    /// Names the convictions of its lineage, unless the summary of a whole chain does that.
+    /// Names the convictions of its lineage, unless the summary of a whole chain does that, and
+    /// says why a model with work in doubt was handed out.
     pub fn inherited_warning(&self) -> Option<String> {
         let summarized = match &self.origin {
             ModelOrigin::Federation(origin) => {
@@ -175,7 +193,8 @@ impl ExportManifest {
             _ => None,
         };
         let others = self.lineage.convictions.iter().filter(|it| Some(it.federation) != summarized);
-        let sentences = Vec::from_iter(others.map(InheritedConviction::describe));
+        let mut sentences = Vec::from_iter(others.map(InheritedConviction::describe));
+        sentences.extend(self.lineage.exceptions());
         (!sentences.is_empty()).then(|| sentences.join(" "))
     }
 
@@ -191,7 +210,12 @@ impl ExportManifest {
         }
         let has_private_work =
             self.lineage.has_private_work || derived.has_private_work && must_state;
-        Lineage { convictions: stated.clone(), has_private_work, ..derived }
+        // A vote to keep work can follow too, but only after weights were taken unchecked.
+        let is_unchecked = self.lineage.is_unchecked || derived.is_unchecked;
+        let Lineage { mut kept_work, .. } = self.lineage.clone();
+        kept_work.extend(derived.kept_work.iter().filter(|_| !is_unchecked));
+        let convictions = stated.clone();
+        Lineage { convictions, kept_work, is_unchecked, has_private_work, ..derived }
     }
 
     /// Whether its run began with a federation's model, and the `derived` lineage has only more

@@ -16,7 +16,7 @@ mod texts;
 use std::path::Path;
 
 pub use card::license_metadata;
-pub use convictions::{ConvictedWork, InheritedConviction, describe_rounds};
+pub use convictions::{ConvictedWork, InheritedConviction, KeptWork, describe_rounds};
 pub use lineage::Lineage;
 pub use location::{CARD_FILE, ExportLocation, is_fixed_path};
 pub use manifest::{

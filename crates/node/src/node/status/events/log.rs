@@ -167,6 +167,7 @@ mod tests {
             caught_by: None,
             round: 2,
             offence: Offence::FalseTraining,
+            was_challenged: None,
             lost: Amount(5),
             proof_hash: Some(Hash([1; 32])),
             proof: None,

@@ -1,7 +1,7 @@
 use std::ops::Range;
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{Amount, Offence, Seat};
+use neuroshard_protocol::{Amount, Doubt, ModelHistory, Offence, Seat};
 use neuroshard_train::train::provenance::ConvictedWork;
 
 use super::*;
@@ -53,13 +53,23 @@ fn with_cheater() -> NodeStatus {
         caught_by: None,
         round: 1,
         offence: Offence::FalseTraining,
+        was_challenged: None,
         lost: Amount(0),
         proof_hash: None,
         proof: None,
     };
     let work = WorkTotals { tokens: 1000, replayed_tokens: 259, ..WorkTotals::default() };
     let rounds_in_model = vec![Range { start: 0, end: 3 }];
-    NodeStatus { convictions: vec![conviction], work, rounds_in_model, checks: None, ..example() }
+    let ConvictionStatus { id: author, seat, round, offence, .. } = conviction;
+    let doubts = vec![Doubt { seat, author, round, offence, end: 3, batches: 0, is_kept: false }];
+    let history = ModelHistory { doubts, first_rounds: [(seat, 0)].into(), ..Default::default() };
+    let fraud = Some(FraudStatus { history, is_agreed: true, ..FraudStatus::default() });
+    let convictions = vec![conviction];
+    NodeStatus { convictions, fraud, work, rounds_in_model, checks: None, ..example() }
+}
+
+fn history(status: &mut NodeStatus) -> &mut ModelHistory {
+    &mut status.fraud.as_mut().unwrap().history
 }
 
 fn proposal(backer: u64, rollback: Option<u64>) -> ProposalStatus {
@@ -209,10 +219,13 @@ fn trust_is_not_green_with_false_doubted_or_unaudited_work_and_admits_what_it_ha
     assert!(
         trust.severity == Severity::Critical && trust.detail.starts_with("The model is not clean")
     );
-    status.rounds_in_model = vec![0..1, 3..3];
-    status.convicted_work[0].rounds_in_model = vec![Range { start: 0, end: 1 }];
-    assert_eq!(judge(&status).trust.severity, Severity::Warning);
-    status.convicted_work[0].rounds_in_model.clear();
+    history(&mut status).rollbacks = vec![Range { start: 1, end: 2 }];
+    assert_eq!(judge(&status).trust.verdict, "No: some work is in doubt");
+    history(&mut status).seen_from = 3;
+    assert_eq!(judge(&status).trust.verdict, "It may have false work");
+    history(&mut status).doubts[0].is_kept = true;
+    assert!(judge(&status).trust.detail.starts_with("The operators have voted to keep"));
+    history(&mut status).rollbacks[0].start = 0;
     let trust = judge(&status).trust;
     assert!(trust.severity == Severity::Good && trust.detail.starts_with("The model is clean"));
 
@@ -236,14 +249,15 @@ fn a_restore_point_that_would_bring_back_a_cheaters_work_is_refused() {
     let [doubted, is_false] = [Taint::DoubtedWork, Taint::FalseUpdate].map(Some);
     let mut status = with_cheater();
     status.losses.restore_points = [0, 1, 2].map(point).into();
-    status.mark_restore_points(|_, round| round > 0, |_, _| false);
+    status.mark_restore_points(|_, _| false);
     assert_eq!(marks(&status), [(None, false), (doubted, false), (is_false, false)]);
 
     // Only the ledger's totals tell a node that has missed the rollback.
     let mut late = status.clone();
-    late.mark_restore_points(|_, round| round > 0, |_, round| round > 0);
+    late.mark_restore_points(|_, round| round > 0);
     (status.round, status.rounds_in_model) = (5, vec![0..0, 4..5]);
-    status.mark_restore_points(|_, round| round > 0, |_, _| false);
+    history(&mut status).rollbacks = vec![Range { start: 0, end: 3 }];
+    status.mark_restore_points(|_, _| false);
     for mut status in [status, late] {
         assert_eq!(marks(&status), [(None, false), (doubted, true), (is_false, true)]);
         status.losses.restore_points[0].training_loss = Some(5.0);
@@ -281,31 +295,23 @@ fn names_and_settings_keep_their_spelling() {
 #[test]
 fn a_rollback_is_offered_while_the_weights_have_work_that_is_in_doubt() {
     let mut status = with_cheater();
-    let MemberStatus { id: author, seat, .. } = status.members[3];
-    status.convictions[0].seat = seat;
+    let seat = status.members[3].seat;
     let point = |round| RestorePointStatus { round, ..Default::default() };
     status.losses.restore_points = [6, 12, 18].map(point).into();
-    status.rounds_in_model = vec![0..8, 10..20];
-    let mut offer = |offence: Offence, standing, rounds_in_model: [Range<u64>; 2]| {
-        let is_proven_false = offence.proves_update_false();
-        let rounds_in_model = rounds_in_model.into();
-        status.convicted_work =
-            vec![ConvictedWork { author, round: 14, is_proven_false, rounds_in_model }];
-        status.convictions[0].offence = offence;
-        status.convictions[0].round = 14;
+    status.round = 20;
+    history(&mut status).first_rounds = [(seat, 7)].into();
+    let mut offer = |offence, standing, is_agreed| {
+        let doubt = &mut history(&mut status).doubts[0];
+        *doubt = Doubt { seat, round: 14, end: 16, offence, ..*doubt };
+        status.fraud.as_mut().unwrap().is_agreed = is_agreed;
         status.members[3].standing = standing;
-        duty(&status).1
+        let duty = judge(&status).duties.remove(0);
+        assert_eq!(duty.command.as_deref(), Some("propose --rollback 6"));
+        let (_, other) = duty.detail.split_once("propose --")?;
+        Some(other.split(' ').next()?.to_owned())
     };
-    let rollback = "propose --rollback 6";
-    assert_eq!(offer(Offence::FalseTraining, Standing::Removed, [7..8, 10..15]), rollback);
-    // An audit is only a sample, so undoing the false round does not clear the earlier ones.
-    assert_eq!(offer(Offence::FalseTraining, Standing::Removed, [7..8, 10..12]), rollback);
-    // A cheater can stall instead of facing a proof.
-    assert_eq!(offer(Offence::TimedOut, Standing::Suspended, [7..8, 10..15]), rollback);
-    // The members have decided to trust one whom they have reinstated.
-    assert_eq!(offer(Offence::TimedOut, Standing::Active, [7..8, 10..15]), "");
-    assert_eq!(offer(Offence::Conceded, Standing::Active, [7..8, 10..12]), "");
-    let only_the_false_round = "propose --rollback 12";
-    assert_eq!(offer(Offence::Conceded, Standing::Active, [7..8, 10..15]), only_the_false_round);
-    assert_eq!(offer(Offence::DoubleVote, Standing::Removed, [7..8, 10..15]), "");
+    assert_eq!(offer(Offence::FalseTraining, Standing::Removed, true).unwrap(), "keep");
+    assert_eq!(offer(Offence::Conceded, Standing::Active, true).unwrap(), "keep");
+    assert_eq!(offer(Offence::TimedOut, Standing::Suspended, false).unwrap(), "reinstate");
+    assert_eq!(offer(Offence::TimedOut, Standing::Removed, false), None);
 }

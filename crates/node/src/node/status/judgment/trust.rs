@@ -1,6 +1,7 @@
 //! The answer to "Can I trust it?"
 
 use neuroshard_page::{Answer, count};
+use neuroshard_protocol::DoubtedWork;
 
 use crate::node::{NodeStatus, Severity, Standing, WorkTotals, list, percent};
 
@@ -34,29 +35,20 @@ impl NodeStatus {
         Answer { question, verdict, detail: sentences.concat().join(" "), severity, command: None }
     }
 
-    /// The verdict, its severity and its reason, if the weights have work of a cheater. Whether
-    /// they have a false update is decided as for an export.
+    /// The verdict, its severity and its reason, if the weights have work of a convicted member.
     fn blemish(&self) -> Option<(String, Severity, Option<String>)> {
-        let history = self.model_history();
-        if let Some(update) = history.false_work(self.round).first() {
-            let work =
-                format!("{}'s false update of round {}", self.name(&update.author), update.round);
-            let (verdict, state) = match history.has_followed(update) {
-                true => ("No: it has false work", format!("{work} stays in the model")),
-                false => ("It may have false work", format!("{work} may still be in the model")),
-            };
-            let state = format!("The model is not clean: {state}, unless it is rolled back.");
-            return Some((verdict.to_owned(), Severity::Critical, Some(state)));
-        }
-        let mut convicted = self.convictions.iter().zip(&self.convicted_work);
-        let (conviction, work) =
-            convicted.find(|it| self.first_doubtful_round(it.0, it.1).is_some())?;
-        let state = format!(
-            "No update in the model was proven false, but {} was convicted, and {}.",
-            conviction.name,
-            work.describe_remains()
-        );
-        Some(("Not fully: some work is in doubt".to_owned(), Severity::Warning, Some(state)))
+        let convicted = self.model_history().convicted_work(self.round);
+        let gravity = |it: &&DoubtedWork| (!it.doubt.is_kept, it.is_certain, it.has_false_update);
+        let work = convicted.iter().max_by_key(gravity)?;
+        let (verdict, severity, state) = match gravity(&work) {
+            (false, _, true) => ("Not fully: false work was kept", Severity::Warning, KEPT),
+            (false, ..) => ("Not fully: doubted work was kept", Severity::Waiting, KEPT),
+            (_, false, _) => ("It may have false work", Severity::Warning, "It may not be clean"),
+            (.., true) => ("No: it has false work", Severity::Critical, NOT_CLEAN),
+            _ => ("No: some work is in doubt", Severity::Warning, NOT_CLEAN),
+        };
+        let state = format!("{state}: {}.", self.describe_doubt(work));
+        Some((verdict.to_owned(), severity, Some(state)))
     }
 
     /// For a model without known false work, of which this `share` was replayed.
@@ -164,4 +156,6 @@ impl NodeStatus {
     }
 }
 
-const CLEAN: &str = "The model is clean: it has no update that was proven false.";
+const CLEAN: &str = "The model is clean: it has no work that is in doubt.";
+const NOT_CLEAN: &str = "The model is not clean";
+const KEPT: &str = "The operators have voted to keep the work of a convicted member";

@@ -1,4 +1,4 @@
-//! Keeps what the node knows of false updates, and does about them, in its status.
+//! Keeps what the node knows of work that is in doubt, and does about it, in its status.
 
 use neuroshard_protocol::participant::BackedRollbacks;
 use neuroshard_protocol::{Ledger, Seat};
@@ -27,18 +27,18 @@ impl Reporter {
             let totals = ledger.credits().and_then(|credits| credits.before_round(round));
             totals.and_then(|it| it.members.get(&seat)).map_or(0, |it| it.trained_tokens)
         };
-        status.mark_restore_points(
-            |seat, round| trained(seat, round) > 0 || self.work.has_work(seat, round),
-            |seat, round| trained(seat, round) > trained(seat, ledger.open_round()),
-        );
+        status.mark_restore_points(|seat, round| {
+            trained(seat, round) > trained(seat, ledger.open_round())
+        });
         self.losses.restore_points.clone_from(&status.losses.restore_points);
     }
 
-    pub(super) fn fraud_status(&mut self, view: &NodeView) -> FraudStatus {
+    pub(super) fn fraud_status(&self, view: &NodeView) -> FraudStatus {
         let ledger = view.replica.ledger();
         let history = self.work.model_history(ledger);
         FraudStatus {
-            due_rollback: view.inventory.policy.due_rollback(ledger, &history),
+            is_agreed: ledger.model_history().is_some(),
+            due_rollback: self.backed_rollbacks.due(&view.inventory.policy, ledger, &history),
             backed_rollbacks: self.backed_rollbacks.clone(),
             history,
         }

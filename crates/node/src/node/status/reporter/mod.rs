@@ -139,10 +139,9 @@ impl Reporter {
         let saved_round = earlier.as_ref().map(|status| status.round);
         let former = earlier.as_ref().map(Self::former_names).unwrap_or_default();
         events.records = earlier.iter().flat_map(|status| status.events.clone()).collect();
-        let FraudStatus { history, backed_rollbacks, .. } =
+        let FraudStatus { backed_rollbacks, .. } =
             earlier.as_ref().and_then(|status| status.fraud.clone()).unwrap_or_default();
-        let mut work = WorkLog::open(dir, federation, own.key)?;
-        work.undone = history.undone;
+        let work = WorkLog::open(dir, federation, own.key)?;
         let (rounds, contribution, audits, members, losses) = earlier
             .map(|it| (it.rounds, it.contribution, it.audits, it.members, it.losses))
             .unwrap_or_default();

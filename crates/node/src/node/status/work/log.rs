@@ -1,6 +1,6 @@
 //! Turns what a node learns into entries, and appends them to its log.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 
@@ -10,8 +10,8 @@ use neuroshard_base::json_lines::LineCursor;
 use neuroshard_diloco::history::OuterStep;
 use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 use neuroshard_protocol::{
-    AcceptedUpdate, AuditState, BlobRef, ClosedRound, Conviction, FalseUpdate, Ledger, LedgerEvent,
-    Member, ModelHistory, Offence, Party, PlaceId, Seat, SpanId, rounds_in_model,
+    AcceptedUpdate, AuditState, BlobRef, ClosedRound, Conviction, Ledger, LedgerEvent, Member,
+    ModelHistory, Offence, Party, PlaceId, Seat, SpanId,
 };
 use neuroshard_train::train::provenance::ConvictedWork;
 
@@ -26,8 +26,6 @@ use crate::node::{ConvictionStatus, Error, KeptProof, MemberStatus, short_id};
 pub(crate) struct WorkLog {
     /// The convictions that are new, and again those whose proofs are, until they are reported.
     pub news: Vec<ConvictionStatus>,
-    /// [`ModelHistory::undone`], which the ledger tells only for a while.
-    pub undone: BTreeSet<FalseUpdate>,
     pub(super) history: WorkHistory,
     file: Option<AppendFile>,
     /// This node's key.
@@ -49,7 +47,7 @@ impl WorkLog {
         let warn =
             |error: &_| tracing::warn!("cannot record rounds in {}: {error}", path.display());
         let (history, file) = opened.inspect_err(warn).unwrap_or_default();
-        let mut log = Self { news: Vec::new(), undone: BTreeSet::new(), history, file, own };
+        let mut log = Self { news: Vec::new(), history, file, own };
         log.add(&Entry::Header { version: VERSION, federation });
         Ok(log)
     }
@@ -219,6 +217,9 @@ impl WorkLog {
         }
         status.caught_by =
             before.and_then(|ledger| opponent(ledger, conviction)).map(|it| name(&it));
+        status.was_challenged = before.map(|ledger| {
+            ledger.spans().by_author(conviction.seat).any(|(_, it)| it.disputes().next().is_some())
+        });
         let row = self.named_row(conviction.member, conviction.seat, &status.name);
         if status.proves_round_false()
             && let Some(round) = self.counting_round(row, conviction.round)
@@ -271,37 +272,19 @@ impl WorkLog {
         self.history.convictions.clone()
     }
 
-    /// The closed rounds that no rollback has undone.
-    pub fn rounds_in_model(&self, ledger: &Ledger) -> Vec<Range<u64>> {
-        rounds_in_model(&self.history.rollbacks, ledger.open_round())
+    /// The history up to `ledger`: its own, or else that of this log.
+    pub fn model_history(&self, ledger: &Ledger) -> ModelHistory {
+        ledger.model_history().cloned().unwrap_or_else(|| self.history.up_to(ledger))
     }
 
-    /// The false updates and the rollbacks up to `ledger`.
-    pub fn model_history(&mut self, ledger: &Ledger) -> ModelHistory {
-        let WorkHistory { convictions, rollbacks, next_round, seen_from, .. } = &self.history;
-        let proven = convictions.iter().filter(|it| it.proves_round_false());
-        let open = ledger.open_round();
-        let mut history = ModelHistory {
-            false_updates: proven
-                .map(|it| FalseUpdate { round: it.round, author: it.id })
-                .collect(),
-            rollbacks: rollbacks.clone(),
-            seen_from: if *next_round < open { open } else { *seen_from },
-            undone: self.undone.clone(),
-        };
-        history.add_ledger(ledger);
-        self.undone.clone_from(&history.undone);
-        history
+    /// The closed rounds that no rollback has undone.
+    pub fn rounds_in_model(&self, ledger: &Ledger) -> Vec<Range<u64>> {
+        ledger.model_history().unwrap_or(&self.history.model).rounds(ledger.open_round())
     }
 
     /// What each of the [`Self::convictions`] has left in the model.
     pub fn convicted_work(&self, ledger: &Ledger) -> Vec<ConvictedWork> {
         self.history.convicted_work(&self.rounds_in_model(ledger))
-    }
-
-    /// Whether this node has seen work of a member go into the weights before round `end`.
-    pub fn has_work(&self, seat: Seat, end: u64) -> bool {
-        self.history.has_work(seat, &rounds_in_model(&self.history.rollbacks, end))
     }
 
     /// Gives each invited member a row, and keeps its name for when it has left.

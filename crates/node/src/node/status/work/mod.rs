@@ -5,6 +5,7 @@
 //! changes nothing, and a lost entry only makes the history claim less.
 
 mod log;
+mod model_history;
 mod repair;
 #[cfg(test)]
 mod tests;
@@ -14,10 +15,11 @@ use std::ops::Range;
 use std::path::Path;
 
 pub(crate) use log::WorkLog;
+pub use model_history::model_history_in;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::json_lines::LineCursor;
 use neuroshard_page::RoundCell;
-use neuroshard_protocol::{PlaceId, Seat};
+use neuroshard_protocol::{ModelHistory, PlaceId, Seat};
 use neuroshard_train::train::provenance::ConvictedWork;
 use serde::{Deserialize, Serialize};
 
@@ -207,14 +209,12 @@ pub struct WorkHistory {
     /// `None` until a header of this version has been read.
     federation: Option<Hash>,
     pub rows: Vec<WorkRow>,
-    /// The rounds that each rollback has undone, oldest first.
-    pub rollbacks: Vec<Range<u64>>,
+    /// What the entries tell of the rollbacks, and of work that is in doubt.
+    pub model: ModelHistory,
     /// Oldest first.
     convictions: Vec<ConvictionStatus>,
     /// The round after the last one that was recorded.
     next_round: u64,
-    /// The first of the rounds that were recorded without a gap, up to that one.
-    seen_from: u64,
     seen_rounds: u64,
     counted: Counted,
     rolled_back_tokens: u64,
@@ -270,24 +270,30 @@ impl WorkHistory {
             return false;
         }
         if round > self.next_round {
-            self.seen_from = round;
+            self.model.seen_from = round;
         }
         self.next_round = round + 1;
         self.seen_rounds += 1;
         self.counted.add(counted);
         for (row, letter) in self.rows.iter_mut().zip(cells.bytes()) {
-            if let Some(mark) = Mark::from_letter(letter) {
-                row.push(round, mark);
+            let Some(mark) = Mark::from_letter(letter) else { continue };
+            row.push(round, mark);
+            if let RowOwner::Member(seat) = row.owner
+                && mark.has(Mark::COUNTED)
+            {
+                self.model.add_update(seat, round);
+                // No update of a suspended member counts.
+                self.model.reinstate(seat);
             }
         }
         true
     }
 
     fn add_rollback(&mut self, rounds: Range<u64>, tokens: u64) -> bool {
-        if self.rollbacks.last().is_some_and(|last| last.end >= rounds.end) {
+        if self.model.rollbacks.last().is_some_and(|last| last.end >= rounds.end) {
             return false;
         }
-        self.rollbacks.push(rounds);
+        self.model.rollbacks.push(rounds);
         self.rolled_back_tokens = self.rolled_back_tokens.saturating_add(tokens);
         true
     }
@@ -308,7 +314,10 @@ impl WorkHistory {
         match self.convictions.iter_mut().find(|known| known.is_same(conviction)) {
             Some(known) if known == conviction => return false,
             Some(known) => known.clone_from(conviction),
-            None => self.convictions.push(conviction.clone()),
+            None => {
+                self.cast_doubt(conviction);
+                self.convictions.push(conviction.clone());
+            }
         }
         true
     }
@@ -323,15 +332,6 @@ impl WorkHistory {
             mark.0 |= flag.0;
         }
         is_new
-    }
-
-    /// Whether one of these `rounds` has counted an update of the member on `seat`.
-    fn has_work(&self, seat: Seat, rounds: &[Range<u64>]) -> bool {
-        let row = self.row(RowOwner::Member(seat));
-        let mut marks = row.into_iter().flat_map(|row| (row.first_round..).zip(&row.marks));
-        marks.any(|(round, mark)| {
-            mark.has(Mark::COUNTED) && rounds.iter().any(|it| it.contains(&round))
-        })
     }
 
     /// What each conviction has left in a model with these `rounds`.

@@ -8,7 +8,7 @@ use neuroshard_diloco::history::OuterStep;
 use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 use neuroshard_protocol::{
     AcceptedUpdate, Amendment, BlobRef, ClosedRound, Conviction, Ledger, LedgerEvent, Offence,
-    Payload, SpanId, UpdateReceipt, WorkResult, rounds_in_model,
+    Payload, SpanId, UpdateReceipt, WorkResult,
 };
 use tempfile::TempDir;
 
@@ -149,8 +149,8 @@ fn only_a_proof_or_a_concession_makes_a_round_false() {
     }
     assert_eq!(run.picture(), ["uuuu", "uuuX", "u-Xd"]);
     run.note(LedgerEvent::RolledBack { cancelled: 4, to: 3 });
-    assert_eq!([0, 1].map(|end| run.log.has_work(Seat(2), end)), [false, true]);
-    let left = run.log.history.convicted_work(&rounds_in_model(&run.log.history.rollbacks, 5));
+    assert_eq!([0, 1].map(|end| run.log.history.model.first_round(Seat(2), end)), [None, Some(0)]);
+    let left = run.log.history.convicted_work(&run.log.history.model.rounds(5));
     let has_false_update = Vec::from_iter(left.iter().map(|work| work.has_false_update()));
     assert_eq!(has_false_update, [false, false, false, false, true], "even if down-weighted");
     assert_eq!(left[4].rounds_in_model, [0..1, 2..3]);
@@ -321,24 +321,27 @@ fn a_long_run_stays_small_on_disk_and_in_memory() {
 }
 
 #[test]
-fn a_node_that_has_missed_rounds_does_not_know_whether_a_false_update_remains() {
+fn a_log_decides_what_is_clean_unless_it_has_missed_rounds_of_the_model() {
     let mut run = run_with_late_updates();
     run.convict(1, 2, Offence::Conceded);
+    // Nobody has challenged its own work.
     run.convict(2, 1, Offence::TimedOut);
     run.restart();
-    let false_work = |run: &mut Run| {
+    let doubted = |run: &Run| {
         let history = run.log.model_history(&run.ledger);
-        let updates = history.false_work(run.ledger.open_round());
-        Vec::from_iter(updates.iter().map(|it| (it.round, history.has_followed(it))))
+        let work = history.doubted_work(run.ledger.open_round());
+        Vec::from_iter(work.iter().map(|it| (it.doubt.seat.0, it.first_round, it.is_certain)))
     };
-    assert_eq!(false_work(&mut run), [(2, true)]);
+    assert_eq!(doubted(&run), [(1, 0, true)]);
     run.is_online = false;
     run.close(&[(0, 4, 4), (1, 4, 4)]);
-    assert_eq!(false_work(&mut run), [(2, false)]);
+    assert_eq!(doubted(&run), [(1, 0, false)]);
 
-    // It misses the rollback too, but the ledger has the ID of that.
-    let amendment = Box::new(Amendment::rollback(0));
-    let height = run.ledger.next_height();
-    run.apply(&[(0, Payload::Back { amendment, is_backed: true, height })]);
-    assert_eq!(false_work(&mut run), []);
+    for (is_online, expected) in [(false, vec![(1, 0, false)]), (true, Vec::new())] {
+        run.is_online = is_online;
+        let amendment = Box::new(Amendment::rollback(0));
+        let height = run.ledger.next_height();
+        run.apply(&[(0, Payload::Back { amendment, is_backed: true, height })]);
+        assert_eq!(doubted(&run), expected);
+    }
 }

@@ -30,12 +30,27 @@ pub fn check_end(world: &World) {
         let nodes = world.scenario.seats();
         let bounds = StorageBounds::usual(&scenario.rules, &scenario.widest_charter(), nodes);
         // The last snapshot of a run may follow closely on a regular one.
-        let bounds = StorageBounds { snapshots: bounds.snapshots + 1, ..bounds };
+        let snapshots = bounds.snapshots + 1 + points_before_late_work(ledger);
+        let bounds = StorageBounds { snapshots, ..bounds };
         for node in world.honest_validators() {
             check_node(node, bounds);
         }
         assert!(ledger_bytes(ledger) <= bounds.ledger_bytes, "I6: the ledger stays large");
     }
+}
+
+/// The members whose work has begun after round 0, and is in doubt or from the last tenth.
+fn points_before_late_work(ledger: &Ledger) -> u64 {
+    let Some(history) = ledger.model_history() else { return 0 };
+    let open = ledger.open_round();
+    let doubted = history.doubted_work(open).into_iter().map(|work| work.first_round);
+    let firsts = ledger.members().invited().filter_map(|it| history.first_round(it.seat, open));
+    let is_recent = |first: &u64| {
+        let point = ledger.restore_points().get(&ledger.point_before(history, *first));
+        let undone = point.map(|it| ledger.rounds().counted_batches() - it.batches);
+        undone.is_some_and(|undone| undone <= ledger.charter().total_batches / 10)
+    };
+    doubted.chain(firsts.filter(is_recent)).filter(|first| *first > 0).count() as u64
 }
 
 /// The recent history is at most `Rules::max_history` rounds, and each member pins a stretch with

@@ -16,18 +16,18 @@ use neuroshard_formats::export::{BaseModelName, KeptFile};
 use neuroshard_formats::{checkpoint, export};
 use neuroshard_model as model;
 use neuroshard_model::Dims;
-use neuroshard_protocol::ModelHistory;
+use neuroshard_protocol::{Doubt, ModelHistory};
 use neuroshard_train::train::provenance::{FederationOrigin, Lineage, ModelOrigin, TrainingTexts};
 use neuroshard_train::train::weights::{ModelFiles, StoredWeights, context_length_in};
 use neuroshard_train::train::{Plan, StopSignal, expected_weights, merge_attachments, weights};
 
-use super::clean::inherited_convictions;
+use super::clean::{check_trained, describe_doubt, lineage_with_history};
 use super::genesis::{federation_settings, genesis_in};
 use super::history::{
     RoundMixture, lineage_of, model_files, newest_mixture, node_history, origin_of, training_texts,
     with_local_data,
 };
-use super::signed::{LoadedModel, ModelLoader};
+use super::signed::{LoadedModel, ModelLoader, read_model_history, read_status};
 use super::work::ModelWork;
 use crate::config::RunConfig;
 use crate::job::model::initial_state::{step_zero, write_base, write_step_zero};
@@ -44,6 +44,9 @@ pub struct AgreedModel {
     pub(super) genesis: Genesis,
     pub(super) origin: FederationOrigin,
     is_clean: bool,
+    /// The doubts that were last found not to concern these weights. `None` unless they were opened
+    /// as clean ones.
+    checked_doubts: Option<Mutex<Vec<Doubt>>>,
     /// The federation's settings, with the current model and datasets.
     config: RunConfig,
     plan: Plan,
@@ -72,20 +75,23 @@ impl AgreedModel {
             loader.load(node_history(dir))?;
         let mixture = newest_mixture(&history)?;
         let model = Self::new(genesis, &history, outer, mixture.as_ref())?;
-        let model = model.with_files(&history, &known, has_private_work)?;
-        Ok(Self { dir: dir.to_owned(), has_chain: true, ..model })
+        let model = model.with_files(&known, weights, has_private_work)?;
+        let checked_doubts = (weights == MemberWeights::LastClean).then(|| known.doubts.into());
+        Ok(Self { dir: dir.to_owned(), has_chain: true, checked_doubts, ..model })
     }
 
-    /// The model after `rounds` of `history`, from the snapshot before them.
+    /// The model after `rounds` of `history`, from the snapshot before them. Its lineage gets what
+    /// is `known`.
     pub fn after_rounds(
         genesis: &Genesis,
         history: &History,
         rounds: Range<u64>,
         mixture: Option<&RoundMixture>,
+        known: &ModelHistory,
     ) -> Result<Self, Error> {
         let genesis = &with_local_data(genesis, history)?;
         let model = Self::new(genesis, history, open_rounds(genesis, history, rounds)?, mixture)?;
-        model.with_files(history, &ModelHistory::default(), false)
+        model.with_files(known, MemberWeights::Newest, false)
     }
 
     /// The snapshot before `round`, with these `files` and none of a dataset.
@@ -140,6 +146,7 @@ impl AgreedModel {
             genesis: genesis.clone(),
             origin: origin_of(genesis, outer.next(), mixture),
             is_clean: true,
+            checked_doubts: None,
             plan: Plan::new(&config.parts(), dataset)?,
             config: config.with_absolute_paths(),
             outer: Mutex::new(outer),
@@ -153,16 +160,15 @@ impl AgreedModel {
     /// Adds the files of its datasets and of the initial model, and the records of what is `known`.
     fn with_files(
         mut self,
-        history: &History,
         known: &ModelHistory,
+        weights: MemberWeights,
         has_private_work: bool,
     ) -> Result<Self, Error> {
-        let genesis = &self.genesis;
+        let (genesis, history, end) = (&self.genesis, &self.history, self.origin.rounds);
         let mut kept = model_files(genesis, history)?;
-        let convictions = inherited_convictions(genesis.hash(), known, self.rounds());
         let mut lineage = lineage_of(&kept, history.volunteer_totals()?)?;
         lineage.has_private_work |= has_private_work;
-        lineage.with_convictions(convictions).attach(&mut kept);
+        lineage_with_history(lineage, genesis.hash(), known, end, weights).attach(&mut kept);
         training_texts(genesis, history, &kept)?.attach(&mut kept);
         let bytes = serde_json::to_vec(&self.origin).unwrap_or_default();
         kept.retain(|file| file.name != FederationOrigin::FILE);
@@ -176,7 +182,7 @@ impl AgreedModel {
         merge_attachments(&mut self.files, kept);
         self.base_name = self.files.extract_if(.., |it| it.name == BaseModelName::FILE).last();
         self.context = context_length_in(&self.files, self.context);
-        self.is_clean = known.false_work(self.rounds()).is_empty();
+        self.is_clean = known.is_clean(end) && check_trained(known, end, genesis).is_ok();
         Ok(self)
     }
 
@@ -185,9 +191,25 @@ impl AgreedModel {
         self.origin.rounds
     }
 
-    /// Whether the weights are without an update that was proven false or conceded.
+    /// Whether the weights were clean and trained when they were opened.
     pub fn is_clean(&self) -> bool {
         self.is_clean
+    }
+
+    /// Fails if they were opened as clean weights, and a conviction has since put them in doubt. It
+    /// reads only the member's status, unless that has a new one.
+    pub fn check_still_clean(&self) -> Result<(), Error> {
+        let Self { dir, genesis, checked_doubts: Some(checked), .. } = self else { return Ok(()) };
+        let mut checked = checked.lock().unwrap_or_else(PoisonError::into_inner);
+        let stated = read_status(dir, genesis).map(|status| status.model_history().doubts);
+        let Some(stated) = stated.filter(|stated| *stated != *checked) else { return Ok(()) };
+        let known = read_model_history(dir, genesis, self.rounds()).unwrap_or_default();
+        if let Some(work) = known.doubted_work(self.rounds()).first() {
+            let problem = format!("these weights are no longer clean: {}", describe_doubt(work));
+            return Err(Diagnostic::new(problem).with_remedy("start again, for clean ones").into());
+        }
+        *checked = stated;
+        Ok(())
     }
 
     pub fn config(&self) -> &RunConfig {

@@ -36,6 +36,7 @@ pub fn verify_chain<E: From<ChainError>>(
     if ledger.height() > 0 && !entry.clone().is_some_and(is_signed) {
         return Err(ChainError::UnknownStart(ledger.height()).into());
     }
+    ledger.follow_model_history();
     while let Some((block, certificate)) = entry {
         let (next, events) = apply(&ledger, &block, &certificate)?;
         visit(&block, &events, &next)?;

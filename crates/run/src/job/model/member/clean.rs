@@ -1,51 +1,86 @@
 //! Which of a federation's weights a member or an archive hands out.
 //!
-//! [`ModelHistory::false_work`] decides whether weights are clean. This finds the last that are.
+//! [`ModelHistory::doubted_work`] decides whether weights are clean. This finds the last that are.
 
 use std::ops::Range;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
-use neuroshard_protocol::{FalseUpdate, ModelHistory};
-use neuroshard_train::train::provenance::InheritedConviction;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_protocol::{Doubt, DoubtedWork, ModelHistory};
+use neuroshard_train::train::provenance::{InheritedConviction, KeptWork, Lineage};
 
 use crate::job::{Error, MemberWeights};
 
 /// If the weights before round `end` are not clean, the rounds from one of the `snapshots` to the
-/// last that are, as far as `has_round`. It tells the user so.
-pub fn last_clean_rounds(
+/// last that are, as far as `has_round`. It tells the user so, and fails if those are untrained.
+pub(super) fn last_clean_rounds(
     known: &ModelHistory,
     end: u64,
     snapshots: &[u64],
     has_round: impl Fn(u64) -> bool,
 ) -> Result<Option<Range<u64>>, Error> {
-    let Some(update) = known.false_work(end).first().copied() else { return Ok(None) };
-    let FalseUpdate { round, .. } = update;
+    let Some(work) = known.doubted_work(end).first().copied() else { return Ok(None) };
+    let round = work.first_round;
     let first = last_clean_snapshot(known, end, snapshots);
     let is_next = |n: &u64| has_round(*n) && known.descends_from(round, n + 1);
     let last = (first..round).find(|n| !is_next(n)).unwrap_or(round);
-    let problem = match known.has_followed(&update) {
-        true => format!("the model has an update of round {round} that was proven false"),
-        false => format!(
-            "an update of round {round} was proven false, and this copy of the history has missed \
-             whether that was rolled back"
-        ),
-    };
-    if last == 0 && round > 0 {
-        return Err(Diagnostic::new(format!("{problem}; no clean weights are left here"))
-            .with_remedy(format!("use a member that keeps an archive, or {}", take_them()))
-            .into());
+    let problem = describe_doubt(&work);
+    if known.is_untrained(last) {
+        let remedy = match work.is_certain && known.is_untrained(round) {
+            true => "see `neuroshard status` of a member for the vote that ends the doubt",
+            false => "use a member that has kept an archive from the start",
+        };
+        return Err(refusal(format!("{problem}; no clean, trained weights are here"), remedy));
     }
-    let weights = match last {
-        0 => "the initial ones".to_owned(),
-        _ => format!("those after {last} of {end} rounds"),
-    };
     tracing::warn!(
-        "{problem}. Taking the last clean weights, which are {weights}; {}",
+        "{problem}. Taking the last clean weights, those after {last} of {end} rounds; {}",
         take_them()
     );
     Ok(Some(first..last))
+}
+
+/// The newest of the restore `points` from which a successor may begin. It starts over if nothing
+/// else was ever clean, because a halted federation can no longer roll back.
+pub fn last_clean_point(known: &ModelHistory, points: &[u64]) -> Result<u64, Error> {
+    let end = points.last().copied().unwrap_or(0);
+    if let Some(work) = known.doubted_work(end).first()
+        && work.is_certain
+        && known.is_untrained(work.first_round)
+    {
+        tracing::warn!("{}. Starting over; {}", describe_doubt(work), take_them());
+        return Ok(0);
+    }
+    Ok(last_clean_rounds(known, end, points, |_| false)?.map_or(end, |clean| clean.start))
+}
+
+/// Fails if the weights before round `end` are the initial ones, unless they are a given model that
+/// nobody has begun to train.
+pub(super) fn check_trained(
+    known: &ModelHistory,
+    end: u64,
+    genesis: &Genesis,
+) -> Result<(), Error> {
+    let has_begun = !known.first_rounds.is_empty() || known.seen_from > 0;
+    if !known.is_untrained(end) || !has_begun && genesis.federation.initial_weights.is_some() {
+        return Ok(());
+    }
+    let problem = "these are the federation's initial weights, without any of its training";
+    Err(refusal(problem.to_owned(), "wait until the member has a trained round"))
+}
+
+/// Why weights with this `work` are not clean.
+pub(super) fn describe_doubt(work: &DoubtedWork) -> String {
+    let DoubtedWork { doubt: Doubt { author, offence, .. }, first_round, .. } = *work;
+    let member =
+        format!("the member {:.8}, which was slashed because {offence}", author.to_string());
+    match work.is_certain {
+        true => format!("from round {first_round} on, the model has work of {member}"),
+        false => {
+            format!("this copy of the history does not tell if the model has work of {member}")
+        }
+    }
 }
 
 /// The rounds that lead from one of the `snapshots` to the weights after `rounds` of the `end` that
@@ -72,23 +107,33 @@ pub(super) fn rounds_up_to(
 /// come. 0 stands for the initial weights.
 pub fn last_clean_snapshot(known: &ModelHistory, end: u64, snapshots: &[u64]) -> u64 {
     let earlier = snapshots.iter().copied().filter(|it| known.descends_from(end, *it));
-    earlier.filter(|it| known.false_work(*it).is_empty()).max().unwrap_or(0)
+    earlier.filter(|it| known.is_clean(*it)).max().unwrap_or(0)
 }
 
-/// What the weights of `federation` before round `end` pass on.
-pub fn inherited_convictions(
+/// The `lineage` of a federation's initial model, with what its `weights` before round `end` add.
+pub fn lineage_with_history(
+    mut lineage: Lineage,
     federation: Hash,
     known: &ModelHistory,
     end: u64,
-) -> Vec<InheritedConviction> {
-    let in_weights = known.false_work(end);
-    let inherit = |update: &FalseUpdate| InheritedConviction {
-        federation,
-        author: update.author,
-        round: update.round,
-        is_in_weights: in_weights.contains(update),
+    weights: MemberWeights,
+) -> Lineage {
+    let convicted = known.convicted_work(end);
+    let kept = convicted.iter().filter(|work| work.doubt.is_kept);
+    lineage.kept_work.extend(kept.map(|work| KeptWork { federation, author: work.doubt.author }));
+    lineage.is_unchecked |= weights == MemberWeights::Unchecked;
+    let inherit = |doubt: &Doubt| {
+        let work = convicted.iter().find(|work| work.doubt == *doubt);
+        InheritedConviction {
+            federation,
+            author: doubt.author,
+            round: doubt.round,
+            is_in_weights: work.is_some_and(|work| work.has_false_update),
+            is_cleared: work.is_none(),
+        }
     };
-    known.false_updates.iter().map(inherit).collect()
+    let proven = known.doubts.iter().filter(|doubt| doubt.offence.proves_update_false());
+    lineage.with_convictions(proven.map(inherit))
 }
 
 impl MemberWeights {
@@ -98,8 +143,12 @@ impl MemberWeights {
             tracing::warn!("{problem}");
             return Ok(());
         }
-        Err(Diagnostic::new(problem).with_remedy(format!("{remedy}, or {}", take_them())).into())
+        Err(refusal(problem, remedy))
     }
+}
+
+fn refusal(problem: String, remedy: &str) -> Error {
+    Diagnostic::new(problem).with_remedy(format!("{remedy}, or {}", take_them())).into()
 }
 
 fn take_them() -> String {
@@ -109,6 +158,7 @@ fn take_them() -> String {
 #[cfg(test)]
 mod tests {
     use neuroshard_base::crypto::PeerId;
+    use neuroshard_protocol::{Offence, Seat};
 
     use super::*;
 
@@ -123,11 +173,21 @@ mod tests {
 
     #[test]
     fn the_last_clean_weights_avoid_undone_rounds_and_are_never_merely_the_initial_ones() {
-        let update = FalseUpdate { round: 14, author: PeerId::from_index(1) };
+        // The cheater has joined in round 14.
+        let doubt = Doubt {
+            seat: Seat(1),
+            author: PeerId::from_index(1),
+            round: 17,
+            offence: Offence::FalseTraining,
+            end: 19,
+            batches: 0,
+            is_kept: false,
+        };
         let known = ModelHistory {
-            false_updates: [update].into(),
+            doubts: vec![doubt],
             rollbacks: vec![Range { start: 4, end: 9 }],
-            ..ModelHistory::default()
+            first_rounds: [(Seat(0), 0), (Seat(0), 10), (Seat(1), 14)].into(),
+            seen_from: 0,
         };
         let find = |end, snapshots: &[u64], has_rounds| {
             last_clean_rounds(&known, end, snapshots, |_| has_rounds).ok()

@@ -4,7 +4,7 @@
 //! those when it is read, so it needs no trainer, and writes nothing.
 //!
 //! `chain` verifies the members' blocks, and `signed` reads a history only through those. `clean`
-//! chooses the rounds without false work, `work` counts their tokens, and `statement` measures
+//! chooses the rounds without work in doubt, `work` counts their tokens, and `statement` measures
 //! them. `genesis` and `history` find the model's settings and files. `site` leaves out the files
 //! that strangers do not get, and `tokenizer` hands those about text to the preparation of a
 //! dataset.
@@ -22,7 +22,7 @@ mod work;
 
 pub use agreed::AgreedModel;
 pub use chain::{seat_name, verify_chain};
-pub use clean::{inherited_convictions, last_clean_rounds, last_clean_snapshot};
+pub use clean::{last_clean_point, last_clean_snapshot, lineage_with_history};
 pub use genesis::{GENESIS_FILE, federation_settings, genesis_in, read_genesis};
 pub use history::{
     RoundMixture, lineage_of, missing_dataset, model_files, newest_mixture, newest_sources,

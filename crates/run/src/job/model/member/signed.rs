@@ -17,11 +17,11 @@ use neuroshard_diloco::history::{
     History, OuterReader, OuterSetup, OuterSource, SignedRounds, verify_blob,
 };
 use neuroshard_node::node;
-use neuroshard_node::node::{ChainFile, ChainFileError, NodeStatus, SPOOL};
-use neuroshard_protocol::{BlobRef, ClosedRound, Ledger, LedgerEvent, ModelHistory, SnapshotRef};
+use neuroshard_node::node::{ChainFile, ChainFileError, NodeStatus, SPOOL, model_history_in};
+use neuroshard_protocol::{BlobRef, ClosedRound, Ledger, ModelHistory, SnapshotRef};
 
 use super::chain::verify_chain;
-use super::clean::{last_clean_rounds, rounds_up_to};
+use super::clean::{check_trained, describe_doubt, last_clean_rounds, rounds_up_to};
 use crate::job::{ChainError, Error, FederationError, MemberWeights};
 
 /// The name of the chain in an archive.
@@ -39,7 +39,6 @@ pub struct SignedHistory {
     /// The rounds that rollbacks have cancelled.
     pub cancelled: BTreeSet<u64>,
     snapshots: BTreeMap<u64, SnapshotRef>,
-    model_history: ModelHistory,
 }
 
 /// Whether `dir` is a copy of a history, and not a member's directory.
@@ -85,14 +84,14 @@ impl ModelLoader<'_> {
                 return Err(Diagnostic::new(text).with_remedy(remedy).into());
             }
             let signed = SignedHistory::read(&chain, genesis)?;
-            let known = signed.model_history.clone();
+            let known = model_history_in(dir, &signed.ledger);
             return signed.load(history.only_updates(), known, self);
         }
         let signed = SignedHistory::read_from_member(dir, genesis, weights)?;
         let Range { start, end } = history.newest_rounds()?;
         let known = match &signed {
-            Some(signed) => signed.complete_history(read_status(dir, genesis).as_ref()),
-            None => read_model_history(dir, genesis, end),
+            Some(signed) => model_history_in(dir, &signed.ledger),
+            None => self.history_without_chain(end)?,
         };
         let has_private_work = signed.as_ref().is_some_and(SignedHistory::has_private_work);
         let has_updates = history.source()? == OuterSource::Updates;
@@ -114,6 +113,15 @@ impl ModelLoader<'_> {
         Ok(LoadedModel { history, outer, known, has_private_work })
     }
 
+    fn history_without_chain(&self, end: u64) -> Result<ModelHistory, Error> {
+        let known = read_model_history(self.dir, self.genesis, end);
+        if known.is_none() && end > 0 && self.weights != MemberWeights::Newest {
+            let problem = "neither a chain nor a status tells whether these weights are clean";
+            self.weights.tolerate(problem.to_owned(), "use another member's directory")?;
+        }
+        Ok(known.unwrap_or(ModelHistory { seen_from: end, ..ModelHistory::default() }))
+    }
+
     /// The rounds to load instead of those up to `end`, if there are such.
     fn choose(
         &self,
@@ -123,42 +131,49 @@ impl ModelLoader<'_> {
         has_round: impl Fn(u64) -> bool,
     ) -> Result<Option<Range<u64>>, Error> {
         match self.weights {
-            MemberWeights::LastClean => last_clean_rounds(known, end, snapshots, has_round),
-            MemberWeights::AfterRounds(rounds) => rounds_up_to(rounds, end, snapshots, has_round),
-            MemberWeights::Newest if !known.false_work(end).is_empty() => {
-                tracing::warn!(
-                    "these weights have an update that was proven false; an export gets the last \
-                     clean ones"
-                );
+            MemberWeights::LastClean => {
+                check_trained(known, end, self.genesis)?;
+                last_clean_rounds(known, end, snapshots, has_round)
+            }
+            MemberWeights::AfterRounds(rounds) => {
+                rounds_up_to(rounds.unwrap_or(end), end, snapshots, has_round)
+            }
+            MemberWeights::Newest => {
+                if let Some(work) = known.doubted_work(end).first() {
+                    tracing::warn!(
+                        "{}; an export does not get these weights",
+                        describe_doubt(work)
+                    );
+                }
                 Ok(None)
             }
-            MemberWeights::Newest | MemberWeights::Unchecked => Ok(None),
+            MemberWeights::Unchecked => Ok(None),
         }
     }
 }
 
-/// What the member in `dir` knows of false work in the weights before round `end`. Its node may be
-/// running. A long chain takes minutes to read, so a status that shows none is enough.
-pub fn read_model_history(dir: &Path, genesis: &Genesis, end: u64) -> ModelHistory {
+/// What the member in `dir` knows of the weights before round `end`. Its node may be running. A
+/// long chain takes minutes to read, so a status is enough if it has the last word.
+pub fn read_model_history(dir: &Path, genesis: &Genesis, end: u64) -> Option<ModelHistory> {
     let status = read_status(dir, genesis);
-    let stated = status.as_ref().map(NodeStatus::model_history);
+    let is_current = status.as_ref().is_some_and(|status| status.round >= end);
+    let is_final = |stated: &ModelHistory| {
+        is_current && genesis.federation.model_history == Some(true)
+            || stated.is_clean(end) && !stated.is_untrained(end)
+    };
     let read_chain = || {
         let scratch = ScratchDir::create().ok()?;
         let path = scratch.path().join(CHAIN_FILE);
         node::export_chain(dir, &genesis.to_toml(), &path).ok()?;
-        SignedHistory::read(&path, genesis).ok()
+        Some(model_history_in(dir, &SignedHistory::read(&path, genesis).ok()?.ledger))
     };
-    match stated {
-        Some(stated) if stated.false_work(end).is_empty() => stated,
-        // Without the chain, whatever is in doubt counts as false work.
-        _ => match read_chain() {
-            Some(signed) => signed.complete_history(status.as_ref()),
-            None => stated.unwrap_or_default(),
-        },
+    match status.as_ref().map(NodeStatus::model_history) {
+        Some(stated) if is_final(&stated) => Some(stated),
+        stated => read_chain().or(stated),
     }
 }
 
-fn read_status(dir: &Path, genesis: &Genesis) -> Option<NodeStatus> {
+pub(super) fn read_status(dir: &Path, genesis: &Genesis) -> Option<NodeStatus> {
     NodeStatus::read(dir).filter(|status| status.federation == genesis.hash())
 }
 
@@ -179,21 +194,10 @@ impl SignedHistory {
             closed: BTreeMap::new(),
             cancelled: BTreeSet::new(),
             snapshots: base.restore_points().iter().map(|(n, it)| (*n, it.snapshot)).collect(),
-            model_history: ModelHistory { seen_from: base.open_round(), ..ModelHistory::default() },
         };
         signed.add(&base);
-        signed.model_history.add_ledger(&base);
-        let verified = verify_chain(&mut chain, genesis, |_, events, ledger| {
+        let verified = verify_chain(&mut chain, genesis, |_, _, ledger| {
             signed.add(ledger);
-            for event in events {
-                match *event {
-                    LedgerEvent::RolledBack { cancelled, to } => {
-                        signed.model_history.rollbacks.push(to..cancelled);
-                    }
-                    LedgerEvent::Convicted(_) => signed.model_history.add_ledger(ledger),
-                    _ => {}
-                }
-            }
             Ok(())
         });
         signed.ledger = verified.map_err(|error| match error {
@@ -240,16 +244,6 @@ impl SignedHistory {
         }
         let problem = format!("the weights cannot be compared with the chain: {}", why.summary());
         weights.tolerate(problem, "use another member's directory").map(|()| None)
-    }
-
-    /// With what a node's `status` remembers from before this chain, which may have been pruned.
-    fn complete_history(&self, status: Option<&NodeStatus>) -> ModelHistory {
-        let Some(status) = status.filter(|_| self.base_height > 0) else {
-            return self.model_history.clone();
-        };
-        let mut known = status.model_history();
-        known.merge(status.round, self.model_history.clone());
-        known
     }
 
     fn add(&mut self, ledger: &Ledger) {

@@ -12,8 +12,8 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
 use neuroshard_node::node::ChainFile;
 use neuroshard_protocol::{
-    Amendment, BlobRef, Block, CodeKind, Conviction, DataSource, Ledger, LedgerEvent, Payload,
-    Seat, SpanId, UpdateScale, VolunteerTotals, rounds_in_model,
+    Amendment, BlobRef, Block, CodeKind, Conviction, DataSource, Ledger, LedgerEvent, ModelHistory,
+    Payload, Seat, SpanId, UpdateScale, VolunteerTotals, rounds_in_model,
 };
 use neuroshard_train::train::provenance::{
     AgreedSnapshot, ChainSummary, ConvictedWork, DatasetShare, Statement,
@@ -50,6 +50,8 @@ pub struct ModelWork {
     convictions: Vec<(u64, Conviction)>,
     /// The last ledger in which the round `end` is open, or else the first one.
     stating: Option<Ledger>,
+    /// That of the chain's last ledger, if it keeps one.
+    pub history: ModelHistory,
     /// What each amendment has changed, with the first round that follows it.
     pub amendments: Vec<(u64, String)>,
 }
@@ -141,6 +143,7 @@ impl ModelWork {
             self.add_block(&events, &ledger);
         }
         let open = ledger.open_round();
+        self.history = ledger.model_history().cloned().unwrap_or_default();
         self.stating.get_or_insert(ledger);
         Ok(open)
     }

@@ -187,9 +187,7 @@ impl FederationOrigin {
         }
         if chain.first_round > 0 {
             let first = chain.first_round;
-            sentences.push(format!(
-                "The rounds before {first} were not at hand, and may have left more of such work."
-            ));
+            sentences.push(format!("This leaves out the rounds before {first}."));
         }
         Some(sentences.join(" "))
     }
