@@ -346,9 +346,8 @@ def audit():
     neuroshard("verify", "fraud.proof", "--trust=federation.toml")
     sample = [f"--sample={ARGS.sample}"] if ARGS.sample else []
     inputs = ["--data", HOST, *ARGS.books, "--trust=federation.toml"]
-    # A spot check leaves the verdict open, but only because of the spans outside of its sample.
-    report = json.loads(neuroshard("audit", "model", *inputs, "--json", *sample, accept=(0, 2) if sample else (0,)))
-    if report["verdict"] != "equal" and report["settled_by"] != ["--all"]:
+    report = json.loads(neuroshard("audit", "model", *inputs, "--json", *sample))
+    if report["verdict"] != ("spot_check" if report["unsampled_spans"] else "equal"):
         sys.exit(f"the audit has left more open than its sample; see {Path('commands.log').resolve()}")
     tokens = json.loads(Path("model/provenance.json").read_text())["origin"]["federation"]["chain"]["tokens"]
     return {"equal_spans": len(report["spans"]), "unsampled_spans": report["unsampled_spans"], "tokens": tokens}

@@ -3,7 +3,6 @@
 
     scripts/to_wandb.py runs/book             # one run, followed until it ends
     scripts/to_wandb.py sweep                 # every run in a directory, as one group
-    tail -n +1 -F runs/book/metrics.jsonl | scripts/to_wandb.py    # only the curves
 
 Each run gets its curves, its settings as the config, its verdict, and the table of results of all runs. They come from
 `neuroshard status --json`, and the variable NEUROSHARD_BIN names that program if it is not on the PATH. WANDB_PROJECT
@@ -113,11 +112,8 @@ def send_runs(paths: list[Path]) -> None:
 
 def main() -> None:
     paths = [Path(argument) for argument in sys.argv[1:]]
-    has_only_files = all(path.is_file() for path in paths)
-    if has_only_files and not (paths and shutil.which(PROGRAM) and paths[0].with_name("config.toml").exists()):
-        print("sending only curves; name a run's directory to send its settings and results too", file=sys.stderr)
-        with wandb.init() as run:
-            send_curves(run, (line for path in paths for line in path.open()) if paths else sys.stdin)
+    if not paths:
+        sys.exit("name a run, or a directory of runs")
     elif shutil.which(PROGRAM):
         send_runs([path.parent if path.is_file() else path for path in paths])
     else:

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::metrics::{Estimate, TextScore};
 use neuroshard_base::units::format_duration;
 use neuroshard_view::report::{ResultRow, ResultsTable};
@@ -12,7 +13,7 @@ use super::model_args::{ModelArgs, describe_source};
 use super::output::{Stdout, print_to_stderr};
 use super::volunteer_dir::path_or_volunteer;
 use super::{CommandStatus, Failure};
-use crate::job::{ComparedScore, Comparison, EvalOptions, Evaluation, Model, NamedSplit};
+use crate::job::{ComparedScore, Comparison, EvalOptions, Evaluation, Model, NamedSplit, TaskForm};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -20,8 +21,8 @@ pub struct Args {
     #[command(flatten)]
     model: ModelArgs,
     /// The texts to score, and further models to compare. A text is a file, a directory, a prepared
-    /// dataset, or OWNER/DATASET[:SUBSET[:SPLIT]] on the Hub. One with the columns of HellaSwag,
-    /// ARC or PIQA is a multiple-choice task. Default: the held-out text that the first run scored,
+    /// dataset, or OWNER/DATASET[:SUBSET[:SPLIT]] on the Hub. One with a context, choices and
+    /// a label is a multiple-choice task. Default: the held-out text that the first run scored,
     /// which gives the loss that `train` printed.
     #[arg(value_name = "DATA|MODEL", value_parser = path_or_volunteer())]
     data: Vec<PathBuf>,
@@ -32,6 +33,12 @@ pub struct Args {
     /// Estimate the score from the first N sequences or items.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     sequences: Option<u64>,
+    /// Put N solved examples before each item of a task.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    shots: usize,
+    /// Compute the held-out loss that an export states again, from the text of its run.
+    #[arg(long, requires = "data", conflicts_with_all = ["split", "sequences", "seq_len", "shots"])]
+    reproduce: bool,
     /// Print JSON. For a task, it has the log-likelihood of each choice.
     #[arg(long)]
     json: bool,
@@ -42,10 +49,14 @@ pub struct Args {
     /// tasks, enough for them; without DATA, as in training.
     #[arg(long, value_name = "TOKENS", help_heading = "Advanced")]
     seq_len: Option<usize>,
+    /// The form of the tasks: hellaswag, arc, piqa, mmlu, winogrande, openbookqa, commonsenseqa,
+    /// lambada or choices. Default: the one that their columns suggest.
+    #[arg(long, value_name = "FORM", help_heading = "Advanced")]
+    task: Option<TaskForm>,
     /// Instead of a loss, print the logits for these token IDs as JSON, to compare them with
     /// another implementation's. Separate the IDs with commas.
     #[arg(long, value_name = "IDS", value_delimiter = ',', help_heading = "Advanced")]
-    #[arg(conflicts_with_all = ["data", "split", "sequences", "seq_len", "csv"])]
+    #[arg(conflicts_with_all = ["data", "split", "sequences", "seq_len", "csv", "reproduce"])]
     logits: Vec<u32>,
 }
 
@@ -71,16 +82,47 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         out.line(json!({ "tokens": args.logits, "logits": rows }))?;
         return Ok(CommandStatus::Done);
     }
-    let Args { split, sequences, seq_len, .. } = *args;
-    let options = EvalOptions { split, sequences, seq_len, ..EvalOptions::default() };
+    if args.reproduce {
+        return reproduce(args, &Model::open_with(args.model.name(), &model_options)?, out);
+    }
+    let Args { split, sequences, seq_len, task, shots, .. } = *args;
+    let options = EvalOptions { split, sequences, seq_len, task, shots, ..EvalOptions::default() };
     let comparison = Comparison::open(args.model.name(), &args.data, &model_options, &options)?;
-    let scores = comparison.evaluate(&mut progress_printer())?;
+    print(args, &comparison.evaluate(&mut progress_printer())?, out)
+}
+
+/// Fails if the loss is not the stated one.
+fn reproduce(args: &Args, model: &Model, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let report = model.reproduce_heldout_loss(&args.data, &mut progress_printer())?;
+    let found = report.evaluation.loss;
+    print(
+        args,
+        &[ComparedScore { model, model_name: args.model.name(), text_name: None, report }],
+        out,
+    )?;
+    match model.stated_heldout_loss().filter(|stated| (found - stated).abs() >= 5e-5) {
+        None => Ok(CommandStatus::Done),
+        Some(stated) => {
+            Err(Diagnostic::new(format!("the export states {stated:.4}, not {found:.4}"))
+                .with_remedy(
+                    "the last digits differ for a run in bf16, or for weights that the export has \
+                 rounded; `neuroshard audit` computes the loss of the run itself",
+                ))
+        }
+    }
+}
+
+fn print(
+    args: &Args,
+    scores: &[ComparedScore<'_>],
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
     let table = ResultsTable::new(scores.iter().flat_map(rows).collect());
-    match &scores[..] {
+    match scores {
         _ if args.csv => out.print_data(&table.to_csv())?,
-        _ if args.json => out.json(&to_json(&scores, &table))?,
+        _ if args.json => out.json(&to_json(scores, &table))?,
         [only] => print_details(only, out)?,
-        _ => print_table(&scores, &table, out)?,
+        _ => print_table(scores, &table, out)?,
     }
     Ok(CommandStatus::Done)
 }
@@ -89,8 +131,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 fn rows(scored: &ComparedScore<'_>) -> Vec<ResultRow> {
     let name = scored.text_name.map(|name| name.to_string_lossy().into_owned());
     let row = |score: &TextScore| {
-        let score = TextScore { text: score.text.clone().or(name.clone()), ..score.clone() };
-        ResultRow::new(scored.model_name.to_string_lossy(), score)
+        let mut text = score.text.clone().or(name.clone());
+        if score.text.is_none() && scored.report.is_trained_text {
+            text = Some(text.unwrap_or("validation".into()) + TextScore::TRAINED_TEXT);
+        }
+        ResultRow::new(scored.model_name.to_string_lossy(), TextScore { text, ..score.clone() })
+            .with_replicate(scored.model.replicate())
             .with_setting("numerics.profile", scored.model.profile())
             .with_setting("seq_len", scored.report.seq_len)
     };
@@ -112,7 +158,7 @@ fn to_json(scores: &[ComparedScore<'_>], table: &ResultsTable) -> Value {
 
 fn details(scored: &ComparedScore<'_>) -> Value {
     let ComparedScore { model, report, .. } = scored;
-    let Evaluation { loss, loss_se, tokens, sequences, endings } = report.evaluation;
+    let Evaluation { loss, loss_se, tokens, sequences, endings, .. } = report.evaluation;
     let score = &report.scores[0];
     let error = |estimate: Option<Estimate>| estimate?.standard_error;
     let mut fields = json!({
@@ -125,6 +171,9 @@ fn details(scored: &ComparedScore<'_>) -> Value {
         "loss": loss,
         "loss_se": loss_se,
         "is_estimate": report.is_estimate,
+        "is_trained_text": report.is_trained_text,
+        "left_out_tokens": score.left_out_tokens,
+        "is_unchecked": score.is_unchecked,
         "bits_per_byte": report.bits_per_byte,
         "bits_per_byte_se": error(score.bits_per_byte),
         "perplexity": report.evaluation.perplexity(),
@@ -157,7 +206,10 @@ fn print_details(scored: &ComparedScore<'_>, out: &mut Stdout) -> Result<(), Fai
     lines.extend(report.scored.iter().map(|what| ("scored", what.clone())));
     lines.extend(report.left_out.iter().map(|what| ("left out", what.clone())));
     let score = &report.scores[0];
+    lines.extend(score.describe_overlap().map(|overlap| ("overlap", overlap)));
     let estimate = if report.is_estimate { " (estimated from a sample)" } else { "" };
+    let trained = if report.is_trained_text { TextScore::TRAINED_TEXT } else { "" };
+    let estimate = &format!("{trained}{estimate}");
     for (name, share) in [("acc", score.acc), ("acc_norm", score.acc_norm)] {
         lines.extend(share.map(|share| (name, with_error(share) + estimate)));
     }
@@ -168,6 +220,8 @@ fn print_details(scored: &ComparedScore<'_>, out: &mut Stdout) -> Result<(), Fai
         let bits = bits.unwrap_or_default();
         lines.push(("loss", format!("{} nats per token{bits}{estimate}", with_error(loss))));
         lines.extend(report.sources.iter().map(|it| ("", super::summary::source_loss(it))));
+    }
+    if score.loss.is_some() || report.evaluation.loss.is_finite() {
         lines.push(("perplexity", format!("{:.2}", report.evaluation.perplexity())));
     }
     lines.extend((endings.answers > 0).then(|| ("answers", endings.to_string())));

@@ -42,6 +42,9 @@ pub struct Args {
     /// Export a private run of an earlier release whose tokenizer has words of its text.
     #[arg(long)]
     reveal_tokenizer: bool,
+    /// Export a model that was trained on a private text without noise, and may recite it.
+    #[arg(long)]
+    reveal_private_text: bool,
     #[command(flatten)]
     unchecked: UncheckedArg,
 }
@@ -76,8 +79,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     check_destination(&args.out, format)?;
     let options = ModelOptions { member_weights: args.unchecked.weights(), ..Default::default() };
     let model = Model::open_with(&args.model, &options)?;
-    let export =
-        if args.reveal_tokenizer { Model::export_revealing_tokenizer } else { Model::export };
+    let export = match (args.reveal_private_text, args.reveal_tokenizer) {
+        (true, _) => Model::export_revealing_text,
+        (false, true) => Model::export_revealing_tokenizer,
+        (false, false) => Model::export,
+    };
     let summary = export(&model, &args.out, format)?;
     let manifest = ExportLocation::new(&args.out).read_manifest()?;
     if let ModelOrigin::Federation(origin) = &manifest.origin

@@ -52,6 +52,10 @@ pub struct JobArgs {
     pub from: Option<PathBuf>,
     #[command(flatten)]
     pub unchecked: super::model_args::UncheckedArg,
+    /// The largest epsilon that the run and its ancestors may spend on a private text together.
+    /// `unlimited` also allows a run without noise. Default: the limit of its member, or 8.
+    #[arg(long, value_name = "EPSILON", help_heading = "Advanced")]
+    pub max_epsilon: Option<neuroshard_run::job::EpsilonLimit>,
     /// Freeze the model in --from, and train a LoRA adapter of this rank; 16 is usual.
     #[arg(long, value_name = "RANK", value_parser = positive_integer())]
     pub lora: Option<usize>,
@@ -85,6 +89,7 @@ impl JobArgs {
             text: self.text.options(),
             from: self.from.clone(),
             member_weights: self.unchecked.weights(),
+            max_epsilon: self.max_epsilon,
             file: self.config.clone(),
             overrides: self.overrides.clone(),
             size: self.size.clone(),

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 
-use neuroshard_base::metrics::{SourceEvalRecord, StepRecord};
+use neuroshard_base::metrics::{SourceEvalRecord, StepRecord, TaskEvalRecord, TextScore};
 use neuroshard_base::units::{format_duration, format_number, format_si};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Precision;
@@ -14,7 +14,7 @@ use neuroshard_page::Sample;
 use neuroshard_run::config::preset_name;
 use neuroshard_run::job::{Job, PeakMemory, is_stories, resume_command};
 use neuroshard_train::parallel::{JobShape, Placement, RankMemory, RankPosition, SaveMode};
-use neuroshard_train::train::PrivacyConfig;
+use neuroshard_train::train::{Evaluation, PrivacyConfig};
 use neuroshard_view::report;
 use neuroshard_view::report::{Advice, Judgment, Suggestion, TrainingRun, live_page_path};
 
@@ -348,22 +348,33 @@ fn heldout_lines(outcome: &JobOutcome) -> Result<Vec<ScreenLine>, Failure> {
             1 => "on the only held-out sequence".to_owned(),
             all => format!("over all {all} sequences"),
         };
-        let text = format!("{}; {coverage}", loss_with_bits(eval.loss, eval.loss_se, bits));
+        let Evaluation { tokens, left_out_tokens, is_unchecked, .. } = *eval;
+        let overlap =
+            overlap(&TextScore { tokens, left_out_tokens, is_unchecked, ..Default::default() });
+        let text =
+            format!("{}; {coverage}{overlap}", loss_with_bits(eval.loss, eval.loss_se, bits));
         lines.push(result("held-out loss", text));
     } else if let Some(why) = outcome.dataset.why_no_heldout(outcome.plan.train.seq_len) {
         lines.push(result("held-out loss", format!("none: {why}")));
+    } else if outcome.dataset.corpora().any(|corpus| corpus.is_trained_text()) {
+        lines.push(result("held-out loss", "none: the model is trained on most of that text"));
     }
     lines.extend(outcome.source_evaluations.iter().map(|it| result("", source_loss(it))));
+    for TaskEvalRecord { source, acc, acc_norm, items, .. } in &outcome.task_evaluations {
+        let text = format!("{source}: acc {acc:.4}, acc_norm {acc_norm:.4}, over {items} items");
+        lines.push(result("", text));
+    }
     Ok(lines)
 }
 
 /// The loss on a dataset of a mixture, or on a validation set.
 pub fn source_loss(record: &SourceEvalRecord) -> String {
-    format!(
-        "{}: {}",
-        record.source,
-        loss_with_bits(record.loss, record.loss_se, record.bits_per_byte)
-    )
+    let loss = loss_with_bits(record.loss, record.loss_se, record.bits_per_byte);
+    format!("{}: {loss}{}", record.source, overlap(&record.into()))
+}
+
+fn overlap(score: &TextScore) -> String {
+    score.describe_overlap().map(|overlap| format!("; {overlap}")).unwrap_or_default()
 }
 
 fn loss_with_bits(loss: f64, standard_error: Option<f64>, bits_per_byte: Option<f64>) -> String {

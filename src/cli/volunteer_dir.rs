@@ -1,15 +1,12 @@
 //! A volunteer's default directory, which every command knows by the name `volunteer`.
 
-use std::env;
 use std::path::{Path, PathBuf};
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 
 /// `neuroshard/volunteer` in the user's data directory. `None` without a home directory.
 pub fn default_dir() -> Option<PathBuf> {
-    let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let data = absolute("XDG_DATA_HOME").or_else(|| Some(absolute("HOME")?.join(DATA_DIR)))?;
-    Some(data.join("neuroshard").join(NAME))
+    Some(neuroshard_run::job::account_dir()?.join(NAME))
 }
 
 /// Parses a path. `volunteer` means the default directory, if only that exists.
@@ -33,5 +30,3 @@ pub fn name(dir: &Path) -> String {
 }
 
 const NAME: &str = "volunteer";
-const DATA_DIR: &str =
-    if cfg!(target_os = "macos") { "Library/Application Support" } else { ".local/share" };

@@ -38,7 +38,7 @@ pub use neuroshard_base::metrics::{
 pub use neuroshard_base::validation::{InvalidSetting, ValidationErrors};
 pub use neuroshard_data::{
     Columns, Manifest as DatasetManifest, MaxBadRecords, NamedSplit, Options as PrepareOptions,
-    PrepareProgress, PrepareStage, Recipe, Report as DatasetReport, TextOptions,
+    PrepareProgress, PrepareStage, Recipe, Report as DatasetReport, TaskForm, TextOptions,
 };
 pub use neuroshard_formats::export::{ExportDtype, ExportSummary};
 pub use neuroshard_kernels::backend::{Config as DeviceConfig, DeviceKind};

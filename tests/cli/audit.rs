@@ -17,7 +17,7 @@ fn a_third_party_audits_a_run() {
     let run = dir.to_str().unwrap();
     let verified = neuroshard(&["verify", run]).shown().stdout;
     // A random segment proves nothing about the others.
-    neuroshard(&["audit", run, "--sample=1"]).exited(2);
+    neuroshard(&["audit", run, "--sample=1"]).shown();
     neuroshard(&["audit", run, "--sample=2"]).refused(2);
     neuroshard(&["audit", run, "--at", "15"]).shown();
     let audited = neuroshard(&["audit", run, "--ranks", "2", "--json"]).ok().stdout;
@@ -95,9 +95,9 @@ fn a_third_party_audits_a_run() {
     let longer = temp.path().join("longer");
     let from = ["--from", run, "--set", "train.steps=40"];
     neuroshard(&[&["train", "--out", longer.to_str().unwrap()], &from[..]].concat()).ok();
-    neuroshard(&["audit", longer.to_str().unwrap(), "--all"]).shown();
+    neuroshard(&["audit", longer.to_str().unwrap()]).shown();
     fs::remove_dir_all(longer.join("checkpoints/00000025")).unwrap();
-    neuroshard(&["audit", longer.to_str().unwrap(), "--all"]).refused(2);
+    neuroshard(&["audit", longer.to_str().unwrap()]).refused(2);
 
     // Another run's checkpoint under the name of this one.
     fs::remove_dir_all(checkpoints.join("00000020")).unwrap();

@@ -168,7 +168,7 @@ fn the_mask_is_proven_trained_evaluated_and_audited() {
     assert_eq!(state_hash(&dir.join("one")), state_hash(&dir.join("two")));
     // A random model has about ln 292 = 5.68 on each target that counts.
     assert!((losses(&dir.join("one"))[0].1 - 5.68).abs() < 0.3);
-    ok(&["audit", "one", "--all"]);
+    ok(&["audit", "one"]);
     let found: Value = serde_json::from_str(&ok(&["eval", "one", "--json"])).unwrap();
     let dataset = Dataset::from(corpus);
     // As many as the run has scored.

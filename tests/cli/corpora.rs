@@ -62,7 +62,7 @@ fn raw_corpora_share_a_tokenizer_that_an_audit_learns_again() {
     let is_token = |word| tokenizer.token_id(word).is_some();
     assert_eq!(["darcy", "struct", "quokka"].map(is_token), [true, true, false]);
     let card = fs::read_to_string(dir.join("hf/README.md")).unwrap();
-    assert!(card.lines().any(|it| it.contains("70") && it.contains("novels")), "{card}");
+    assert!(card.contains("70.0% of the training") && !card.contains("novels"), "{card}");
     let audit = run(dir, "audit hf --data ./corp/novels=0.7 lang=rs.txt=0.3").ok();
     assert!(audit.stdout.contains("learned from datasets 1, 2"), "{}", audit.stdout);
     run(dir, "audit hf --data ./corp/novels").exited(2);

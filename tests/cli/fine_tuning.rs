@@ -99,7 +99,7 @@ fn fine_tuning_inherits_neither_moments_nor_loss_spike_statistics() {
         losses(&dir.join(name)).into_iter().map(|(_, loss)| loss).collect::<Vec<_>>()
     };
     assert_eq!(losses_of("own", "r", "train.steps=5"), losses_of("new", "base", "train.steps=3"));
-    run_in(dir, &["audit", "own", "--all"]).ok();
+    run_in(dir, &["audit", "own"]).ok();
 }
 
 #[test]

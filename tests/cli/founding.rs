@@ -43,7 +43,7 @@ fn spawn(dir: &Path, log: &str, command: &str) -> Process {
 }
 
 #[track_caller]
-fn wait_until(mut is_done: impl FnMut() -> bool) {
+pub fn wait_until(mut is_done: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !is_done() {
         assert!(begun.elapsed() < TIMEOUT);
@@ -165,9 +165,10 @@ fn an_invitation_that_cannot_work_is_refused() {
     let dir = temp.path();
     run(dir, &create("--no-start")).ok();
     let _node = start_node(dir);
-    let refused = run(dir, "federation invite lab --yes --private").exited(1);
-    assert!(refused.stdout.is_empty());
-    assert!(refused.stderr.contains("no privacy budget"), "{}", refused.stderr);
+    for (flags, words) in [("--private", "no privacy budget"), ("--hours=0", "expire at once")] {
+        let refused = run(dir, &format!("federation invite lab --yes {flags}")).exited(1);
+        assert!(refused.stdout.is_empty() && refused.stderr.contains(words), "{}", refused.stderr);
+    }
     run(dir, "federation invite lab --yes --private --without-noise").ok();
 }
 

@@ -55,7 +55,7 @@ fn the_muon_run_continues_and_passes_its_audit() {
     let temp = copy_golden("muon-run");
     let run = temp.path().to_str().unwrap();
     finish(run, &[], end);
-    neuroshard(&["audit", run, "--all"]).ok();
+    neuroshard(&["audit", run]).ok();
 }
 
 /// It has converted frozen weights, an adapter, and packed chats with their masks.
@@ -67,7 +67,7 @@ fn the_lora_run_continues_and_passes_its_audit() {
     neuroshard(&["verify", &format!("{run}/data")]).ok();
     neuroshard(&["verify", run]).ok();
     finish(run, &[&format!("--set=data.dir={run}/data")], end);
-    neuroshard(&["audit", run, "--all"]).ok();
+    neuroshard(&["audit", run]).ok();
 }
 
 /// Its noise and its batches are derived from its secret and its job hash.

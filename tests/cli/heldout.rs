@@ -37,8 +37,10 @@ fn a_child_measures_no_loss_on_text_that_an_ancestor_has_trained_on() {
     fs::write(dir.join("text/b.txt"), text(2000)).unwrap();
     assert!(is_measured("text", "first", "more-files"));
     run(dir, "prepare text --out higher --tokenizer first --heldout-one-in 2");
-    assert!(!is_measured("higher", "first", "higher-threshold"));
-    assert!(run(dir, "eval higher-threshold").stderr.contains("so it is not held out"));
+    // Its held-out part has text of both files, of which the parent has read one.
+    assert!(is_measured("higher", "first", "higher-threshold"));
+    let score = &records(&dir.join("higher-threshold"), "eval")[0];
+    assert!(score["left_out_tokens"].as_u64().unwrap() > 0, "{score}");
 
     // The parent's parent counts too, also through an export.
     fs::write(dir.join("new.txt"), text(3000)).unwrap();

@@ -163,7 +163,7 @@ fn two_ranks_download_once_and_their_run_outlives_the_cache() {
     fs::remove_dir_all(dir.join("cache")).unwrap();
     let before = hub.count("");
     hub.run("train --resume tuned --set train.stop_after=0").ok();
-    hub.run("audit tuned --all").ok();
+    hub.run("audit tuned").ok();
     assert_eq!(hub.count(""), before);
     hub.run(&format!("{job} --from hub/lab/tiny --out local")).ok();
     assert_eq!(state_hash(&dir.join("tuned")), state_hash(&dir.join("local")));

@@ -162,7 +162,7 @@ fn an_adapter_names_its_base_model_and_trains_further() {
     assert_eq!(logits(&dir.join("again")), logits(&dir.join("second")));
     fs::remove_dir_all(dir.join("base")).unwrap();
     run(dir, "chat peft a").refused(1);
-    run(dir, "audit second --all").ok();
+    run(dir, "audit second").ok();
 }
 
 #[test]

@@ -45,6 +45,7 @@ mod hub;
 mod hub_datasets;
 mod hugging_face;
 mod hugging_face_files;
+mod intact_models;
 mod interrupted;
 mod killed_ranks;
 mod launch;
@@ -66,6 +67,7 @@ mod plan;
 mod prefix_cache;
 mod prepare;
 mod privacy;
+mod private_member;
 mod private_names;
 mod process;
 #[allow(dead_code, reason = "the federation's tests use the rest")]
@@ -98,12 +100,14 @@ mod structured_output;
 mod surroundings;
 #[path = "../support/sweep.rs"]
 mod sweep;
+mod tasks;
 mod tensorboard;
 #[path = "../support/terminal.rs"]
 mod terminal;
 mod terminal_text;
 mod token_files;
 mod train_flags;
+mod trained_text;
 #[path = "../support/transcript.rs"]
 mod transcript;
 mod verify;

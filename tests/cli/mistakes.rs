@@ -48,7 +48,7 @@ fn a_model_of_the_stories_takes_any_prompt_and_needs_no_files() {
     run_in(dir, &["chat", "stories", "Hello, 世界", "--tokens=2"]).ok();
     run_in(dir, &["train", "--resume", "stories", "--set=train.stop_after=0"]).ok();
     delete_stories();
-    run_in(dir, &["audit", "stories", "--all"]).ok();
+    run_in(dir, &["audit", "stories"]).ok();
     run_in(dir, &["export", "stories", "hf"]).ok();
     run_in(dir, &["audit", "hf"]).ok();
     let tiny = run_in(dir, &train_args(&["tiny"], &["model.vocab=256"])).exited(1);

@@ -14,7 +14,8 @@ use crate::transcript::Transcript;
 fn prepare_pair(dir: &Path) {
     let words = ["one", "two", "three"];
     let text = |words: &[&str], count| -> String {
-        (0..count).map(|i: usize| format!("{} ", words[(i * i / 7 + i * i / 10_007) % 3])).collect()
+        let choice = |i: usize| blake3::hash(&i.to_le_bytes()).as_bytes()[0] as usize % 3;
+        (0..count).map(|i| format!("{} ", words[choice(i)])).collect()
     };
     fs::write(dir.join("one.txt"), text(&words, 3000)).unwrap();
     fs::write(dir.join("two.txt"), text(&["red", "green", "blue"], 800)).unwrap();

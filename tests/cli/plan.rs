@@ -45,7 +45,13 @@ fn a_plan_has_the_settings_of_the_run_and_creates_nothing() {
         assert_eq!(plan["steps"], steps, "{line}");
         run_in(dir, &words(&format!("train {line}"))).ok();
         // A run saves absolute paths.
-        let relative = |text: &str| text.replace(&format!("{}/", dir.display()), "");
+        let root = format!("{}/", dir.display());
+        let relative = |text: &str| {
+            // Only a run searches its text for the passages that it scores.
+            let mut config: toml::Table = text.replace(&root, "").parse().unwrap();
+            config["data"].as_table_mut().unwrap().remove("seen");
+            config
+        };
         assert_eq!(relative(plan["config"].as_str().unwrap()), relative(&saved().unwrap()));
     }
     let plan = plan_json(dir, &words(&new.replace("first", "second")));

@@ -287,6 +287,7 @@ fn a_text_that_a_private_member_may_have_read_gets_no_second_budget() {
     run(dir, "export child grandchild").ok();
     for parent in ["shared", "child", "grandchild"] {
         let train = format!("train letters.jsonl --from {parent} --out r {small}");
-        assert_refused(run(dir, &format!("{train} --set privacy.noise=1")), "a second budget");
+        assert_refused(run(dir, &format!("{train} --set privacy.noise=1")), "your limit");
+        assert_refused(run(dir, &format!("{train} --set privacy.epsilon=1")), "no guarantee");
     }
 }

@@ -75,8 +75,9 @@ fn models_of_any_format_are_scored_at_one_length_and_compared_in_pairs() {
     }
     assert!(rows[0]["loss_se"].as_f64().unwrap() > 0.0 && rows[2]["acc_se"].is_f64());
     assert_eq!(eval(dir, "hf short other.txt --csv").ok().stdout.lines().count(), 3);
+    // The text repeats itself, so both models have read what it holds out.
     let table = eval(dir, "hf short").ok().stdout;
-    assert!(table.contains("at most 48 tokens") && table.contains("held-out"), "{table}");
+    assert!(table.contains("at most 48 tokens") && table.contains("(trained text)"), "{table}");
 
     // A fine-tuning begins with the score of its model, on the sequences of its later scores.
     train(dir, &["tuned", "--from", "hf"], &["train.steps=2"]).ok();

@@ -340,10 +340,11 @@ fn the_largest_request_does_not_hold_up_another_client() {
     });
     let mut client = TcpStream::connect(&server.address).unwrap();
     let line = "POST /v1/completions";
-    client.write_all(&server.request(line, "", large.to_string().as_bytes())).unwrap();
+    let key = "Authorization: Bearer first\r\n";
+    client.write_all(&server.request(line, key, large.to_string().as_bytes())).unwrap();
     assert!(BufReader::new(&client).lines().any(|line| line.unwrap().starts_with("data:")));
     let short = json!({ "prompt": "He", "max_tokens": 2, "cache_salt": "new" }).to_string();
     let status = |head| server.send(&server.request(line, head, short.as_bytes())).0;
     assert_eq!(status("Authorization: Bearer another\r\n"), "200");
-    assert_eq!(status(""), "429");
+    assert_eq!((&*status(""), &*status(key)), ("200", "429"));
 }

@@ -126,7 +126,7 @@ fn no_change_of_the_mixture_reads_a_sequence_again() {
     run(dir, "train --resume 4 --set train.stop_after=0").ok();
     let all = (0..stages.len()).flat_map(|index| losses(&dir.join(index.to_string())));
     assert_eq!(HashSet::<u64>::from_iter(all.map(|(_, loss)| loss.to_bits())).len(), 60);
-    run(dir, "audit 4 --all").ok();
+    run(dir, "audit 4").ok();
 }
 
 #[test]
@@ -139,10 +139,10 @@ fn a_branch_is_audited_from_the_seed_or_from_any_of_its_parents() {
     run(dir, &format!("train --from trunk --out middle {grown}")).ok();
     run(dir, "train poems --from middle --out last --steps 2 --seq-len 8").ok();
     run(dir, "export last hf").ok();
-    // It names only the corpora of its own stage.
+    // Nobody has chosen the names of those files for a corpus.
     for file in ["provenance.json", "README.md"] {
         let text = fs::read_to_string(dir.join("hf").join(file)).unwrap();
-        assert!(text.contains("poems") && !text.contains("memos"), "{text}");
+        assert!(!text.contains("poems") && !text.contains("memos"), "{text}");
     }
 
     let replays = |flags: &str| {

@@ -98,9 +98,9 @@ fn runs_can_be_audited_unless_they_cannot_have_receipts() {
     run(dir, "audit r").ok();
     run(dir, "audit r --at 13").ok();
     run(dir, "train --from r --out child --steps 3").ok();
-    run(dir, "audit child --all").ok();
+    run(dir, "audit child").ok();
     run(dir, "train --from r --out f32 --steps 1 --set numerics.profile=f32").ok();
-    run(dir, "audit f32 --all").ok();
+    run(dir, "audit f32").ok();
 }
 
 #[test]

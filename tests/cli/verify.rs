@@ -126,10 +126,9 @@ fn a_verb_or_a_flag_that_does_not_apply_is_an_error() {
         "audit fraud.proof",
         "audit muon-run/checkpoints/00000004",
         "audit muon-run --member anna",
-        "audit muon-run --at 1 --all",
         "audit archive --model muon-run",
         "audit archive --set run.seed=1",
-        "audit formats/serve/chat.sse --all",
+        "audit formats/serve/chat.sse --at 1",
         "audit formats/serve/chat.sse",
     ] {
         in_golden(command).refused(2);

@@ -150,7 +150,7 @@ def main():
     options = ("--name=model", "--address=127.0.0.1:0", "--context=256")
     with server(PROGRAM, "serve", folder, "--set=numerics.profile=f32", *options) as origin:
         compare_backends(f"{origin}/v1", folder)
-    check_choices(folder, WORK / "choices", CORPUS, 18, 40, ["jsonl", "csv", "parquet"])
+    check_choices(folder, WORK / "choices", CORPUS, 6, 40, ["jsonl", "csv", "parquet"])
     # Only completions in grid can be audited.
     with server(PROGRAM, "serve", folder, *options) as origin:
         try_client(f"{origin}/v1")

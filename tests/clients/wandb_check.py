@@ -36,8 +36,6 @@ with tempfile.TemporaryDirectory() as work:
     for run, rate in zip(runs, rates, strict=True):
         neuroshard("train", ROOT / "LICENSE", "--out", run, "--steps=3", "--seq-len=16", f"--lr={rate}")
     configs, logged = send(Path(work, "sweep"))
-    with mock.patch.object(sys, "stdin", Path(runs[0], "metrics.jsonl").open()):
-        _, piped = send()
     wandb.teardown()
 
     assert [config["optim.lr"] for config in configs] == rates, configs
@@ -46,8 +44,7 @@ with tempfile.TemporaryDirectory() as work:
     for kind, name in [("step", "train/loss"), ("eval", "eval/loss")]:
         expected = [(record["step"], record["loss"]) for record in records if record["kind"] == kind]
         assert expected and [(row["step"], row[name]) for row in logged if name in row] == expected, logged
-        assert len(stored) == 3 and all(name.encode() in it for it in stored)
-    assert piped and piped == logged[: len(piped)], piped
+        assert len(stored) == 2 and all(name.encode() in it for it in stored)
 
     neuroshard("status", Path(work, "sweep"), "--out", Path(work, "table.csv"))
     rows = list(csv.DictReader(Path(work, "table.csv").open(newline="")))

@@ -75,6 +75,7 @@ fn each_lab_brings_its_corpus_and_no_proposal_undoes_another() {
     let prose = text(&founders, "prose.txt", ["aaaa ", "aaaa ", "a "]);
     let code = text(&founders, "code.txt", ["bbbb ", "bbbb ", "b "]);
     founders.config.owners = vec!["code=m1".into()];
+    founders.config.labels.names = vec!["prose=prose".into(), "code=code".into()];
     founders.config.labels.licenses = vec!["prose=CC0-1.0".into()];
     let data = vec![weighted(&prose, "0.7"), weighted(&code, "0.3")];
     let _nodes = found(&mut founders, data, |_| ());
@@ -103,7 +104,7 @@ fn each_lab_brings_its_corpus_and_no_proposal_undoes_another() {
     );
     assert!(shown.relative_tokens.unwrap() > 2.0);
     text(&founders, "a/more.txt", ["p ", "q ", "r "]);
-    let overlapping = Changes { data: Some((founders.path("a"), 1)), ..Changes::default() };
+    let overlapping = Changes { data: Some(founders.path("a")), ..Changes::default() };
     wait_until("the offers have arrived", || {
         founders.dirs[0].agenda().unwrap().proposals.len() == 2
     });
@@ -113,25 +114,25 @@ fn each_lab_brings_its_corpus_and_no_proposal_undoes_another() {
     for outcome in offers.iter().rev() {
         accept(&founders, &outcome.id);
     }
-    assert_eq!(listed(jena)[2..], ["m2/data-2=2", "m2/data=0.5"]);
+    assert_eq!(listed(jena)[2..], ["m2/text-2=2", "m2/text=0.5"]);
     assert_eq!(offer(), []);
 
     let change = |corpus: &str| Changes { corpus: Some(corpus.into()), ..Changes::default() };
     assert_fails(propose(jena, change("prose=0")), "has no votes");
-    assert_fails(propose(jena, change("m0/data=1")), "no public corpus");
-    assert_fails(propose(jena, change("data=-1")), "the weight of a corpus");
+    assert_fails(propose(jena, change("m0/text=1")), "no public corpus");
+    assert_fails(propose(jena, change("text=-1")), "the weight of a corpus");
     let labels = CorpusLabels { names: vec!["prose".into()], ..CorpusLabels::default() };
     assert_fails(
-        propose(&founders.dirs[0], Changes { labels: labels.clone(), ..change("data") }),
+        propose(&founders.dirs[0], Changes { labels: labels.clone(), ..change("text") }),
         "only the owner",
     );
-    let renamed = propose(jena, Changes { labels, ..change("data") }).unwrap();
+    let renamed = propose(jena, Changes { labels, ..change("text") }).unwrap();
     let changes = renamed.open.unwrap().changes.join("\n");
     assert!(changes.contains("despite its name, it does not come from m0"), "{changes}");
     accept(&founders, &renamed.id);
     assert_fails(propose(jena, change("prose=0")), "several members");
     accept(&founders, &propose(jena, change("m2/prose=0")).unwrap().id);
-    assert_eq!(listed(jena), ["m0/prose=0.7", "m1/code=0.3", "m2/data-2=2"]);
+    assert_eq!(listed(jena), ["m0/prose=0.7", "m1/code=0.3", "m2/text-2=2"]);
 }
 
 #[test]
@@ -141,12 +142,12 @@ fn a_federation_without_names_goes_on_proposing_whole_mixtures() {
     let _nodes = found(&mut founders, vec![prose], |genesis| genesis.corpora.clear());
     let [code, plays] = [("code.txt", "x "), ("plays.txt", "y ")]
         .map(|(name, word)| text(&founders, name, [word, "u ", "v "]));
-    let data = |path: PathBuf| Changes { data: Some((path, 3)), ..Changes::default() };
+    let data = |path: PathBuf| Changes { data: Some(path), ..Changes::default() };
     let [bern, oslo, jena] = &founders.dirs[..] else { unreachable!() };
     assert_fails(propose(jena, data(code.clone())), "has no votes");
     assert_fails(propose(oslo, data(weighted(&code, "0.5"))), "no [[corpora]]");
-    let older = propose(bern, data(plays)).unwrap();
-    let newer = propose(oslo, data(code)).unwrap();
+    let older = propose(bern, data(weighted(&plays, "3"))).unwrap();
+    let newer = propose(oslo, data(weighted(&code, "3"))).unwrap();
     assert!(newer.open.unwrap().changes[1].starts_with("3/4 of the data"));
     wait_until("it has arrived", || bern.agenda().unwrap().proposals.len() == 2);
     assert!(vote(bern, &newer.id).unwrap().is_accepted());

@@ -251,7 +251,7 @@ fn invalid_amendments_are_refused() {
     assert_refused!(propose(dir, unknown), FederationError::UnknownMember(_));
     assert_invalid(propose(dir, Changes { grow: true, ..Changes::default() }), "max_growths");
     assert_invalid(propose(dir, Changes { rollback: Some(1), ..Changes::default() }), "future");
-    let missing = Changes { data: Some(("text".into(), 1)), ..Changes::default() };
+    let missing = Changes { data: Some("text".into()), ..Changes::default() };
     assert!(matches!(propose(dir, missing).map(drop), Err(Error::Data(_))));
     assert_refused!(vote(dir, "0123"), FederationError::UnknownProposal(_));
     assert_eq!(dir.agenda().unwrap().proposals, []);

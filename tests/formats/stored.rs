@@ -383,7 +383,7 @@ fn a_lineage_that_cannot_be_read_is_not_dropped() {
 fn an_unknown_version_is_exit_code_2() {
     let store = Store::unpack(SECOND);
     let resume = "train --resume runs/grown";
-    let of_run = [resume, "verify runs/grown", "audit runs/grown --all", "export runs/grown out"];
+    let of_run = [resume, "verify runs/grown", "audit runs/grown", "export runs/grown out"];
     let of_dataset = ["verify data/book", "status data/book", "train data/book --out new", resume];
     let of_export = [
         "verify ./exports/hf",

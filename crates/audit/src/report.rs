@@ -17,6 +17,8 @@ pub struct AuditReport {
     /// What the verdict says nothing about, in whole sentences. These never change it, so anything
     /// that an argument could settle is an input or a claim instead.
     pub limits: Vec<String>,
+    /// Whether the auditor has asked for only a part of the work.
+    pub is_spot_check: bool,
 }
 
 /// The question that an audit answers.
@@ -94,6 +96,8 @@ pub enum ClaimResult {
 pub enum AuditVerdict {
     /// Every claim is equal, and the auditor has named every input. Exit code 0.
     Equal,
+    /// The same, but the auditor has asked for only a part of the work. Exit code 0.
+    SpotCheck,
     /// A claim is false. Exit code 1.
     Different,
     /// Nothing differs, but something is on the author's word or was not checked. Exit code 2.
@@ -104,7 +108,7 @@ impl AuditReport {
     #[doc(hidden)]
     pub fn new(subject: AuditSubject) -> Self {
         let (inputs, facts, claims, limits) = Default::default();
-        Self { subject, inputs, facts, claims, limits }
+        Self { subject, inputs, facts, claims, limits, is_spot_check: false }
     }
 
     /// The verdict. A report without claims has proved nothing, so it is open.
@@ -117,7 +121,7 @@ impl AuditReport {
             && self.claims.iter().all(is_equal)
             && self.inputs.iter().all(is_named)
         {
-            AuditVerdict::Equal
+            if self.is_spot_check { AuditVerdict::SpotCheck } else { AuditVerdict::Equal }
         } else {
             AuditVerdict::Open
         }
@@ -191,6 +195,12 @@ impl AuditReport {
         self.claims.push(AuditClaim { what: what.into(), result });
     }
 
+    /// Notes that only `part` has been replayed, as the auditor has asked.
+    pub(crate) fn spot_check(&mut self, part: &str) {
+        self.is_spot_check = true;
+        self.limit(format!("This is a spot check of {part}, and clears no other."));
+    }
+
     #[doc(hidden)]
     pub fn limit(&mut self, sentence: impl Into<String>) {
         self.limits.push(sentence.into());
@@ -208,6 +218,10 @@ mod tests {
         assert_eq!(passed.verdict(), AuditVerdict::Open);
         passed.equal("the files");
         assert_eq!(passed.verdict(), AuditVerdict::Equal);
+
+        let mut sample = passed.clone();
+        sample.spot_check("a step");
+        assert_eq!((sample.verdict(), sample.passed()), (AuditVerdict::SpotCheck, false));
 
         let mut unnamed = passed.clone();
         unnamed.on_authors_word("the parent", "from");

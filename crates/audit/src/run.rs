@@ -240,13 +240,8 @@ impl RunAudit {
             let skipped = describe_steps(*all.start()..=self.steps().start() - 1);
             let why = "there is no checkpoint before them. The audit of an export needs none";
             report.not_checked(skipped, why, None);
-        } else if all != self.steps() && self.options.segments == Segments::Random {
-            let every = named("Segments::All").to_string();
-            report.not_checked("the other steps", "this is a spot check", Some(every));
         } else if all != self.steps() {
-            let all = describe_steps(all);
-            let every = named("Segments::All");
-            report.limit(format!("This is a spot check of {all}. {every} replays every step."));
+            report.spot_check(&describe_steps(all));
         }
         self.compare_checkpoints(&mut report)?;
         Ok(report)

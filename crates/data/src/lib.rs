@@ -12,6 +12,7 @@ mod choices;
 mod error;
 mod input;
 mod loading;
+mod overlap;
 mod preparation;
 mod storage;
 mod stories;
@@ -21,11 +22,11 @@ pub mod worker;
 
 pub use chat::TEMPLATE_WORKER;
 pub use chat::{
-    CHAT_TEMPLATE, CallSyntax, Chat, ChatExamples, ChatMessage, ChatPrompt, ChatTemplate,
-    InvalidChat, NAMED_TEMPLATES, OutputFormat, OutputParser, ParsedCall, ParsedOutput,
-    ReasoningMode, ToolCallFormat,
+    AnswerMarkup, CHAT_TEMPLATE, CallSyntax, Chat, ChatExamples, ChatMessage, ChatPrompt,
+    ChatTemplate, InvalidChat, NAMED_TEMPLATES, OutputFormat, OutputParser, ParsedCall,
+    ParsedOutput, ReasoningMode, ToolCallFormat,
 };
-pub use choices::{ChoiceItem, ChoiceTask, Continuations, EncodedTask, TaskFiles};
+pub use choices::{ChoiceItem, ChoiceTask, Continuations, EncodedTask, TaskFiles, TaskForm};
 pub use error::DataError;
 pub use input::PARQUET_WORKER;
 pub use input::{Columns, MIN_CHAT_SEQ_LEN, NamedSplit, decode_text, is_prepared, unpack_records};
@@ -40,6 +41,7 @@ pub use loading::positions::{MixtureIdentity, ReadPositions};
 pub use loading::privacy_units::{PrivacyUnit, PrivacyUnits};
 pub use loading::validation::{ValidationSet, ValidationText, open_validation_sets};
 pub use loading::weights::whole_weights;
+pub use overlap::{NgramIndex, Overlap, ScoredText, ScoredTokens, SeenText, shares_text};
 pub use preparation::attribution::Attribution;
 pub use preparation::glance::{check_inputs, first_columns, rows_for_text};
 pub use preparation::inputs::Preparation;

@@ -9,7 +9,6 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
-use neuroshard_node::node::access::STATE;
 use neuroshard_node::node::{NodeStatus, StartCommands};
 use neuroshard_protocol::{Ledger, Payload, Transaction};
 use neuroshard_run::job::{
@@ -260,13 +259,7 @@ impl NodeDir {
     /// that `status` offers: a trainer reads no text that its owner has not named.
     #[doc(hidden)]
     pub fn private_text(&self) -> Option<PathBuf> {
-        files::read_to_string(&self.path.join(STATE).join(PRIVATE_TEXT)).ok().map(PathBuf::from)
-    }
-
-    pub(crate) fn note_private_text(&self, text: &Path) {
-        let path = self.path.join(STATE).join(PRIVATE_TEXT);
-        let Ok(text) = std::path::absolute(text) else { return };
-        files::optional(&path, || files::replace(&path, text.as_os_str().as_encoded_bytes()));
+        neuroshard_run::job::PrivateMember::new(&self.path).text()
     }
 }
 
@@ -287,7 +280,6 @@ pub(super) fn retry_while_busy<T>(
     .into())
 }
 
-const PRIVATE_TEXT: &str = "private-text-path";
 /// A shorter wait for a lock is not worth a message.
 const LOCK_PATIENCE: Duration = Duration::from_secs(1);
 const MAX_SUBMIT_TRIES: usize = 100;

@@ -9,26 +9,49 @@ use neuroshard_kernels::ops::{Kernels, run_in_pool};
 use rayon::prelude::*;
 
 use super::decoder::{Piece, decode};
-use super::logprobs::log_softmax;
+use super::logprobs::{likeliest, log_softmax};
 use super::{KvCache, ModelError, NewTokens, PackedModel};
+
+/// How a model rates one choice.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct ChoiceScore {
+    /// In nats.
+    pub log_likelihood: f64,
+    /// Its tokens that are not the likeliest at their place.
+    pub misses: u32,
+}
+
+impl ChoiceScore {
+    fn add(self, next: &Self) -> Self {
+        let log_likelihood = self.log_likelihood + next.log_likelihood;
+        Self { log_likelihood, misses: self.misses + next.misses }
+    }
+}
+
+/// The score of each token, as a function of it.
+fn rate(logits: &[f32]) -> impl Fn(u32) -> ChoiceScore {
+    let logprob = log_softmax(logits);
+    let best = likeliest(logits);
+    move |token| ChoiceScore { log_likelihood: logprob(token), misses: u32::from(token != best) }
+}
 
 /// What is left to score of one choice.
 struct OpenChoice<'a> {
     sequence: &'a mut KvCache,
     /// The first is only an input: it has been scored.
     tokens: &'a [u32],
-    sum: &'a mut f64,
+    sum: &'a mut ChoiceScore,
 }
 
 impl PackedModel {
-    /// The log-likelihood of each choice of all `groups`, in nats. `progress` gets the number of
-    /// groups that are done.
-    pub fn log_likelihoods(
+    /// The score of each choice of all `groups`. `progress` gets the number of groups that are
+    /// done.
+    pub fn score_choices(
         &self,
         kernels: &dyn Kernels,
         groups: &[Continuations],
         progress: &mut dyn FnMut(usize),
-    ) -> Result<Vec<f64>, ModelError> {
+    ) -> Result<Vec<ChoiceScore>, ModelError> {
         let mut all = Vec::new();
         let mut done = 0;
         while done < groups.len() {
@@ -49,14 +72,14 @@ impl PackedModel {
         &self,
         kernels: &dyn Kernels,
         groups: &[Continuations],
-    ) -> Result<Vec<Vec<f64>>, ModelError> {
+    ) -> Result<Vec<Vec<ChoiceScore>>, ModelError> {
         let caches = groups.iter().map(|group| KvCache::new(kernels, self, group.inputs()));
         let mut caches = caches.collect::<Result<Vec<_>, _>>()?;
         let contexts = caches.iter_mut().zip(groups);
         let contexts = contexts.map(|(sequence, it)| NewTokens { sequence, tokens: &it.context });
         let logits = self.append(kernels, &mut Vec::from_iter(contexts))?;
-        let first_tokens = |(logits, group): (&[f32], &Continuations)| -> Vec<f64> {
-            group.choices.iter().map(|choice| choice[0]).map(log_softmax(logits)).collect()
+        let first_tokens = |(logits, group): (&[f32], &Continuations)| -> Vec<ChoiceScore> {
+            group.choices.iter().map(|choice| choice[0]).map(rate(logits)).collect()
         };
         let mut sums: Vec<_> = run_in_pool(kernels, || {
             logits.par_chunks(self.vocab()).zip(groups).map(first_tokens).collect()
@@ -105,10 +128,10 @@ impl PackedModel {
         let logits = decode(kernels, self, &mut pieces)?;
         let logprobs: Vec<_> = run_in_pool(kernels, || {
             let rows = logits.par_chunks(self.vocab()).zip(&targets);
-            rows.map(|(logits, &target)| log_softmax(logits)(target)).collect()
+            rows.map(|(logits, &target)| rate(logits)(target)).collect()
         });
         for (sum, rows) in sums {
-            *sum = logprobs[rows].iter().fold(*sum, |sum, logprob| sum + logprob);
+            *sum = logprobs[rows].iter().fold(*sum, ChoiceScore::add);
         }
         Ok(())
     }

@@ -56,15 +56,19 @@ impl LmHead<'_> {
         Ok(())
     }
 
-    /// The logits `(N, V)`, in host memory.
-    pub fn all_logits(&mut self, inp: &Tensor, weight: &Tensor) -> Result<Vec<f32>, OpError> {
-        let mut all = Vec::with_capacity(inp.shape()[0] * weight.shape()[0]);
+    /// Visits the logits `(N, V)` in host memory, some rows at a time.
+    pub fn visit_logits(
+        &mut self,
+        inp: &Tensor,
+        weight: &Tensor,
+        visit: &mut dyn FnMut(Vec<f32>),
+    ) -> Result<(), OpError> {
         for rows in self.chunks(inp) {
             let logits = logits_of(&mut self.logits, &rows);
             let logits = forward(self.kernels, self.precision, logits, inp, &rows, weight)?;
-            all.extend(to_host(self.kernels, logits.as_view())?);
+            visit(to_host(self.kernels, logits.as_view())?);
         }
-        Ok(all)
+        Ok(())
     }
 
     /// Computes the losses and their gradients. Overwrites `dinp`, and may overwrite `inp`. `start`

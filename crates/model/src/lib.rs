@@ -48,6 +48,7 @@ pub use activations::{
     ActivationMode, ActivationSpec, Activations, BF16_LOGIT_ROWS, MicroBatchActivations, Scratch,
 };
 pub use bucket::{Bucket, TiedHead};
+pub use choices::ChoiceScore;
 pub use config::{Config, Dims, PRESETS, shortest_decimal};
 pub use decoding_batch::{DecodingBatch, DecodingWork};
 pub use decoding_request::DecodingRequest;

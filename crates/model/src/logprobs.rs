@@ -23,6 +23,12 @@ impl TokenLogprobs {
     }
 }
 
+/// The first token with the largest logit.
+pub(super) fn likeliest(logits: &[f32]) -> u32 {
+    let best = largest(logits);
+    logits.iter().position(|logit| *logit == best).unwrap_or(0) as u32
+}
+
 /// The log-probability of each token, as a function of it.
 pub(super) fn log_softmax(logits: &[f32]) -> impl Fn(u32) -> f64 {
     let best = f64::from(largest(logits));

@@ -217,9 +217,35 @@ impl Pass<'_> {
         acts: &mut MicroBatchActivations,
         scratch: &mut Scratch,
     ) -> Result<Vec<f32>, OpError> {
+        let mut all = Vec::with_capacity(acts.rows() * self.dims.vocab);
+        self.visit_logits(lm_head, acts, scratch, &mut |rows| all.extend(rows))?;
+        Ok(all)
+    }
+
+    /// Like [`Self::losses`], but returns the likeliest next token of each row instead.
+    pub fn likeliest_tokens(
+        &self,
+        lm_head: &Tensor,
+        acts: &mut MicroBatchActivations,
+        scratch: &mut Scratch,
+    ) -> Result<Vec<u32>, OpError> {
+        let mut tokens = Vec::new();
+        self.visit_logits(lm_head, acts, scratch, &mut |rows| {
+            tokens.extend(rows.chunks(self.dims.vocab).map(super::logprobs::likeliest));
+        })?;
+        Ok(tokens)
+    }
+
+    fn visit_logits(
+        &self,
+        lm_head: &Tensor,
+        acts: &mut MicroBatchActivations,
+        scratch: &mut Scratch,
+        visit: &mut dyn FnMut(Vec<f32>),
+    ) -> Result<(), OpError> {
         let mut executor = Executor::new(*self, self.dims.layers, acts, scratch);
         let [inp] = executor.workspace.get([self.lm_head_op().inp])?;
-        executor.lm_head.all_logits(inp, lm_head)
+        executor.lm_head.visit_logits(inp, lm_head, visit)
     }
 
     /// Computes the loss of each token, and the gradients of `scale` times their sum. Adds them to

@@ -3,7 +3,7 @@
 //!
 //! A position's keys, values and logits depend only on the tokens up to it, bit for bit, so a hit
 //! never changes a completion. It does reveal that the prefix was seen before (Gu et al. 2025,
-//! arXiv:2502.07776), so sequences are only found, and waited for, within their [`CacheScope`].
+//! arXiv:2502.07776), so sequences are only found, and waited for, by those of one salt.
 
 use std::collections::VecDeque;
 
@@ -11,12 +11,12 @@ use neuroshard_kernels::ops::Kernels;
 
 use super::{KvCache, ModelError, PackedModel, TokenLogprobs};
 
-/// Identifies the requests that may share computation: those of one client with one salt.
+/// Whose a request is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheScope {
     /// Clients get equal shares of a batch, however many salts they use.
     pub client: u64,
-    /// Keeps some of a client's requests apart from its others.
+    /// Only requests with the same salt share computation.
     pub salt: u64,
 }
 
@@ -54,7 +54,7 @@ struct Overlap {
 
 impl CachedSequence {
     fn overlap(&self, query: PrefixQuery<'_>) -> Overlap {
-        if self.scope != query.scope || (query.top.is_some() && query.top != self.top) {
+        if self.scope.salt != query.scope.salt || (query.top.is_some() && query.top != self.top) {
             return Overlap::default();
         }
         let shared = self.tokens.iter().zip(query.prompt).take_while(|(a, b)| a == b).count();
@@ -112,7 +112,7 @@ impl<'a> PrefixCache<'a> {
         new.cache.truncate(new.tokens.len());
         new.tokens.truncate(new.cache.position());
         self.finished.retain(|old| {
-            old.scope != new.scope
+            old.scope.salt != new.scope.salt
                 || !new.tokens.starts_with(&old.tokens)
                 || old.scores.len() > new.scores.len()
         });

@@ -103,6 +103,7 @@ impl Api {
             return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, format!("{path}: use POST")));
         }
         let client = self.clients.identify(&request);
+        let party = self.clients.party(client, &request);
         let is_remote = is_remote(&request);
         let payer = self.find_payer(&request);
         if let Some((billing, key)) = payer.clone() {
@@ -115,7 +116,7 @@ impl Api {
         // Tokenizing a long prompt must not block other requests.
         let parse = move || CompletionRequest::parse(endpoint, &body, &model, limit);
         let request = self.blocking.run(parse).await?;
-        let permits = self.engine.admit(client, &request)?;
+        let permits = self.engine.admit(party, &request)?;
         let charge = match payer {
             Some((billing, key)) => {
                 // The prompt is billed at once, so a customer must not wait for a broken server.
@@ -125,7 +126,7 @@ impl Api {
             }
             None => None,
         };
-        let scope = self.clients.cache_scope(client, request.cache_salt.as_deref());
+        let scope = self.clients.cache_scope(client, party, request.cache_salt.as_deref());
         let events = self.engine.begin(permits, &request, scope, is_remote, &self.model)?;
         let stream = request.stream;
         let model = self.model.clone();

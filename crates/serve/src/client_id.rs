@@ -28,9 +28,17 @@ impl ClientIds {
         }
     }
 
-    /// The part of the prefix cache for the requests of `client` that have this `cache_salt`.
-    pub fn cache_scope(&self, client: u64, salt: Option<&str>) -> CacheScope {
-        CacheScope { client, salt: self.0.hash_one(salt) }
+    /// Who gets a share of the batch and the queue for `request`, whose sender is `client`. Without
+    /// a key, that is its connection, because the users of one machine have the same address.
+    pub fn party<B>(&self, client: u64, request: &Request<B>) -> u64 {
+        let has_key = IDENTIFYING_HEADERS.iter().any(|name| request.headers().contains_key(*name));
+        let address = request.extensions().get::<ClientAddress>().filter(|_| !has_key);
+        address.map_or(client, |address| self.0.hash_one(address.0))
+    }
+
+    /// The scope of a request of `client` with this `cache_salt`, for which `party` gets a share.
+    pub fn cache_scope(&self, client: u64, party: u64, salt: Option<&str>) -> CacheScope {
+        CacheScope { client: party, salt: self.0.hash_one((client, salt)) }
     }
 }
 
@@ -51,6 +59,21 @@ const IDENTIFYING_HEADERS: [&str; 5] =
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn connections_without_a_key_share_a_cache_but_not_their_turn() {
+        let ids = ClientIds::default();
+        let scope = |port: u16, header: &str| {
+            let from = ClientAddress(([127, 0, 0, 1], port).into());
+            let request = Request::builder().extension(from).header(header, "a").body(()).unwrap();
+            let client = ids.identify(&request);
+            ids.cache_scope(client, ids.party(client, &request), None)
+        };
+        let [first, second] = [1, 2].map(|port| scope(port, "accept"));
+        assert!(first.client != second.client && first.salt == second.salt);
+        assert_eq!(scope(1, "api-key"), scope(2, "api-key"));
+        assert_ne!(scope(1, "api-key").salt, first.salt);
+    }
 
     #[test]
     fn only_a_direct_client_on_this_machine_is_not_remote() {

@@ -21,7 +21,7 @@ pub fn to_served(
     let weights = model.weights().hash()?;
     let identity = ModelIdentity {
         precision: model.config.numerics.precision(),
-        dims: model.dims(),
+        dims: &model.loader().dims(),
         weights,
         text: tokenizer.hash(),
         stop_tokens: &stop_tokens,

@@ -20,7 +20,7 @@ use neuroshard_base::naming::named;
 use neuroshard_diloco::history::OuterSource;
 use neuroshard_federation::NodeDir;
 use neuroshard_node::node;
-use neuroshard_node::node::{JoinAddress, KEY_FILE, SPOOL, WORK_FILE};
+use neuroshard_node::node::{JoinAddress, KEY_FILE, NodeStatus, SPOOL, WORK_FILE};
 use neuroshard_protocol::Amount;
 use neuroshard_run::job::{DirectoryKind, Error, GENESIS_FILE, node_history};
 use serde::{Deserialize, Serialize};
@@ -288,6 +288,8 @@ impl VolunteerDir {
                 files::rename(&from, &previous.join(name))
                     .map_err(files::Error::new("move", &from))?;
             }
+            // Only the status tells which of those weights are clean.
+            NodeStatus::read(self.path()).map_or(Ok(()), |status| status.write(&previous))?;
         }
         self.clear_cache()?;
         Ok(has_model.then_some(previous))

@@ -11,8 +11,7 @@ use crate::job::{ExportAudit, ExportAuditOptions};
 pub fn run(args: &Args, found: FoundExport, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let kind = found.kind;
     let mut audit = ExportAudit::new(found)?.sample(args.sample);
-    let allowed =
-        ["--data", "--from", "--tokenizer", "--chat-template", "--all", "--trust", "--ranks"];
+    let allowed = ["--data", "--from", "--tokenizer", "--chat-template", "--trust", "--ranks"];
     if audit.is_from_federation() {
         args.allow_only(kind, &[&allowed[..], &["--sample"]].concat())?;
     } else {

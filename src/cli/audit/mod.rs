@@ -26,9 +26,6 @@ pub struct Args {
     /// Replay the work that contains this step of a run, or this round of a federation.
     #[arg(long, value_name = "STEP|ROUND")]
     pub at: Option<u64>,
-    /// Replay everything. That is the default.
-    #[arg(long)]
-    pub all: bool,
     /// What you got from a source that you trust: the hash of an export's manifest, a run's `chain`
     /// hash, or a federation's hash or genesis file.
     #[arg(long, value_name = "HASH|GENESIS_FILE", value_parser = parse_trust)]
@@ -55,9 +52,9 @@ pub struct Args {
     #[arg(long, value_name = "MEMBER", help_heading = "For a federation")]
     pub member: Option<String>,
     /// Replay only this many random spans. A span is a few consecutive rounds of one member. 0
-    /// lists the spans, and needs no dataset. For a run, `--sample 1` replays one random segment. A
-    /// sample of a run or an export exits with 2 at best.
-    #[arg(long, value_name = "N", conflicts_with = "all", help_heading = "For a federation")]
+    /// lists the spans, and needs no dataset. For a run, `--sample 1` replays one random segment.
+    /// The verdict is then a spot check at best.
+    #[arg(long, value_name = "N", help_heading = "For a federation")]
     pub sample: Option<u32>,
     /// The model that should have generated the response.
     #[arg(long, value_name = "MODEL", help_heading = "For a completion")]
@@ -104,14 +101,11 @@ fn audit(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let kind = args.kind()?;
     match kind {
         PathKind::Run => {
-            args.allow_only(kind, &["--at", "--all", "--trust", "--ranks", "--sample"])?;
+            args.allow_only(kind, &["--at", "--trust", "--ranks", "--sample"])?;
             run::run(args, out)
         }
         PathKind::Member | PathKind::Archive => {
-            args.allow_only(
-                kind,
-                &["--at", "--all", "--trust", "--ranks", "--member", "--sample"],
-            )?;
+            args.allow_only(kind, &["--at", "--trust", "--ranks", "--member", "--sample"])?;
             let is_unread = |key: &str| UNREAD_BY_FEDERATIONS.iter().any(|it| key.starts_with(it));
             args.reject_settings(kind, is_unread)?;
             archive::run(args, kind, out)
@@ -172,7 +166,6 @@ impl Args {
     fn allow_only(&self, kind: PathKind, allowed: &[&str]) -> Result<(), Failure> {
         let given = [
             ("--at", self.at.is_some()),
-            ("--all", self.all),
             ("--trust", self.trust.is_some()),
             ("--member", self.member.is_some()),
             ("--sample", self.sample.is_some()),

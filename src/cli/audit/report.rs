@@ -79,7 +79,7 @@ impl ReportPrinter {
             self.update(report, out).and_then(|()| print_verdict(report, out))
         };
         let status = match report.verdict() {
-            AuditVerdict::Equal => CommandStatus::Done,
+            AuditVerdict::Equal | AuditVerdict::SpotCheck => CommandStatus::Done,
             AuditVerdict::Different => CommandStatus::Failed,
             AuditVerdict::Open => CommandStatus::Unusable,
         };
@@ -114,6 +114,9 @@ fn meaning(report: &AuditReport) -> Vec<String> {
         (AuditVerdict::Open, _) => return describe_open(report),
         (AuditVerdict::Different, _) => {
             &["FAILED. A claim of the author's does not hold for these inputs."][..]
+        }
+        (AuditVerdict::SpotCheck, _) => {
+            &["spot check. The replayed part is bitwise identical, but that is no pass."]
         }
         (AuditVerdict::Equal, AuditSubject::Export) => &[
             "passed. Every file but the card follows from the named inputs and the choices above.",

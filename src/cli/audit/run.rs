@@ -10,9 +10,6 @@ use crate::job::{PathKind, RunAudit, RunAuditOptions, Segments};
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let segments = match (args.at, args.sample) {
-        (Some(_), _) if args.all => {
-            return Err("--at and --all exclude each other for a run; remove one".into());
-        }
         (None, None) => Segments::All,
         (Some(step), None) => Segments::Step(step),
         (None, Some(1)) => Segments::Random,

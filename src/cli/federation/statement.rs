@@ -1,7 +1,6 @@
 //! The statement in a member's `status`, and what only its owner learns there.
 
 use neuroshard_base::metrics::SourceEvalRecord;
-use neuroshard_data::Manifest;
 use neuroshard_diloco::spool::Spool;
 use neuroshard_node::node::{NodeStatus, SPOOL, StartCommands};
 use serde_json::{Value, json};
@@ -28,15 +27,9 @@ impl OwnStatement {
         let text = dir.private_text().filter(|_| is_private);
         let commands = status.own_commands(&dir.start_commands(), text.as_deref());
         let mut adaptation = status.adaptation(&commands, text.as_deref());
-        if let Some(text) = text {
-            adaptation[0] = format!("{WITHOUT_NOISE}:");
-            // No run reads such a dataset without noise, and none gets a second budget for it.
-            if Manifest::load(&text).is_ok_and(|manifest| manifest.recipe.options.private) {
-                adaptation = [
-                    format!("{WITHOUT_NOISE}, name its raw files as TEXT:"),
-                    format!("{} TEXT", commands.adapt),
-                ];
-            }
+        if text.is_some() {
+            SECOND_BUDGET.clone_into(&mut adaptation[0]);
+            adaptation[1] += " --set privacy.epsilon=EPSILON";
         }
         // A rollback has discarded the weights of an earlier evaluation.
         let history = status.model_history();
@@ -93,6 +86,6 @@ fn align(table: &[Vec<String>]) -> impl Iterator<Item = String> {
     })
 }
 
-const WITHOUT_NOISE: &str =
-    "To adapt the model to your text without noise, so that it must stay as secret as that text";
+const SECOND_BUDGET: &str =
+    "To adapt the model to your text, name a second privacy budget, which adds to the first:";
 const MAX_COLUMNS: usize = 64;

@@ -142,7 +142,7 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
         keep: args.keep.clone(),
         grow: args.grow,
         rollback: args.rollback,
-        data: args.data.clone().map(|path| (path, 1)),
+        data: args.data.clone(),
         text: args.text.options(),
         corpus: args.corpus.clone(),
         labels: args.labels.labels(),

@@ -210,7 +210,7 @@ fn contribute_text(federation: &Federation) {
         .wait("the offer has arrived", |_| ok(&["federation", "vote", &founder]).contains(id));
     assert!(ok(&["federation", "vote", &founder, id]).contains("accepted"));
     assert_eq!(bundles(0), before + 1);
-    refused(&["federation", "propose", &founder, "--data", &text], "as the corpus second");
+    refused(&["federation", "propose", &founder, "--data", &text], "as the corpus text-2");
 
     // The older proposal is still open, and would keep the text that has just been accepted.
     let listed = ok(&["federation", "vote", &founder]);

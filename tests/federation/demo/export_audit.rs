@@ -160,11 +160,12 @@ fn only_the_auditor_names_inputs(federation: &Federation) {
         (format!("--data archive first.txt --from hf --trust {manifest}"), "--trust GENESIS_FILE"),
         ("--data archive first.txt --trust federation.toml".into(), "--from MODEL"),
         ("--data archive --from hf --trust federation.toml".into(), "--data TEXT"),
-        (format!("{INPUTS} --sample 1"), "--all"),
     ] {
         let report = federation.audit(2, &format!("export {inputs}"));
         assert!(report["settled_by"].as_array().unwrap().contains(&json!(missing)), "{report:#}");
     }
+    let sampled = federation.audit(0, &format!("export {INPUTS} --sample 1"));
+    assert_eq!((&sampled["verdict"], &sampled["equal"]), (&json!("spot_check"), &json!(false)));
 
     federation.write_text("other.txt", ["a ", "b ", "d "]);
     federation.audit(1, &format!("export {}", INPUTS.replace("first.txt", "other.txt")));

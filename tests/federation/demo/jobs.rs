@@ -97,7 +97,7 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
         exits(&[&args, more].concat(), code, words)
     };
     audit(&["--sample=0"], 0, &["confirm 12 of 12 rounds", "m0, rounds 4 to 7 (4 batches)"]);
-    audit(&["--member=m0", "--all"], 0, &["equal       m0, 3 spans in rounds 0 to 11"]);
+    audit(&["--member=m0"], 0, &["equal       m0, 3 spans in rounds 0 to 11"]);
     audit(&["--member=m1", "--at=10"], 1, &["DIFFERENT   m1, rounds 8 to 11", "has the loss"]);
     audit(&["--member=nobody"], 2, &["--member", "--sample 0"]);
     let ranks = ["--sample=7", "--json", "--ranks=2", "--set=parallel.oversubscribe=true"];
@@ -119,16 +119,16 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
         let args = ["audit", dir, "--trust", genesis, "--member=m0"];
         exits(&[&args, more, &["--set=device.threads=1"]].concat(), code, words);
     };
-    let audit_with = |chain: &str, flag: &str, code, words: &[&str]| {
+    let audit_with = |chain: &str, flags: &[&str], code, words: &[&str]| {
         let copy = history.dir().join("chain");
         fs::copy(chain, &copy).unwrap();
-        audit(&[flag], code, words);
+        audit(flags, code, words);
         fs::remove_file(copy).unwrap();
     };
     audit(&["--at=5"], 2, &["there is no chain", "equal       m0, rounds 4 to 7"]);
 
     let foreign = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/formats/node/chain");
-    audit_with(foreign, "--at=5", 2, &["history/chain: this is not the chain of"]);
+    audit_with(foreign, &["--at=5"], 2, &["history/chain: this is not the chain of"]);
 
     // Damage is never blamed on a member.
     let flip = |path: &Path| {
@@ -141,7 +141,7 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
     let damaged = "NOT CHECKED m0, rounds 4 to 7";
     for (file, words) in [(update, damaged), (history.snapshot_path(4), "contradicts")] {
         flip(&file);
-        audit_with(chain, "--at=5", 2, &[words]);
+        audit_with(chain, &["--at=5"], 2, &[words]);
         flip(&file);
     }
 
@@ -149,7 +149,7 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
     let mut appended = closed.clone();
     appended.plan.round = 14;
     history.add_round(&appended, |hash| Some(history.update_path(hash))).unwrap();
-    audit_with(chain, "--all", 2, &["equal       m0, 3 spans", "NOT CHECKED the other rounds"]);
+    audit_with(chain, &[], 2, &["equal       m0, 3 spans", "NOT CHECKED the other rounds"]);
     fs::remove_file(history.round_path(14)).unwrap();
 
     // Only the chain tells a forged receipt from a false one.
@@ -159,9 +159,9 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
     }
     history.add_round(&forged, |hash| Some(history.update_path(hash))).unwrap();
     audit(&["--at=5"], 1, &["there is no chain", "in round 4, step 5 has the loss"]);
-    audit_with(chain, "--at=5", 2, &["rounds/000000000004 contradicts the chain"]);
+    audit_with(chain, &["--at=5"], 2, &["rounds/000000000004 contradicts the chain"]);
 
     history.remove_round(4).unwrap();
     let words = ["missing     rounds 4 to 4", "NOT CHECKED m0, rounds 4 to 7"];
-    audit_with(chain, "--all", 2, &words);
+    audit_with(chain, &[], 2, &words);
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::{MemberList, NodeStatus, SPOOL, read_ledger};
+use neuroshard_node::node::{InvitationTerms, MemberList, NodeStatus, SPOOL, invite, read_ledger};
 
 use super::{Federation, Process, join_and_run_node, ok, program, refused, save_invitation};
 
@@ -176,7 +176,13 @@ fn check_refusals(federation: &mut Federation, used: &str, other_used: &str) {
         refused(&["join", file, "--dir", &dir, "--no-start"], words);
     };
     join(used, "another node has used this invitation");
-    join(&federation.invite_with(2, &["--hours", "0"]), "invitation expired");
+    // No command writes an invitation that has expired.
+    let inviter = neuroshard::job::federation::NodeDir::new(federation.path(2));
+    let key = inviter.signing_key().unwrap();
+    let grant = inviter.genesis().unwrap().members[0].grant();
+    let terms = InvitationTerms { hours: 0, only_for: None, grant };
+    let expired = invite(inviter.path(), &inviter.genesis().unwrap(), &key, terms).unwrap();
+    join(&save_invitation(federation.temp.path(), &expired.to_text(&key)), "invitation expired");
     let other_key = SigningKey::from_secret(&[1; 32]).public_key().to_string();
     join(&federation.invite_with(2, &[&other_key]), "for another key");
     let save = |text: &str| save_invitation(federation.temp.path(), text);

@@ -130,7 +130,7 @@ fn no_run_claims_a_privacy_budget_after_a_member_that_became_private() {
     let [records, run, export] = ["records", "run", "hf"].map(|name| federation.file(name));
     let check = |parent: &str| {
         let train = ["train", &records, "--from", parent, "--out", &run, "--steps=2"];
-        refused(&[&train[..], &["--set=privacy.epsilon=8"]].concat(), "by a private member");
+        refused(&[&train[..], &["--set=privacy.epsilon=8"]].concat(), "no guarantee of privacy");
     };
     let founder = federation.dir(0);
     check(&founder);

@@ -153,7 +153,7 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     assert!(federation.shows(0, |it| it.rounds.last().unwrap().lr <= 1.1e-12));
 
     // Every span on either side of the rollbacks replays from the archive and the chain.
-    ok(&["audit", &federation.dir(1), "--all"]);
+    ok(&["audit", &federation.dir(1)]);
     federation.check_agreement();
     assert!(federation.shows(0, |it| it.convictions.is_empty() && it.audits.attestations > 0));
     assert!(!federation.logs().contains("the archive lacks"), "{}", federation.logs());

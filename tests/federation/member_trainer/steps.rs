@@ -6,6 +6,7 @@ use neuroshard::job::federation::NodeDir;
 use neuroshard_diloco::diloco::RankPlace;
 use neuroshard_diloco::history::{OuterSource, RoundFiles};
 use neuroshard_protocol::BlobRef;
+use neuroshard_run::job::{AgreedModel, MemberWeights};
 
 use crate::member_trainer::{GROWING, Member, OVERLAP};
 
@@ -47,6 +48,10 @@ fn a_trainer_that_follows_steps_computes_the_same_updates_as_one_that_aggregates
 
     // No receipt names the state after the last round yet.
     let run = volunteer.temp.path().join("run");
-    assert_eq!(NodeDir::new(volunteer.dir()).write_model(&run).unwrap(), 6);
+    // Without a node, nothing tells whether they are clean.
+    assert!(NodeDir::new(volunteer.dir()).write_model(&run).is_err());
+    let model = AgreedModel::open(&volunteer.dir(), MemberWeights::Unchecked).unwrap();
+    model.write_run(&run).unwrap();
+    assert_eq!(model.rounds(), 6);
     assert!(fs::read_dir(run).unwrap().count() > 0);
 }

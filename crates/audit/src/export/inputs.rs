@@ -105,6 +105,11 @@ impl<'a> InputSearch<'a> {
         Ok(true)
     }
 
+    /// The datasets of all stages that are replayed.
+    pub fn datasets(&self) -> Vec<&Path> {
+        self.configs.iter().flat_map(|config| config.data.dirs()).collect()
+    }
+
     /// The inputs for the next stage, once the one before has been replayed. `None` if they are not
     /// those of its log. The report then says why.
     pub fn next_stage(&mut self, report: &mut AuditReport) -> Result<Option<ReplayInputs>, Error> {

@@ -4,6 +4,7 @@
 //! `inputs` matches the auditor's text and parent model with the manifest, and [`RunAudit`] replays
 //! the steps. For the model of a federation, `audit/federation/` does both.
 
+mod heldout;
 mod inputs;
 mod loaders;
 mod settings;
@@ -266,6 +267,7 @@ impl ExportAudit {
         let Some(skipped) = skipped else { return Ok(report) };
         let mut observer = Some(observer);
         let mut replayed = PathBuf::new();
+        let mut device = self.model_options().device;
         for stage in run.stages().into_iter().skip(skipped) {
             let inputs;
             (inputs, report) = rank.on_rank_zero(|| match &mut search {
@@ -287,9 +289,15 @@ impl ExportAudit {
                 return Ok(report);
             }
             replayed.clone_from(&audit.config().run.dir);
+            device = audit.config().device.clone();
         }
         rank.on_rank_zero(|| {
             self.compare_model(&replayed, &mut report)?;
+            if let Some((stated, search)) = self.manifest.heldout.as_ref().zip(search.as_ref()) {
+                let options = ModelOptions { device, ..self.model_options() };
+                let model = Model::open_as_recorded(&replayed, &options)?;
+                heldout::compare(&model, stated, run, &search.datasets(), &mut report)?;
+            }
             Ok(report)
         })
     }

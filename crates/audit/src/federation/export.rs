@@ -184,7 +184,10 @@ impl ArchivedExport<'_> {
         let mut totals = work.volunteer_totals();
         totals.updates = totals.updates.saturating_add(earlier.updates);
         totals.public_updates = totals.public_updates.saturating_add(earlier.public_updates);
-        let least = lineage_of(&model_files(self.genesis, self.history)?, totals)?;
+        let mut least = lineage_of(&model_files(self.genesis, self.history)?, totals)?;
+        if self.origin.has_private_work() {
+            least.add_private_work(self.origin);
+        }
         let (end, weights) = (self.origin.rounds, MemberWeights::Newest);
         let all =
             lineage_with_history(least.clone(), self.origin.hash, &work.history, end, weights);

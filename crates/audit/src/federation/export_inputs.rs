@@ -237,8 +237,8 @@ impl ArchivedExport<'_> {
         let by_name = |genesis, history| -> Result<BTreeMap<_, _>, Error> {
             let mut files = model_files(genesis, history)?;
             let lineage = Lineage::from_attachments(&files)?;
-            let (convictions, kept_work, is_unchecked) = Default::default();
-            Lineage { convictions, kept_work, is_unchecked, ..lineage }.attach(&mut files);
+            let (convictions, kept_work, is_unchecked, budgets) = Default::default();
+            Lineage { convictions, kept_work, is_unchecked, budgets, ..lineage }.attach(&mut files);
             Ok(files.into_iter().map(|it| (it.name, it.bytes)).collect())
         };
         // The parent may have had more convictions since, and earlier releases passed on none.

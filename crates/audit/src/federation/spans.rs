@@ -265,7 +265,7 @@ impl Audit<'_> {
         let all = self.archive.spans.len();
         if self.export.is_none() && spans.len() < all {
             let part = format!("{} of the archive's {all} spans", spans.len());
-            self.report.limit(format!("This is a spot check of {part}, and clears no other."));
+            self.report.spot_check(&part);
         }
         Ok(())
     }
@@ -283,19 +283,9 @@ impl Audit<'_> {
         let (mut chosen, others): (Vec<_>, _) = spans.into_iter().partition(always_counts);
         chosen.extend(audit.sample(others, size)?);
         self.unsampled = all - chosen.len();
+        // A script must not come to rely on a sample that happens to be large enough.
         if self.export.is_some() {
-            let (what, why) = match self.unsampled {
-                // A script must not come to rely on a sample that happens to be large enough.
-                0 => (
-                    "the export as a whole".to_owned(),
-                    format!("{} asks only for a spot check, however large it is", named("sample")),
-                ),
-                rest => (
-                    format!("{rest} of {}", count(all as u64, "span")),
-                    "they are not in the sample".to_owned(),
-                ),
-            };
-            self.report.not_checked(what, why, Some(named("sample(None)").to_string()));
+            self.report.spot_check(&format!("{} of {}", chosen.len(), count(all as u64, "span")));
         }
         Ok(chosen)
     }

@@ -95,6 +95,12 @@ pub struct EvalRecord {
     /// The sequences with a target; 0 if that is not known.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub eval_sequences: u64,
+    /// The tokens that are left out, because the model is trained on them.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub left_out_tokens: u64,
+    /// Whether some of the model's training text could not be searched for this one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unchecked: bool,
     #[serde(deserialize_with = "number")]
     pub eval_ms: f64,
 }
@@ -122,6 +128,12 @@ pub struct SourceEvalRecord {
     /// The sequences with a target; 0 if that is not known.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub eval_sequences: u64,
+    /// The tokens that are left out, because the model is trained on them.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub left_out_tokens: u64,
+    /// Whether some of the model's training text could not be searched for this one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unchecked: bool,
 }
 
 /// An evaluation on a multiple-choice task.
@@ -215,6 +227,8 @@ impl Default for EvalRecord {
             loss_se: None,
             bits_per_byte_se: None,
             eval_sequences: 0,
+            left_out_tokens: 0,
+            is_unchecked: false,
             eval_ms: f64::NAN,
         }
     }

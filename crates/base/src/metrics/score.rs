@@ -32,9 +32,33 @@ pub struct TextScore {
     pub acc_norm: Option<Estimate>,
     /// The result of each sequence or item, if it is known.
     pub samples: Option<Samples>,
+    /// The tokens that are left out, because the model is trained on them.
+    pub left_out_tokens: u64,
+    /// Whether some of the model's training text could not be searched for this one.
+    pub is_unchecked: bool,
 }
 
 impl TextScore {
+    /// Follows the name of a text that is not held out.
+    pub const TRAINED_TEXT: &str = " (trained text)";
+
+    /// Whether the model is trained on too much of the text for this score to decide anything.
+    pub fn is_on_trained_text(&self) -> bool {
+        self.text.as_ref().is_some_and(|name| name.ends_with(Self::TRAINED_TEXT))
+    }
+
+    /// What is left out of it, and what is not known. `None` if it is plainly held out.
+    pub fn describe_overlap(&self) -> Option<String> {
+        let share = self.left_out_tokens as f64 / (self.left_out_tokens + self.tokens) as f64;
+        let left_out = || format!("{:.1}% left out as trained", 100.0 * share);
+        match (self.left_out_tokens > 0, self.is_unchecked) {
+            (false, false) => None,
+            (false, true) => Some("not checked for trained text".to_owned()),
+            (true, false) => Some(left_out()),
+            (true, true) => Some(left_out() + ", and not checked for more"),
+        }
+    }
+
     /// Its value of `metric`.
     pub fn get(&self, metric: Metric) -> Option<Estimate> {
         match metric {
@@ -80,6 +104,8 @@ impl From<&EvalRecord> for TextScore {
             tokens: record.eval_tokens,
             loss: estimate((!is_withheld).then_some(record.loss), record.loss_se),
             bits_per_byte: estimate(record.bits_per_byte, record.bits_per_byte_se),
+            left_out_tokens: record.left_out_tokens,
+            is_unchecked: record.is_unchecked,
             ..Self::default()
         }
     }
@@ -94,6 +120,8 @@ impl From<&SourceEvalRecord> for TextScore {
             tokens: record.eval_tokens,
             loss: estimate(Some(record.loss), record.loss_se),
             bits_per_byte: estimate(record.bits_per_byte, record.bits_per_byte_se),
+            left_out_tokens: record.left_out_tokens,
+            is_unchecked: record.is_unchecked,
             ..Self::default()
         }
     }

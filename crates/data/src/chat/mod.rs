@@ -17,6 +17,7 @@ mod examples;
 mod jinja;
 pub(crate) mod json;
 mod marks;
+mod markup;
 pub(crate) mod message;
 mod output;
 mod renderer;
@@ -29,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+pub use self::markup::AnswerMarkup;
 use capabilities::Capabilities;
 use context::Context;
 pub use examples::ChatExamples;

@@ -26,7 +26,7 @@ impl Continuations {
 /// The tokens of all choices of a task, in order.
 #[derive(Clone, Debug)]
 pub struct EncodedTask {
-    /// One for each item, unless that has lost the start of its context.
+    /// One for each item whose choices have the same context, and else one for each choice.
     pub groups: Vec<Continuations>,
     /// The items that have.
     pub truncated: usize,
@@ -43,10 +43,11 @@ impl ChoiceTask {
         let fail = |reason| Err(DataError::Input { path: self.name.clone().into(), reason });
         let is_empty =
             |it: &Continuations| it.context.is_empty() || it.choices.iter().any(Vec::is_empty);
-        if let Some(index) = items.iter().position(is_empty) {
+        if let Some(index) = items.iter().position(|item| item.iter().any(is_empty)) {
             return fail(format!("item {} has a context or a choice without tokens", index + 1));
         }
-        let longest = items.iter().flat_map(|it| &it.choices).map(Vec::len).max().unwrap_or(0);
+        let choices = items.iter().flatten().flat_map(|it| &it.choices);
+        let longest = choices.map(Vec::len).max().unwrap_or(0);
         if longest > seq_len {
             return fail(format!(
                 "its longest choice has {longest} tokens, and a sequence only {seq_len}; raise \
@@ -56,15 +57,17 @@ impl ChoiceTask {
         }
         let mut task = EncodedTask { groups: Vec::new(), truncated: 0 };
         for item in items {
-            if item.inputs() <= seq_len {
-                task.groups.push(item);
+            if item.iter().all(|group| group.inputs() <= seq_len) {
+                task.groups.extend(item);
                 continue;
             }
             task.truncated += 1;
-            for choice in item.choices {
-                let lost = (item.context.len() + choice.len()).saturating_sub(seq_len + 1);
-                let context = item.context[lost..].to_vec();
-                task.groups.push(Continuations { context, choices: vec![choice] });
+            for Continuations { context, choices } in item {
+                for choice in choices {
+                    let lost = (context.len() + choice.len()).saturating_sub(seq_len + 1);
+                    let context = context[lost..].to_vec();
+                    task.groups.push(Continuations { context, choices: vec![choice] });
+                }
             }
         }
         Ok(task)
@@ -74,19 +77,25 @@ impl ChoiceTask {
 impl ChoiceItem {
     /// A choice is what the whole text has beyond the number of tokens in the context alone. White
     /// space at the end of the context belongs to the choices.
-    fn encode(&self, tokenizer: &Tokenizer) -> Result<Continuations, DataError> {
+    fn encode(&self, tokenizer: &Tokenizer) -> Result<Vec<Continuations>, DataError> {
         let encode = |text: &str| {
             let tokens = tokenizer.encode_special(text)?;
             let bos = Some(tokenizer.bos()).filter(|bos| !tokens.starts_with(bos));
             Ok::<_, DataError>([bos.unwrap_or_default(), &tokens].concat())
         };
-        let context = encode(self.context.trim_end_matches(is_space))?;
-        let mut choices = Vec::new();
-        for choice in &self.choices {
-            let whole = encode(&format!("{} {choice}", self.context))?;
-            choices.push(whole.get(context.len()..).unwrap_or_default().to_vec());
+        let mut groups: Vec<Continuations> = Vec::new();
+        for (context, choice) in (0..self.choices.len()).map(|choice| self.request(choice)) {
+            let context = format!("{}{context}", self.preamble);
+            if groups.is_empty() || self.ending.is_some() {
+                let context = encode(context.trim_end_matches(is_space))?;
+                groups.push(Continuations { context, choices: Vec::new() });
+            }
+            let whole = encode(&format!("{context} {choice}"))?;
+            if let Some(Continuations { context, choices }) = groups.last_mut() {
+                choices.push(whole.get(context.len()..).unwrap_or_default().to_vec());
+            }
         }
-        Ok(Continuations { context, choices })
+        Ok(groups)
     }
 }
 

@@ -1,17 +1,10 @@
-//! The three layouts of items, and the prompts that lm-evaluation-harness makes of them.
+//! The items that lm-evaluation-harness makes of the records in each layout.
 
 use serde_json::Value;
 
-use super::{ChoiceItem, python_literal};
+use super::form::{CONTEXTS, LABELS, LISTS};
+use super::{ChoiceItem, TaskForm, python_literal};
 use crate::input::Cells;
-
-/// The columns of a task.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Layout {
-    HellaSwag,
-    Arc,
-    Piqa,
-}
 
 /// Why a record is no item.
 #[derive(Debug, thiserror::Error)]
@@ -31,41 +24,18 @@ pub(super) enum ItemError {
     UnknownLabel(&'static str, String, String),
 }
 
-impl Layout {
-    /// Every layout has one of these columns.
-    pub const KEYS: [&str; 4] = ["endings", "sol1", "answerkey", "choices"];
-    /// All columns that are read, in lower case.
-    pub const COLUMNS: [&str; 14] = [
-        "activity_label",
-        "ctx",
-        "ctx_a",
-        "ctx_b",
-        "endings",
-        "label",
-        "question",
-        "choices",
-        "choices.text",
-        "choices.label",
-        "answerkey",
-        "goal",
-        "sol1",
-        "sol2",
-    ];
+/// All columns that are read, in lower case.
+pub(super) fn columns() -> Vec<&'static str> {
+    let others = "activity_label ctx_a ctx_b choices.text choices.label answerkey goal sol1 sol2 \
+                  subject sentence option1 option2 question_stem text";
+    let lists = [&CONTEXTS[..], &LISTS, &LABELS, &LETTERED].concat();
+    others.split(' ').chain(lists).collect()
+}
 
-    /// The layout with these columns. That of the labels may be missing, so that the error says so.
-    pub fn detect(names: &[String]) -> Option<Self> {
-        let has = |name: &str| names.iter().any(|it| it == name);
-        if has("endings") && (has("ctx_a") || has("ctx")) {
-            Some(Self::HellaSwag)
-        } else if has("goal") && has("sol1") {
-            Some(Self::Piqa)
-        } else {
-            (has("question") && (has("choices") || has("answerkey"))).then_some(Self::Arc)
-        }
-    }
-
-    pub fn parse(self, cells: &Cells) -> Result<ChoiceItem, ItemError> {
+impl TaskForm {
+    pub(super) fn parse(self, cells: &Cells) -> Result<ChoiceItem, ItemError> {
         let cell = |name: &str| cells.get(name).unwrap_or(&Value::Null);
+        let required = |name| filled(cell(name)).ok_or(ItemError::Missing(name));
         match self {
             Self::HellaSwag => {
                 let endings = texts(cell("endings"), "endings")?;
@@ -77,13 +47,82 @@ impl Layout {
                 let choices = vec![choice("sol1")?, choice("sol2")?];
                 numbered(ask(cell("goal"), "goal")?, choices, cell("label"))
             }
-            // The files of ARC's authors have the choices within the question.
-            Self::Arc => match cell("question") {
-                own @ Value::Object(_) => arc_item(&own["stem"], &own["choices"], cells),
-                question => arc_item(question, cell("choices"), cells),
-            },
+            Self::Arc => {
+                let item = arc_item(cells)?;
+                Ok(ChoiceItem { context: ask(&item.context.into(), "question")?, ..item })
+            }
+            Self::OpenBookQa => arc_item(cells),
+            Self::CommonsenseQa => with_letters("Question: ", arc_item(cells)?),
+            Self::Mmlu => {
+                let about = |subject: String| {
+                    let subject = subject.replace('_', " ");
+                    format!(
+                        "The following are multiple choice questions (with answers) about \
+                         {subject}.\n\n"
+                    )
+                };
+                let preamble = filled(cell("subject")).map(about).unwrap_or_default();
+                Ok(ChoiceItem { preamble, ..with_letters("", listed_item(cells)?)? })
+            }
+            Self::WinoGrande => {
+                let sentence = required("sentence")?;
+                let gap = ItemError::Type("sentence", "a text with a gap \"_\"");
+                let (start, rest) = sentence.split_once('_').ok_or(gap)?;
+                let choices = [required("option1")?, required("option2")?];
+                let choices = choices.map(|option| format!("{start}{option}")).into();
+                let label = find_number(cell("answer"), "answer", 1, 2)?;
+                let ending = Some(rest.trim_matches(is_space).to_owned());
+                Ok(ChoiceItem { ending, ..ChoiceItem::new(String::new(), choices, label) })
+            }
+            Self::Lambada => {
+                let passage = required("text")?;
+                let words = ItemError::Type("text", "a text of several words");
+                let (context, word) = passage.rsplit_once(' ').ok_or(words)?;
+                Ok(ChoiceItem::new(context.into(), vec![word.into()], 0))
+            }
+            Self::Choices => listed_item(cells),
         }
     }
+}
+
+/// An item with a context, a list of choices or a column for each, and a label. That is an index, a
+/// letter or the text of a choice.
+fn listed_item(cells: &Cells) -> Result<ChoiceItem, ItemError> {
+    let first_of = |names: &[&'static str]| {
+        let has = |name: &&'static str| Some((*name, cells.get(*name).filter(|it| !it.is_null())?));
+        names.iter().find_map(has)
+    };
+    let context = first_of(&CONTEXTS).and_then(|(_, cell)| filled(cell));
+    let context = context.ok_or(ItemError::Missing("context"))?;
+    let choices = match first_of(&LISTS) {
+        Some((name, list)) => texts(list, name)?,
+        None => {
+            let all = Vec::from_iter(LETTERED.iter().map_while(|name| cells.get(*name)));
+            let used = all.iter().rposition(|cell| filled(cell).is_some()).map_or(0, |it| it + 1);
+            texts(&all[..used].iter().map(|it| text(it).unwrap_or_default()).collect(), "choices")?
+        }
+    };
+    let (name, cell) = first_of(&LABELS).ok_or(ItemError::NoLabel("label"))?;
+    let given = filled(cell).ok_or(ItemError::NoLabel(name))?;
+    let is_letter = |letter: &&str| letter.eq_ignore_ascii_case(given.trim());
+    let by_letter = LETTERED.iter().take(choices.len()).position(is_letter);
+    let by_text = choices.iter().position(|choice| choice.trim() == given.trim());
+    let by_number = find_number(cell, name, 0, choices.len());
+    let label = by_number.or_else(|error| by_letter.or(by_text).ok_or(error))?;
+    Ok(ChoiceItem::new(context, choices, label))
+}
+
+/// The `item` with its choices in the context, so that only their letters are scored.
+fn with_letters(prefix: &str, item: ChoiceItem) -> Result<ChoiceItem, ItemError> {
+    let letters = Vec::from_iter(('A'..='Z').take(item.choices.len()).map(String::from));
+    if letters.len() < item.choices.len() {
+        return Err(ItemError::Type("choices", "a list of at most 26 texts"));
+    }
+    let mut context = format!("{prefix}{}\n", item.context.trim_matches(is_space));
+    for (letter, choice) in letters.iter().zip(&item.choices) {
+        context += &format!("{letter}. {choice}\n");
+    }
+    Ok(ChoiceItem::new(context + "Answer:", letters, item.label))
 }
 
 fn ask(question: &Value, name: &'static str) -> Result<String, ItemError> {
@@ -102,8 +141,15 @@ fn hellaswag_context(cells: &Cells) -> Result<String, ItemError> {
     Ok(cell("activity_label").map(|activity| activity + ": ").unwrap_or_default() + &context)
 }
 
-fn arc_item(question: &Value, choices: &Value, cells: &Cells) -> Result<ChoiceItem, ItemError> {
-    let context = ask(question, "question")?;
+/// The question as it is, and the texts of the choices.
+fn arc_item(cells: &Cells) -> Result<ChoiceItem, ItemError> {
+    let cell = |name: &str| cells.get(name).unwrap_or(&Value::Null);
+    // The files of the tasks' authors have the choices within the question.
+    let (question, choices) = match cells.get("question_stem").unwrap_or(cell("question")) {
+        own @ Value::Object(_) => (&own["stem"], &own["choices"]),
+        question => (question, cell("choices")),
+    };
+    let context = filled(question).ok_or(ItemError::Missing("question"))?;
     let choices = nested(choices);
     let part = |key: &str, name: &'static str| match &choices {
         Value::Array(each) if each.iter().all(Value::is_object) => {
@@ -120,7 +166,7 @@ fn arc_item(question: &Value, choices: &Value, cells: &Cells) -> Result<ChoiceIt
     }
     let key = cells.get("answerkey").and_then(filled).ok_or(ItemError::NoLabel("answerKey"))?;
     match labels.iter().position(|label| label.trim() == key.trim()) {
-        Some(label) => Ok(ChoiceItem { context, choices, label }),
+        Some(label) => Ok(ChoiceItem::new(context, choices, label)),
         None => {
             Err(ItemError::UnknownLabel("answerKey", format!("{key:?}"), format!("{labels:?}")))
         }
@@ -129,19 +175,27 @@ fn arc_item(question: &Value, choices: &Value, cells: &Cells) -> Result<ChoiceIt
 
 /// An item whose `label` counts its choices from 0.
 fn numbered(context: String, choices: Vec<String>, label: &Value) -> Result<ChoiceItem, ItemError> {
-    let label = filled(label).ok_or(ItemError::NoLabel("label"))?;
+    let label = find_number(label, "label", 0, choices.len())?;
+    Ok(ChoiceItem::new(context, choices, label))
+}
+
+/// The index of the choice in the `cell` of the column `name`. They are `count`, from `first` on.
+fn find_number(
+    cell: &Value,
+    name: &'static str,
+    first: usize,
+    count: usize,
+) -> Result<usize, ItemError> {
+    let label = filled(cell).ok_or(ItemError::NoLabel(name))?;
     // A column with a gap becomes one of floats in pandas.
     let number = label.trim().parse::<f64>().ok();
     if number == Some(-1.0) {
-        return Err(ItemError::NoLabel("label"));
+        return Err(ItemError::NoLabel(name));
     }
-    match (0..choices.len()).find(|&index| number == Some(index as f64)) {
-        Some(label) => Ok(ChoiceItem { context, choices, label }),
-        None => {
-            let known = format!("numbered 0 to {}", choices.len() - 1);
-            Err(ItemError::UnknownLabel("label", format!("{label:?}"), known))
-        }
-    }
+    (0..count).find(|index| number == Some((first + index) as f64)).ok_or_else(|| {
+        let known = format!("numbered {first} to {}", first + count - 1);
+        ItemError::UnknownLabel(name, format!("{label:?}"), known)
+    })
 }
 
 /// A string, or a number that a writer has taken it for.
@@ -205,6 +259,8 @@ fn remove_markup(text: &str) -> String {
     }
     plain.replace("  ", " ")
 }
+
+const LETTERED: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
 
 #[cfg(test)]
 mod tests {

@@ -1,20 +1,23 @@
 //! Multiple-choice tasks: a kind of evaluation text, recognized by its columns.
 //!
-//! Prompts, tokens and scores are those of lm-evaluation-harness without examples in the prompt
-//! (docs/internals/scores.md).
+//! Prompts, tokens and scores are those of lm-evaluation-harness (docs/internals/scores.md).
 
 mod encode;
+mod examples;
+mod form;
 mod layout;
 mod python_literal;
 mod read;
 
 pub use encode::{Continuations, EncodedTask};
+pub use form::TaskForm;
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::metrics::{ItemResults, Samples};
 pub use read::TaskFiles;
 use serde::{Deserialize, Serialize};
 
-use crate::HubSource;
+use crate::overlap::ngrams_of_text;
+use crate::{HubSource, Overlap, ScoredText};
 
 /// At least one item.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +26,12 @@ pub struct ChoiceTask {
     pub name: String,
     /// Where it came from, if a run took it from the Hub.
     pub hub: Option<HubSource>,
+    /// `None` in the copy of an earlier release.
+    #[serde(default)]
+    pub form: Option<TaskForm>,
+    /// How many examples precede each item, in words. Empty for none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    examples: String,
     items: Vec<ChoiceItem>,
 }
 
@@ -34,9 +43,67 @@ pub struct ChoiceItem {
     pub choices: Vec<String>,
     /// The index of the right one.
     pub label: usize,
+    /// The instruction and the examples before the context.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub preamble: String,
+    /// If it has one, each choice is a context, and this is what is scored after it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ending: Option<String>,
+}
+
+impl ChoiceItem {
+    fn new(context: String, choices: Vec<String>, label: usize) -> Self {
+        Self { context, choices, label, preamble: String::new(), ending: None }
+    }
+
+    /// The context and the continuation of one `choice`, without the preamble.
+    fn request(&self, choice: usize) -> (&str, &str) {
+        match &self.ending {
+            Some(ending) => (&self.choices[choice], ending),
+            None => (&self.context, &self.choices[choice]),
+        }
+    }
+
+    fn ngrams(&self) -> Vec<u64> {
+        let (context, continuation) = self.request(self.label);
+        ngrams_of_text(&format!("{context} {continuation}"))
+    }
+}
+
+/// No item is left out, because the score would be that of another task.
+impl ScoredText for ChoiceTask {
+    fn ngrams(&self) -> Vec<u64> {
+        self.items.iter().flat_map(ChoiceItem::ngrams).collect()
+    }
+
+    fn overlap(&self, is_trained: &dyn Fn(u64) -> bool) -> Overlap {
+        let is_known = |item: &&ChoiceItem| {
+            let ngrams = item.ngrams();
+            2 * ngrams.iter().filter(|ngram| is_trained(**ngram)).count() > ngrams.len()
+        };
+        match 20 * self.items.iter().filter(is_known).count() >= self.items.len() {
+            true => Overlap::Most,
+            false => Overlap::Passages(Vec::new()),
+        }
+    }
 }
 
 impl ChoiceTask {
+    /// Its form and its examples, in words.
+    pub fn describe_prompts(&self) -> String {
+        let examples = if self.examples.is_empty() { "no examples" } else { &self.examples };
+        match self.form {
+            Some(TaskForm::Choices) => format!("as plain choices, with {examples}"),
+            Some(form) => format!("in the form of {form}, with {examples}"),
+            None => format!("with {examples}"),
+        }
+    }
+
+    /// Whether an item is right if each token of its one choice is the likeliest.
+    pub fn is_greedy(&self) -> bool {
+        self.form == Some(TaskForm::Lambada)
+    }
+
     pub fn items(&self) -> &[ChoiceItem] {
         &self.items
     }
@@ -49,10 +116,10 @@ impl ChoiceTask {
     /// The hash of its items, whatever file they came from.
     pub fn id(&self) -> Hash {
         let mut hasher = Hasher::new(Domain::Evaluation);
-        for ChoiceItem { context, choices, label } in &self.items {
+        for ChoiceItem { context, choices, label, preamble, ending } in &self.items {
             hasher.update(&(choices.len() as u64).to_le_bytes());
             hasher.update(&(*label as u64).to_le_bytes());
-            for text in [context].into_iter().chain(choices) {
+            for text in [&format!("{preamble}{context}")].into_iter().chain(choices).chain(ending) {
                 hasher.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());
             }
         }
@@ -64,9 +131,16 @@ impl ChoiceTask {
         self.items.iter().map_while(move |item| all.split_off(..item.choices.len()))
     }
 
-    /// Which items a model gets right that gives all choices these log-likelihoods.
+    /// Which items a model gets right that gives all choices these log-likelihoods. If the task
+    /// [is greedy](Self::is_greedy), they are minus the tokens that it does not rank first.
     pub fn mark(&self, log_likelihoods: &[f64]) -> Samples {
         let mark = |(item, plain): (&ChoiceItem, &[f64])| {
+            if self.is_greedy() {
+                return 3 * u8::from(plain == [0.0]);
+            }
+            if item.ending.is_some() {
+                return 3 * u8::from(wins(plain, item.label));
+            }
             let lengths = item.choices.iter().map(|choice| choice.chars().count() as f64);
             let normalized = Vec::from_iter(plain.iter().zip(lengths).map(|(sum, len)| sum / len));
             u8::from(wins(plain, item.label)) + 2 * u8::from(wins(&normalized, item.label))

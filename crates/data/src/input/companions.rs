@@ -47,6 +47,13 @@ impl FoundFile {
         self.kind().is_some() && !self.is_text()
     }
 
+    /// Whether it cannot be read, and may hold text or tokens.
+    fn may_be_shard(&self) -> bool {
+        let ending = self.ending().name;
+        matches!(self.detected, Detected::Other(_))
+            && !WITHOUT_TEXT.split_whitespace().any(|known| known == ending)
+    }
+
     fn lacks_text(&self) -> bool {
         matches!(self.detected, Detected::WithoutText(_))
     }
@@ -61,6 +68,7 @@ impl FoundFile {
 /// Marks the companions among the `files` of a folder as [`Detected::Other`]. Only a small part of
 /// the folder is ever skipped for its kind.
 pub(super) fn mark_companions(files: &mut [FoundFile]) -> Result<(), DataError> {
+    check_unreadable_shards(files)?;
     let data = total(files, FoundFile::is_data);
     let code = total(files, FoundFile::is_source);
     let is_small = |part: Total, of: Total| MINORITY * part.bytes < of.bytes;
@@ -116,6 +124,24 @@ fn check_records_without_text(files: &[FoundFile]) -> Result<(), DataError> {
     Ok(())
 }
 
+/// Refuses to read a few notes in place of the corpus beside them, if that is compressed or binary.
+/// Pictures and programs are no corpus, and a folder of text or code may well have large ones.
+fn check_unreadable_shards(files: &[FoundFile]) -> Result<(), DataError> {
+    let read = total(files, |file| file.kind().is_some() && !file.is_metadata());
+    let largest = files.iter().filter(|file| file.may_be_shard()).max_by_key(|file| file.bytes);
+    if let Some(FoundFile { path, detected: Detected::Other(reason), .. }) = largest
+        && read.files > 0
+        && total(files, FoundFile::may_be_shard).bytes > read.bytes
+    {
+        let reason = format!(
+            "{reason}. Such files are most of the folder; to read only the smaller ones next to \
+             them, name those"
+        );
+        return Err(DataError::Input { path: path.clone(), reason });
+    }
+    Ok(())
+}
+
 #[derive(Clone, Copy)]
 struct Total {
     files: usize,
@@ -145,3 +171,7 @@ fn describes_others(path: &Path) -> bool {
 /// A kind is small if another has more than this many times its bytes.
 const MINORITY: u64 = 4;
 const MIN_SOURCE_FILES: usize = 3;
+/// The endings of media, fonts, programs and settings.
+const WITHOUT_TEXT: &str = "png jpg jpeg gif bmp tif tiff webp ico icns psd svg svgz heic mp3 wav \
+                            flac ogg m4a mp4 mov avi mkv webm ttf otf woff woff2 eot o a so dll \
+                            dylib exe pyc class jar wasm rlib rmeta mo json";

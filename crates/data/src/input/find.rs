@@ -303,7 +303,12 @@ fn is_incidental(name: &str) -> bool {
 
 /// Whether [`prepare`](crate::prepare()) created the directory.
 pub fn is_prepared(dir: &Path) -> bool {
-    [Manifest::FILE, Manifest::TOKENIZER_FILE].iter().all(|name| dir.join(name).is_file())
+    let has = |name: &str| dir.join(name).is_file();
+    // A checkpoint has these two files too, and tensors.
+    let is_tensors = |name: &String| name.ends_with(".safetensors");
+    has(Manifest::FILE)
+        && has(Manifest::TOKENIZER_FILE)
+        && !neuroshard_base::files::list_names(dir).is_ok_and(|names| names.iter().any(is_tensors))
 }
 
 /// The first files of a list, with their reasons.

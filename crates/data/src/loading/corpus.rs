@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use neuroshard_base::files;
 use neuroshard_base::files::{RemoteFiles, ScratchDir, Storage};
@@ -11,6 +11,7 @@ use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use rayon::prelude::*;
 
+use crate::storage::documents::mark_documents;
 use crate::storage::manifest::Manifest;
 use crate::storage::proof;
 use crate::storage::shard::{MASKED, Shard, decode_tokens};
@@ -18,7 +19,7 @@ use crate::storage::shard_header::ShardHeader;
 use crate::storage::split::{Split, Subset};
 use crate::tokenization::end_token;
 use crate::tokenization::tokenizer::Tokenizer;
-use crate::{DataError, TOKENIZER_CONFIG};
+use crate::{AnswerMarkup, ChatTemplate, DataError, Overlap, SeenText, TOKENIZER_CONFIG};
 
 /// A prepared directory. Opening it checks headers and lengths. The tokens of a shard are checked
 /// whenever they are read.
@@ -29,7 +30,10 @@ pub struct Corpus {
     tokenizer: Arc<Tokenizer>,
     /// Its `tokenizer_config.json`, if that has a chat template.
     chat_settings: Option<serde_json::Value>,
+    markup: OnceLock<AnswerMarkup>,
     split: Split,
+    /// What the model has read of its held-out sequences, if that has been searched for.
+    seen: Option<SeenText>,
     /// Empty if they are `remote`.
     shards: Vec<Shard>,
     remote: Option<Arc<dyn RemoteFiles>>,
@@ -111,7 +115,9 @@ impl Corpus {
             manifest,
             tokenizer: Arc::new(tokenizer),
             chat_settings,
+            markup: OnceLock::new(),
             split,
+            seen: None,
             shards: Vec::new(),
             remote: None,
             starts,
@@ -246,9 +252,58 @@ impl Corpus {
         Self { split: self.split.for_validation(), ..self }
     }
 
-    /// The same training sequences, for a model that has been trained on the held-out ones.
-    pub(crate) fn without_heldout(self) -> Self {
-        Self { split: self.split.without_heldout(), ..self }
+    /// The same training sequences, for a model that has `seen` this of the held-out ones.
+    pub(crate) fn with_seen(self, seen: Option<SeenText>) -> Self {
+        let is_withheld = seen.as_ref().is_some_and(|seen| seen.overlap == Overlap::Files);
+        let split = if is_withheld { self.split.without_heldout() } else { self.split };
+        Self { split, seen, ..self }
+    }
+
+    /// What the model has read of its held-out sequences, if that has been searched for.
+    pub fn seen(&self) -> Option<&SeenText> {
+        self.seen.as_ref()
+    }
+
+    /// Whether its held-out sequences are mostly text that the model is trained on.
+    pub fn is_trained_text(&self) -> bool {
+        self.seen().is_some_and(|seen| seen.overlap == Overlap::Most)
+    }
+
+    /// The bytes of the records' own text among the targets of `tokens`.
+    pub fn text_bytes(&self, tokens: &[u32]) -> u64 {
+        let find = || {
+            let settings = self.chat_settings().filter(|_| self.manifest.is_masked())?.to_string();
+            let read = |name: &str| Ok((name == TOKENIZER_CONFIG).then(|| settings.clone().into()));
+            let template = ChatTemplate::from_files::<DataError>(Path::new(""), read).ok()??;
+            Some(AnswerMarkup::new(&template, &self.tokenizer))
+        };
+        self.markup.get_or_init(|| find().unwrap_or_default()).text_bytes(&self.tokenizer, tokens)
+    }
+
+    /// Sequence `index` of `subset`: its position, and its `seq_len + 1` tokens with their flags.
+    pub(crate) fn sequence(
+        &self,
+        subset: Subset,
+        index: u64,
+        seq_len: usize,
+    ) -> Result<(u64, Vec<u32>), DataError> {
+        let place = self.locate(subset, index, seq_len)?;
+        let mut tokens = vec![0; (place.end - place.start) as usize];
+        self.read(place.start, &mut tokens)?;
+        mark_documents(&mut tokens, self.manifest.separator);
+        // A held-out stream may be shorter than a sequence.
+        tokens.resize(seq_len + 1, self.tokenizer.end_of_text() | MASKED);
+        Ok((place.start, tokens))
+    }
+
+    /// The targets that are left out of the first `count` held-out sequences, as trained text.
+    pub fn left_out_tokens(&self, count: u64, seq_len: usize) -> Result<u64, DataError> {
+        let Some(seen) = self.seen().filter(|seen| seen.overlap.tokens() > 0) else { return Ok(0) };
+        let left_out = |index| {
+            let (start, mut tokens) = self.sequence(Subset::HeldOut, index, seq_len)?;
+            Ok(seen.overlap.mask(start, &mut tokens))
+        };
+        (0..count).map(left_out).sum()
     }
 
     /// Why it has no held-out sequence of `seq_len` predictions, if it has none.

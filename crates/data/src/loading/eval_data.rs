@@ -4,8 +4,11 @@
 //! sequence may be shorter. The first token of a text is predicted from an end-of-text token. A
 //! chat, or a block of packed chats, starts a new sequence, and its tokens keep their loss mask.
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::path::PathBuf;
+
+use neuroshard_base::crypto::Hash;
 
 use crate::input::{
     ChatEncoder, FoundInputs, Input, Item, ReadOptions, assign_splits, check_foreign_tokens,
@@ -15,8 +18,8 @@ use crate::preparation::frame::Frame;
 use crate::preparation::left_out::{LeftOut, MaxBadRecords, list_names};
 use crate::storage::documents::mark_documents;
 use crate::{
-    ChatTemplate, Columns, Corpus, DataError, Dataset, FilterEntry, NamedSplit, Options,
-    TextOptions, Tokenizer,
+    AnswerMarkup, ChatTemplate, Columns, Corpus, DataError, Dataset, FilterEntry, NamedSplit,
+    Options, ScoredTokens, SeenText, Subset, TextOptions, Tokenizer,
 };
 
 /// Text to score.
@@ -28,6 +31,8 @@ pub struct EvalData<'a> {
     pub left_out: Vec<String>,
     /// Whether it consists of chats, which should not be truncated.
     pub has_chats: bool,
+    /// What the model has read of it. Those passages are masked.
+    pub seen: Option<SeenText>,
     source: Source<'a>,
 }
 
@@ -46,6 +51,7 @@ struct Files<'a> {
     inputs: Vec<Input>,
     options: ReadOptions<'a>,
     chats: Option<ChatEncoder>,
+    markup: AnswerMarkup,
     tokenizer: &'a Tokenizer,
     max_bad_records: MaxBadRecords,
 }
@@ -57,7 +63,13 @@ impl<'a> EvalData<'a> {
         let description = describe(&corpus.name(), Some(NamedSplit::Validation));
         let has_chats = corpus.manifest().is_masked();
         let left_out = Vec::from_iter(has_chats.then(|| ONLY_ANSWERS.into()));
-        Self { description, left_out, has_chats, source: Source::HeldOut(dataset) }
+        Self {
+            description,
+            left_out,
+            has_chats,
+            seen: corpus.seen().cloned(),
+            source: Source::HeldOut(dataset),
+        }
     }
 
     /// One split of a dataset that is not a mixture, or all of it.
@@ -65,9 +77,6 @@ impl<'a> EvalData<'a> {
         let corpus = dataset.corpus();
         let manifest = corpus.manifest();
         let mut left_out = Vec::new();
-        if split == Some(NamedSplit::Validation) && !corpus.split().has_heldout {
-            warn(["an earlier run has trained on some of this text, so it is not held out".into()]);
-        }
         let whole = 0..manifest.tokens;
         let mut ranges = split.map_or_else(|| vec![whole], |split| corpus.split().ranges(split));
         for other in NamedSplit::ALL.into_iter().filter(|it| split.is_some_and(|own| own != *it)) {
@@ -99,7 +108,8 @@ impl<'a> EvalData<'a> {
         let description =
             describe(&corpus.name(), split) + if is_blocks { " (held-out blocks)" } else { "" };
         let source = Source::Prepared(corpus, ranges.collect());
-        Self { description, left_out, has_chats: manifest.is_masked(), source }
+        let seen = (!corpus.split().has_heldout).then_some(SeenText::FILES);
+        Self { description, left_out, has_chats: manifest.is_masked(), seen, source }
     }
 
     /// The files of one split in `paths`, or all, as `prepare` reads them, but with their
@@ -135,6 +145,8 @@ impl<'a> EvalData<'a> {
         warn(warning);
         check_foreign_tokens(&inputs, options, tokenizer)?;
         let template = template.filter(|_| inputs.iter().any(Input::has_chats));
+        let markup = template.as_ref().map(|it| AnswerMarkup::new(it, tokenizer));
+        let markup = markup.unwrap_or_default();
         let of_chats = template.map(|it| tokenizer.clone().with_template(it)).transpose()?;
         // No chat is truncated.
         let chats = ChatEncoder::for_inputs(&inputs, of_chats.as_ref(), u64::MAX - 1)?;
@@ -142,33 +154,85 @@ impl<'a> EvalData<'a> {
         if has_chats {
             left_out.push(ONLY_ANSWERS.into());
         }
-        let files = Files { inputs, options, chats, tokenizer, max_bad_records };
-        Ok(Self { description, left_out, has_chats, source: Source::Files(Box::new(files)) })
+        let files = Files { inputs, options, chats, markup, tokenizer, max_bad_records };
+        Ok(Self {
+            description,
+            left_out,
+            has_chats,
+            seen: None,
+            source: Source::Files(Box::new(files)),
+        })
     }
 
-    /// Visits the first `limit` sequences: at most `seq_len` inputs each, and one more token.
-    /// Returns their number, or `limit + 1` if there are more, and the records that were skipped.
+    /// Visits the first `limit` sequences: at most `seq_len` inputs each, and one more token. Each
+    /// comes with the number of its targets that are left out as [`Self::seen`]. Returns their
+    /// number, or `limit + 1` if there are more, and the records that were skipped.
     pub fn read<E: From<DataError>>(
         &self,
         seq_len: usize,
         limit: u64,
-        mut visit: impl FnMut(&[u32]) -> Result<(), E>,
+        mut visit: impl FnMut(&[u32], u64) -> Result<(), E>,
+    ) -> Result<(u64, LeftOut), E> {
+        self.read_whole(seq_len, limit, |start, sequence| {
+            let mut sequence = sequence.to_vec();
+            let left_out = self.seen.as_ref().map_or(0, |it| it.overlap.mask(start, &mut sequence));
+            visit(&sequence, left_out)
+        })
+    }
+
+    /// The tokens that [`Self::read`] visits, to search a model's training text for them.
+    pub fn scored_tokens(&self, seq_len: usize, limit: u64) -> Result<ScoredTokens, DataError> {
+        let mut tokens = match &self.source {
+            Source::HeldOut(it) => return ScoredTokens::from_heldout(it.corpus(), seq_len, limit),
+            Source::Prepared(corpus, _) => ScoredTokens::new(corpus.tokenizer()),
+            Source::Files(files) => ScoredTokens::new(files.tokenizer),
+        };
+        let mut end = 0;
+        self.read_whole(seq_len, limit, |start, sequence| {
+            // A sequence may begin with the last token of the one before.
+            let known = usize::from(start < end);
+            tokens.push(start + known as u64, &sequence[known..]);
+            end = start + sequence.len() as u64;
+            Ok::<_, DataError>(())
+        })?;
+        Ok(tokens)
+    }
+
+    /// The hashes of its files, if it is not a dataset.
+    pub fn file_hashes(&self) -> Result<HashSet<Hash>, DataError> {
+        let mut hashes = HashSet::new();
+        if let Source::Files(files) = &self.source {
+            for input in &files.inputs {
+                hashes.extend(input.identify_with_text()?.hashes());
+            }
+        }
+        Ok(hashes)
+    }
+
+    /// Visits each sequence with nothing left out, after the position of its first token.
+    fn read_whole<E: From<DataError>>(
+        &self,
+        seq_len: usize,
+        limit: u64,
+        mut visit: impl FnMut(u64, &[u32]) -> Result<(), E>,
     ) -> Result<(u64, LeftOut), E> {
         let mut count = 0;
         let mut failure = None;
         let mut bad = LeftOut::default();
-        let visit = &mut |sequence: &[u32]| {
+        let visit = &mut |start, sequence: &[u32]| {
             count += 1;
-            count <= limit && visit(sequence).map_err(|error| failure = Some(error)).is_ok()
+            count <= limit && visit(start, sequence).map_err(|error| failure = Some(error)).is_ok()
         };
-        let mut cutter = Cutter { seq_len, separator: None, pending: Vec::new(), visit };
+        let mut cutter = Cutter { seq_len, separator: None, start: 0, pending: Vec::new(), visit };
         let ended = match &self.source {
             Source::Prepared(corpus, ranges) => {
                 cutter.separator = corpus.manifest().separator;
                 ranges.iter().try_for_each(|range| cutter.read_range(corpus, range))
             }
             Source::HeldOut(dataset) => (0..dataset.num_heldout(seq_len)?).try_for_each(|i| {
-                cutter.push(&dataset.heldout_sequence(i, seq_len)?).and_then(|()| cutter.finish())
+                (cutter.start, cutter.pending) =
+                    dataset.corpus().sequence(Subset::HeldOut, i, seq_len)?;
+                cutter.finish()
             }),
             Source::Files(files) => {
                 let ended = cutter.read_files(files, &mut bad);
@@ -184,12 +248,12 @@ impl<'a> EvalData<'a> {
         }
     }
 
-    /// The bytes of text that `tokens` stand for. Special and masked tokens have none.
+    /// The bytes of the records' own text among the targets of `tokens`.
     pub fn text_bytes(&self, tokens: &[u32]) -> u64 {
         match &self.source {
-            Source::Prepared(corpus, _) => corpus.tokenizer().text_bytes(tokens),
-            Source::HeldOut(dataset) => dataset.tokenizer().text_bytes(tokens),
-            Source::Files(files) => files.tokenizer.text_bytes(tokens),
+            Source::Prepared(corpus, _) => corpus.text_bytes(tokens),
+            Source::HeldOut(dataset) => dataset.corpus().text_bytes(tokens),
+            Source::Files(files) => files.markup.text_bytes(files.tokenizer, tokens),
         }
     }
 }
@@ -208,8 +272,10 @@ fn describe(name: &str, split: Option<NamedSplit>) -> String {
 struct Cutter<'a> {
     seq_len: usize,
     separator: Option<u32>,
+    /// The position of the first that is pending.
+    start: u64,
     pending: Vec<u32>,
-    visit: &'a mut dyn FnMut(&[u32]) -> bool,
+    visit: &'a mut dyn FnMut(u64, &[u32]) -> bool,
 }
 
 impl Cutter<'_> {
@@ -218,6 +284,7 @@ impl Cutter<'_> {
             self.pending.push(token);
             if self.pending.len() > self.seq_len {
                 self.finish()?;
+                self.start -= 1;
                 self.pending.push(token);
             }
         }
@@ -227,7 +294,8 @@ impl Cutter<'_> {
     /// Ends the sequence. The next token is a first input.
     fn finish(&mut self) -> Result<(), DataError> {
         mark_documents(&mut self.pending, self.separator);
-        let goes_on = self.pending.len() < 2 || (self.visit)(&self.pending);
+        let goes_on = self.pending.len() < 2 || (self.visit)(self.start, &self.pending);
+        self.start += self.pending.len() as u64;
         self.pending.clear();
         if goes_on { Ok(()) } else { Err(DataError::Stopped) }
     }

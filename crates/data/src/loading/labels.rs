@@ -49,6 +49,13 @@ impl Config {
         }
         all
     }
+
+    /// The labels under which the `run` reports the evaluation texts that have these `names`.
+    pub fn evaluation_labels(&self, run: &Path, names: &[&str]) -> Vec<String> {
+        let corpora = self.weighted_labels(run).into_iter().filter(|_| self.mixture.len() > 1);
+        let mut labels = Labels(corpora.map(|(label, _)| label).collect());
+        names.iter().map(|name| labels.take_for_evaluation(&plain_label(name))).collect()
+    }
 }
 
 /// The [label](Corpus::label) of the dataset in `dir`, which need not be readable.

@@ -19,9 +19,8 @@ use super::mixture::{
 use super::permutation::Permutation;
 use super::positions::{MixtureIdentity, ReadPosition, ReadPositions};
 use super::weights::read_mixture;
-use crate::storage::documents::mark_documents;
 use crate::storage::split::MAX_SEQ_LEN;
-use crate::{Batch, DataError, MASKED, Manifest, Subset, Tokenizer};
+use crate::{Batch, DataError, Manifest, Subset, Tokenizer};
 
 /// `[data]`: the training dataset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -45,14 +44,23 @@ pub struct Config {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend("without_effect" = "an evaluation changes no weight"))]
     pub validation: Vec<PathBuf>,
-    /// The hashes of datasets that get no held-out loss, because an earlier run has trained on
-    /// their held-out text. Default: those whose files a parent has split in another way.
+    /// The solved examples before each item of a task in `validation`. Default: 0.
+    #[serde(skip_serializing_if = "is_zero")]
+    #[schemars(extend("without_effect" = "an evaluation changes no weight"))]
+    pub shots: usize,
+    /// For each scored text, its hash and what the model is trained on: `HASH held-out` with the
+    /// passages to leave out, or `HASH trained`. A dataset with only its hash gets no held-out
+    /// loss. Default: what the run finds when it starts.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(extend("without_effect" = "an evaluation changes no weight"))]
     pub seen: BTreeSet<String>,
     /// Where the directories are.
     #[serde(skip)]
     pub storage: Storage,
+}
+
+fn is_zero(shots: &usize) -> bool {
+    *shots == 0
 }
 
 impl Config {
@@ -76,8 +84,8 @@ impl Config {
     /// Opens one of its datasets to train on.
     pub(super) fn open_corpus(&self, dir: &Path) -> Result<Corpus, DataError> {
         let corpus = Corpus::open_in(&self.storage, dir)?;
-        let is_seen = self.seen.contains(&corpus.manifest().dataset_hash().to_string());
-        Ok(if is_seen { corpus.without_heldout() } else { corpus })
+        let seen = self.seen_text(corpus.manifest().dataset_hash());
+        Ok(corpus.with_seen(seen))
     }
 
     /// The manifests of the datasets that consist of chats, as far as they can be read.
@@ -176,7 +184,7 @@ impl Dataset {
         let count = if self.sources().is_empty() { count } else { 0 };
         let mut bytes = 0;
         for index in 0..count {
-            bytes += self.tokenizer().text_bytes(&self.heldout_sequence(index, seq_len)?[1..]);
+            bytes += self.corpus().text_bytes(&self.heldout_sequence(index, seq_len)?[1..]);
         }
         Ok(bytes)
     }
@@ -209,6 +217,7 @@ impl Dataset {
     }
 
     /// Held-out sequence `index`: `seq_len + 1` tokens with their flags ([`crate::token_id`]).
+    /// Passages that the model is trained on are masked.
     pub fn heldout_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
         self.sequence(Subset::HeldOut, index, seq_len)
     }
@@ -237,12 +246,10 @@ impl Dataset {
         for corpus in self.corpora() {
             let end = first + corpus.count(subset, seq_len)?;
             if index < end {
-                let place = corpus.locate(subset, index - first, seq_len)?;
-                let mut tokens = vec![0; (place.end - place.start) as usize];
-                corpus.read(place.start, &mut tokens)?;
-                mark_documents(&mut tokens, corpus.manifest().separator);
-                // A held-out stream may be shorter than a sequence.
-                tokens.resize(seq_len + 1, corpus.tokenizer().end_of_text() | MASKED);
+                let (start, mut tokens) = corpus.sequence(subset, index - first, seq_len)?;
+                if let Some(seen) = corpus.seen().filter(|_| subset == Subset::HeldOut) {
+                    seen.overlap.mask(start, &mut tokens);
+                }
                 return Ok(tokens);
             }
             first = end;

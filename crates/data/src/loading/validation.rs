@@ -5,7 +5,7 @@ use std::sync::Arc;
 use neuroshard_base::crypto::Hash;
 
 use super::labels::{Labels, plain_label};
-use crate::{ChoiceTask, Config, Corpus, DataError, Dataset};
+use crate::{ChoiceTask, Config, Corpus, DataError, Dataset, Overlap};
 
 /// An element of `data.validation`.
 #[derive(Clone, Debug)]
@@ -13,6 +13,8 @@ pub struct ValidationSet {
     /// Its [label](Corpus::label), which no other set and no corpus of the mixture has.
     pub name: String,
     pub text: ValidationText,
+    /// Whether the model is trained on too much of it.
+    pub is_trained_text: bool,
 }
 
 /// What a validation set holds.
@@ -21,7 +23,7 @@ pub enum ValidationText {
     /// Its held-out sequences are those to evaluate on.
     Dataset(Arc<Dataset>),
     /// The items, and their tokens as [`EncodedTask::pack`](crate::EncodedTask::pack) gives them.
-    Task(ChoiceTask, Vec<Vec<u32>>),
+    Task(Box<ChoiceTask>, Vec<Vec<u32>>),
 }
 
 impl ValidationSet {
@@ -49,7 +51,10 @@ pub fn open_validation_sets(
         if let Some(task) = ChoiceTask::open_in(&config.storage, dir)? {
             let sequences = task.encode(training.tokenizer(), seq_len)?.pack(seq_len);
             let name = labels.take_for_evaluation(&plain_label(&task.name));
-            sets.push(ValidationSet { name, text: ValidationText::Task(task, sequences) });
+            let seen = config.seen_text(task.id());
+            let is_trained_text = seen.is_some_and(|seen| seen.overlap == Overlap::Most);
+            let text = ValidationText::Task(Box::new(task), sequences);
+            sets.push(ValidationSet { name, text, is_trained_text });
             continue;
         }
         let invalid = |reason: String| Err(DataError::Input { path: dir.clone(), reason });
@@ -63,8 +68,13 @@ pub fn open_validation_sets(
         Corpus::expect_one_template(training.corpora().chain([&corpus]))?;
         let hash = corpus.manifest().dataset_hash();
         let is_trained_on = training.corpora().any(|it| it.manifest().dataset_hash() == hash);
-        let dataset =
-            Dataset::from(if is_trained_on { corpus } else { corpus.into_validation_set() });
+        let mut seen = config.seen_text(hash);
+        // The user has asked for this loss, so it is labeled instead of withheld.
+        if let Some(seen) = seen.as_mut().filter(|seen| seen.overlap == Overlap::Files) {
+            seen.overlap = Overlap::Most;
+        }
+        let corpus = if is_trained_on { corpus } else { corpus.into_validation_set() };
+        let dataset = Dataset::from(corpus.with_seen(seen));
         if dataset.num_heldout(seq_len)? == 0 {
             return invalid(format!(
                 "it has no held-out sequence of {seq_len} tokens; add text, or remove it from \
@@ -72,7 +82,9 @@ pub fn open_validation_sets(
             ));
         }
         let name = labels.take_for_evaluation(&dataset.corpus().label());
-        sets.push(ValidationSet { name, text: ValidationText::Dataset(Arc::new(dataset)) });
+        let is_trained_text = dataset.corpus().is_trained_text();
+        let text = ValidationText::Dataset(Arc::new(dataset));
+        sets.push(ValidationSet { name, text, is_trained_text });
     }
     Ok(sets)
 }

@@ -86,6 +86,7 @@ impl Preparation {
             options: Options {
                 end_token: tokenizer.as_ref().and_then(|it| it.token_text(it.end_of_text())),
                 max_seq_len: Some(max_seq_len(options)),
+                hides_file_name: false,
                 tokenizer: None,
                 chat_template: None,
                 inputs_info: None,
@@ -269,7 +270,7 @@ impl Recipe {
 fn corpus_name(paths: &[PathBuf], options: &Options) -> String {
     match (&options.hub, paths) {
         (Some(hub), _) => hub.name().to_owned(),
-        (None, [path]) => {
+        (None, [path]) if path.is_dir() || !options.hides_file_name => {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             if path.is_dir() { &name[..] } else { without_extension(&name) }.to_owned()
         }

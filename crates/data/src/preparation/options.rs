@@ -72,6 +72,10 @@ pub struct Options {
     /// mixture that say so. It is only recorded, for an audit to learn it again. Default false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shares_tokenizer: bool,
+    /// Whether the corpus is not named after its one file, because others may get the dataset.
+    /// Default false.
+    #[serde(skip)]
+    pub hides_file_name: bool,
 }
 
 /// How records become documents: the options that `train` shares with `prepare`.
@@ -150,6 +154,7 @@ impl Default for Options {
             mask_documents: false,
             private: false,
             shares_tokenizer: false,
+            hides_file_name: false,
         }
     }
 }

@@ -51,7 +51,7 @@ fn prepare_file(dir: &Path, name: &str, text: String, options: &Options) -> Data
 /// The text of a stream, without the ends of its documents.
 fn stream(dataset: &Dataset, split: NamedSplit) -> String {
     let mut tokens = Vec::new();
-    let add = |sequence: &[u32]| {
+    let add = |sequence: &[u32], _| {
         tokens.extend(sequence[1..].iter().map(|&token| token_id(token)).filter(|&it| it != 0));
         Ok::<_, neuroshard_data::DataError>(())
     };

@@ -75,6 +75,8 @@ fn variants(info: PathBuf) -> Vec<Options> {
         mask_documents: _,
         private: _,
         shares_tokenizer: _,
+        // Only its effect on the name is.
+        hides_file_name: _,
     } = Options::default();
     let base = || Options { vocab_size: 257, ..Options::default() };
     let chats = || Options { text: pair(), ..with_model() };

@@ -238,7 +238,11 @@ impl Genesis {
 
     /// The inner training plan for the dataset with this hash.
     pub fn plan(&self, dataset: Hash) -> Result<Plan, ValidationErrors> {
-        let run = train::Run { dir: "federation".into(), seed: self.federation.seed, parent: None };
+        let run = train::Run {
+            dir: "federation".into(),
+            seed: self.federation.seed,
+            ..Default::default()
+        };
         Plan::new(&self.parts(&run), dataset)
     }
 

@@ -155,6 +155,11 @@ impl History {
         self.bundle_path(id, "")
     }
 
+    /// The directory that has those of all bundles.
+    pub fn bundles_dir(&self) -> PathBuf {
+        self.dir().join(BUNDLES)
+    }
+
     /// Whether a bundle is here.
     pub fn has_bundle(&self, id: BlobRef) -> bool {
         files::exists(&self.bundle_dir(id).join(INDEX_FILE))
@@ -255,7 +260,7 @@ impl History {
     }
 
     fn bundle_path(&self, id: BlobRef, suffix: &str) -> PathBuf {
-        self.dir().join(BUNDLES).join(format!("{}.{}{suffix}", id.hash, id.size_bytes))
+        self.bundles_dir().join(format!("{}.{}{suffix}", id.hash, id.size_bytes))
     }
 
     fn list_bundles(&self, suffix: &str) -> Result<Vec<BlobRef>, Error> {

@@ -135,6 +135,8 @@ impl SpanEngine<'_> {
             eval_tokens: found.tokens,
             loss_se: found.loss_se,
             eval_sequences: found.sequences,
+            left_out_tokens: found.left_out_tokens,
+            is_unchecked: found.is_unchecked,
             eval_ms: begun.elapsed().as_secs_f64() * 1e3,
             ..EvalRecord::default()
         };

@@ -13,8 +13,9 @@ use neuroshard_formats::export::{BaseModelName, KeptFile, SOURCE_ADAPTER};
 use neuroshard_model::{Dims, Lora, MergeLoss, TokenSet};
 use neuroshard_protocol::BlobRef;
 use neuroshard_run::job::{
-    AgreedModel, Error, FederationError, MemberWeights, Model, ModelOptions, TOKENIZER_FILE,
-    TextKind, TokenSearch, attachments, tokenizer_file, warn_of_short_context, with_local_data,
+    AgreedModel, Error, FederationError, MemberWeights, Model, ModelOptions, ModelReading,
+    TOKENIZER_FILE, TextKind, TokenSearch, attachments, tokenizer_file, warn_of_short_context,
+    with_local_data,
 };
 use neuroshard_train::train;
 use neuroshard_train::train::PrivacyStatement;
@@ -54,6 +55,11 @@ impl InitialModel {
         let files = model.weights();
         if model.config.privacy.is_on() || files.has_attachment(PrivacyStatement::FILE) {
             return Err(Error::private_parent(model.path()));
+        }
+        if model.lineage()?.reveals_private_text {
+            let reason =
+                "it was trained on a private text without noise, and every member would get it";
+            return Err(Error::invalid(&model.path().display().to_string(), reason));
         }
         model.check_has_tokenizer()?;
         let tokenizer = match model.pretrained() {
@@ -154,8 +160,8 @@ impl InitialModel {
                 .attach(&mut kept);
         }
         if let Some(model) = self.model() {
-            if model.lineage()?.has_private_work {
-                Lineage { has_private_work: true, ..Lineage::from_attachments(&kept)? }
+            if let Lineage { has_private_work: true, budgets, .. } = model.lineage()? {
+                Lineage { has_private_work: true, budgets, ..Lineage::from_attachments(&kept)? }
                     .attach(&mut kept);
             }
             warn_of_short_context(model.context_length()?, genesis.train.seq_len);
@@ -227,6 +233,17 @@ impl InitialModel {
         files.retain(|file| file.name != StageRecord::FILE);
         self.weights().texts()?.attach(&mut files);
         Ok(files)
+    }
+
+    /// What it has been trained on.
+    pub fn reading(&self) -> Result<ModelReading, Error> {
+        if let Some(model) = self.model() {
+            return Ok(model.reading()?);
+        }
+        let weights = self.weights();
+        let is_whole = weights.origin()?.began_at_random();
+        let path = weights.path().to_owned();
+        Ok(ModelReading { texts: weights.texts()?, is_whole, path, ..ModelReading::default() })
     }
 
     fn weights(&self) -> &dyn StoredWeights {

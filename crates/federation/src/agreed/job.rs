@@ -1,5 +1,6 @@
 //! What the members of a federation train, as defined by its genesis file.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -117,6 +118,12 @@ impl FederatedJob {
         let plan = plan_for(&config, &dataset)?;
         let loader = plan.loader(dataset.clone())?;
         Ok(Self { config, plan, dataset, loader, private: None })
+    }
+
+    /// Its loader, without the held-out passages that `seen` leaves out.
+    pub fn loader_with(&self, seen: BTreeSet<String>) -> Result<Loader, Error> {
+        let data = neuroshard_data::Config { seen, ..self.config.data.clone() };
+        Ok(self.plan.loader(Arc::new(Dataset::open(&data)?))?)
     }
 
     /// The plan of the inner training, for the initial model.

@@ -37,7 +37,7 @@ impl CorpusFacts {
 
 /// `name`, with a number if that `is_used`.
 pub(crate) fn unused_name(name: &str, is_used: impl Fn(&str) -> bool) -> String {
-    let stem = &name[..name.len().min(PublicCorpus::MAX_NAME_BYTES - NUMBER_BYTES)];
+    let stem = &name[..name.floor_char_boundary(PublicCorpus::MAX_NAME_BYTES - NUMBER_BYTES)];
     let mut free = name.to_owned();
     for number in 2.. {
         if !is_used(&free) {
@@ -68,10 +68,10 @@ fn sample_bytes_per_token(corpus: &Corpus) -> Result<f64, Error> {
 
 /// A dataset's own name may be any text, or empty.
 fn plain_name(name: &str) -> String {
-    let parts = name.split(|c: char| !c.is_ascii_alphanumeric() && !"_.".contains(c));
+    let parts = name.split(|c: char| !PublicCorpus::is_letter(c) && !"_.".contains(c));
     let joined = Vec::from_iter(parts.filter(|part| !part.is_empty())).join("-");
     let mut plain = joined.trim_start_matches(['-', '_', '.']).to_owned();
-    plain.truncate(PublicCorpus::MAX_NAME_BYTES);
+    plain.truncate(plain.floor_char_boundary(PublicCorpus::MAX_NAME_BYTES));
     if PublicCorpus::check_name(&plain).is_ok() { plain } else { "text".to_owned() }
 }
 
@@ -106,8 +106,10 @@ mod tests {
         let longest = "a".repeat(64);
         assert_eq!(
             names.map(plain_name),
-            ["my-novels-2", "force", "text", "text", "text", &longest]
+            ["my-novels-2", "force", "романы", "text", "text", &longest]
         );
+        assert_eq!(plain_name(&"小".repeat(30)), "小".repeat(21));
+        assert_eq!(plain_name("bü\u{202e}cher — हिन्दी"), "bü-cher-हिन्दी");
         assert_eq!(unused_name("text", |it| ["text", "text-2"].contains(&it)), "text-3");
         assert_eq!(PublicCorpus::check_name(&unused_name(&longest, |it| it == longest)), Ok(()));
     }

@@ -50,6 +50,7 @@ impl PreparedText {
         options: Options,
         observer: DatasetObserver<'_>,
     ) -> Result<Self, Error> {
+        let options = Options { hides_file_name: true, ..options };
         let prepared = match texts {
             [text] => Self::prepare_one(&text.paths, node, &text.options(options), observer)?,
             _ => Self::prepare_several(texts, node, options)?,

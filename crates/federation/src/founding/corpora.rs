@@ -6,9 +6,9 @@ use neuroshard_base::naming::named;
 use neuroshard_data::{Manifest, WeightedDir};
 use neuroshard_diloco::genesis::{Genesis, GenesisCorpus, GenesisMember};
 use neuroshard_protocol::CorpusWeight;
-use neuroshard_run::job::{Error, node_history, readers_of_inputs};
+use neuroshard_run::job::{Error, PrivateMember, node_history, readers_of_inputs};
 
-use super::fit::skip_seen_text;
+use super::fit::fix_passages;
 use crate::agreed::{InitialModel, add_dataset, check_mixture, set_dataset};
 use crate::corpora::{CorpusFacts, RequestedCorpus, parse_weight, unused_name};
 
@@ -83,7 +83,14 @@ pub(super) fn set_corpora(
     if dirs.is_empty() {
         dirs.extend(leading.clone());
     }
-    skip_seen_text(genesis, &dirs, model)?;
+    if let Some(model) = model.and_then(InitialModel::model)
+        && model.lineage()?.has_private_work
+    {
+        for member in PrivateMember::find(model.path()) {
+            dirs.iter().try_for_each(|dir| member.check_is_not_shared(dir))?;
+        }
+    }
+    fix_passages(genesis, &dirs, model)?;
     set_dataset(genesis, model, node)?;
     let first = genesis.federation.data_bundle;
     let mut listed = Vec::<GenesisCorpus>::new();

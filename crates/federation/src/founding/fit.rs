@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 
 use neuroshard_base::naming::named;
-use neuroshard_data::Manifest;
+use neuroshard_data::{Corpus, Overlap};
 use neuroshard_diloco::genesis::{Genesis, GenesisCorpus};
-use neuroshard_run::job::{Error, have_read_heldout};
-use neuroshard_train::train::provenance::TrainingTexts;
+use neuroshard_run::job::{Error, TrainedText};
 
 use crate::agreed::InitialModel;
 
@@ -34,27 +33,41 @@ pub(super) fn warn_of_epochs(genesis: &Genesis, asked: Option<f64>) {
     }
 }
 
-/// Turns evaluations off if the `model` may have been trained on what one of `dirs` holds out.
-pub(super) fn skip_seen_text(
+/// Fixes the held-out passages of the datasets `dirs`, for a federation that starts from `model`.
+/// Without the text of that model, it turns evaluations off if the two have a file in common.
+pub(super) fn fix_passages(
     genesis: &mut Genesis,
     dirs: &[PathBuf],
     model: Option<&InitialModel>,
 ) -> Result<(), Error> {
-    let Some(model) = model else { return Ok(()) };
-    let mut texts = TrainingTexts::from_attachments(&model.files()?)?;
-    let mut has_read = false;
-    for dir in dirs {
-        let manifest = Manifest::load(dir)?;
-        texts.restore_from(dir, &manifest);
-        has_read |= have_read_heldout(&texts, dir, &manifest)?;
+    let mut trained = TrainedText::new(None);
+    dirs.iter().for_each(|dir| trained.add_dataset(dir));
+    if let Some(model) = model {
+        trained.add_model(&model.reading()?);
     }
-    if has_read {
-        genesis.train.eval_sequences = 0;
-        tracing::warn!(
-            "the federation measures no held-out loss: its model has already read some of the \
-             held-out text, or that cannot be ruled out; to measure the loss, add a validation \
-             file with new text"
-        );
+    genesis.data.forget_passages();
+    for dir in dirs {
+        if trained.may_have_heldout(dir)? {
+            genesis.train.eval_sequences = 0;
+            tracing::warn!(
+                "the federation measures no held-out loss: its model has already read some of the \
+                 held-out text, or that cannot be ruled out; to measure the loss, add a validation \
+                 file with new text"
+            );
+            return Ok(());
+        }
+    }
+    let corpora = dirs.iter().map(|dir| Corpus::open(dir)).collect::<Result<Vec<_>, _>>()?;
+    trained.note_seen(&mut genesis.data, &genesis.train, &Vec::from_iter(&corpora), &[]);
+    for corpus in &corpora {
+        let seen = genesis.data.seen_text(corpus.manifest().dataset_hash());
+        if seen.is_some_and(|seen| seen.overlap == Overlap::Most) {
+            tracing::warn!(
+                "the federation measures no held-out loss on {}: its model is trained on most of \
+                 that text; to measure the loss, add a validation file with new text",
+                corpus.label()
+            );
+        }
     }
     Ok(())
 }

@@ -38,10 +38,9 @@ pub struct Changes {
     pub grow: bool,
     /// Continues from the newest restore point at or before this round.
     pub rollback: Option<u64>,
-    /// A text that this member offers, named as for a run, and its weight unless the name ends with
-    /// `=WEIGHT`. All members can then read it. If the federation has it already, this changes its
-    /// weight, and 0 removes it. Only `=1` in the name sets it back to 1.
-    pub data: Option<(PathBuf, u32)>,
+    /// A text that this member offers, named as for a run: `TEXT` or `TEXT=WEIGHT`. All members can
+    /// then read it. If the federation has it already, this changes its weight, and 0 removes it.
+    pub data: Option<PathBuf>,
     /// How the raw files of `data` are read.
     pub text: TextOptions,
     /// Instead of `data`, a corpus that the federation has: `[OWNER/]NAME=WEIGHT`, where 0 removes
@@ -69,11 +68,11 @@ impl Changes {
 
     /// The text that it offers, if any.
     pub(super) fn locate_text(&self, ledger: &Ledger) -> Result<Option<OfferedText>, Error> {
-        let Some((path, weight)) = self.data.clone() else { return Ok(None) };
+        let Some(path) = self.data.clone() else { return Ok(None) };
         let text = self.text.clone();
         let labels = self.labels.clone();
         let config = OfferConfig { data: vec![path], text, labels, ..OfferConfig::default() };
-        OfferedText::locate(config, weight, ledger).map(Some)
+        OfferedText::locate(config, ledger).map(Some)
     }
 
     /// What it does to a corpus that the federation has, by its name.

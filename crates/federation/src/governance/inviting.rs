@@ -49,6 +49,12 @@ impl Default for InvitationConfig {
 impl InvitationConfig {
     /// Refuses what no invitee could use in the federation of `genesis`.
     fn check(&self, genesis: &Genesis) -> Result<(), Error> {
+        if self.hours == 0 {
+            return Err(Error::invalid(
+                &named("hours"),
+                "it would expire at once; give at least 1",
+            ));
+        }
         let has_noise = genesis.privacy.is_on();
         if self.without_noise && (has_noise || !self.is_private) {
             let reason = "is only for a private member of a federation without a privacy budget";

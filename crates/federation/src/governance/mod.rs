@@ -8,6 +8,7 @@
 mod agenda;
 mod changes;
 mod downloads;
+mod heldout;
 mod inviting;
 mod names;
 mod offer;

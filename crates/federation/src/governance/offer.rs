@@ -7,13 +7,14 @@ use neuroshard_base::naming::named;
 use neuroshard_data::{Manifest, Options, TextOptions};
 use neuroshard_protocol::{Amendment, BlobRef, DataChange, DataSource, Ledger, PublicCorpus, Seat};
 use neuroshard_run::job::{
-    Error, FederationError, HubSelection, JobConfig, Length, LocatedText, Request, hub_dataset,
-    node_history, readers_of_inputs, split_weight,
+    Error, FederationError, HubSelection, JobConfig, Length, LocatedText, PrivateMember, Request,
+    hub_dataset, node_history, readers_of_inputs, split_weight,
 };
 use neuroshard_train::train::StopSignal;
 
 use super::agenda::LedgerView;
 use super::downloads::Downloads;
+use super::heldout::check_keeps_heldout;
 use super::voting::{Ballot, VoteOutcome};
 use crate::agreed::add_dataset;
 use crate::corpora::{
@@ -77,10 +78,9 @@ impl OfferConfig {
 }
 
 impl OfferedText {
-    /// The one text of a proposal, whose weight may be 0. It has `weight` unless its name has one.
-    /// A `weight` of 1 is only the default for a new corpus.
-    pub fn locate(mut config: OfferConfig, weight: u32, ledger: &Ledger) -> Result<Self, Error> {
-        let mut weight = (weight != 1).then_some(f64::from(weight));
+    /// The one text of a proposal, whose weight may be 0.
+    pub fn locate(mut config: OfferConfig, ledger: &Ledger) -> Result<Self, Error> {
+        let mut weight = None;
         for argument in &mut config.data {
             let (name, own) = split_weight(argument);
             weight = own.or(weight);
@@ -127,6 +127,7 @@ impl OfferedText {
                 ));
             }
             None => {
+                PrivateMember::new(view.dir.path()).check_is_not_shared(dir)?;
                 readers_of_inputs([dir]).restrict(view.dir.path())?;
                 add_dataset(&view.genesis, &history, dir, Some(&original))?
             }
@@ -137,6 +138,9 @@ impl OfferedText {
             (Some(_), Some(_)) => self.change_of_known(&view, bundle)?,
         };
         downloads.verify(&change)?;
+        if known.is_none() {
+            check_keeps_heldout(&view, dir)?;
+        }
         Ok((change, view))
     }
 
@@ -198,7 +202,13 @@ impl OfferedText {
         let name = match &self.requested.name {
             Some(name) if is_used(name) => return Err(name_in_use(name)),
             Some(name) => name.clone(),
-            None => unused_name(&facts.name, is_used),
+            None if facts.name.is_ascii() || view.ledger.model_history().is_some() => {
+                unused_name(&facts.name, is_used)
+            }
+            None => {
+                let reason = "this federation takes only letters of ASCII; choose a name of those";
+                return Err(Error::invalid(&named("CorpusLabels::names"), reason));
+            }
         };
         let weight = parse_weight(self.weight(), &named("data"))?;
         let license = self.requested.license.clone().or(facts.license);

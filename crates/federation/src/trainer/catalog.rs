@@ -1,7 +1,7 @@
 //! The jobs of all members on these ranks: any model size, and any dataset that this machine has.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
@@ -19,8 +19,8 @@ use neuroshard_protocol::DataSource;
 use neuroshard_run::config::{Devices, RunConfig};
 use neuroshard_run::job::{
     Error, FederationError, PrivateText, Rank, RankMesh, check_gpu_heads, check_inputs_are_known,
-    memory_of_ranks, model_files, or_warn, place_in_memory, sample_bytes, sample_text,
-    with_local_data,
+    memory_of_ranks, model_files, note_later_corpora, or_warn, place_in_memory, sample_bytes,
+    sample_text, with_local_data,
 };
 use neuroshard_train::parallel::{HostState, MemoryBudget, Placement, allocatable_bytes};
 use neuroshard_train::train;
@@ -47,6 +47,8 @@ pub struct JobCatalog<'a> {
     /// The memory of each rank, measured before any model was allocated.
     memory: Vec<MemoryBudget>,
     public: FederatedJob,
+    /// The held-out passages of each corpus that it has evaluated.
+    passages: Mutex<neuroshard_data::Config>,
     /// The job on this member's own text, if it is private.
     private: Option<FederatedJob>,
     /// The rounds that this member has begun, if it is private.
@@ -88,6 +90,7 @@ impl<'a> JobCatalog<'a> {
             has_gpus,
             memory,
             public,
+            passages: Mutex::new(genesis.data.clone()),
             private: None,
             begun_rounds: None,
         })
@@ -280,6 +283,21 @@ impl<'a> JobCatalog<'a> {
         Ok(self.rank.agree(self.public.on_mixture(&self.history, sources))?.loader)
     }
 
+    /// The same, with the held-out passages of the corpora that have come since the founding.
+    /// Collective.
+    fn heldout_data(&self, sources: &[DataSource]) -> Result<Loader, Error> {
+        if sources.is_empty() || !self.genesis.data.has_passages() {
+            return self.mixture(sources);
+        }
+        let job = self.rank.agree(self.public.on_mixture(&self.history, sources))?;
+        let seen = self.rank.on_rank_zero(|| {
+            let mut data = self.passages.lock().unwrap_or_else(PoisonError::into_inner);
+            note_later_corpora(self.genesis, &self.history, &job.dataset, &mut data)?;
+            Ok(data.seen.clone())
+        })?;
+        self.rank.agree(job.loader_with(seen))
+    }
+
     fn open_job(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, Error> {
         let (plan, placement) = self.rank.agree(self.place(spec))?;
         let mesh = &self.ranks.mesh;
@@ -320,7 +338,7 @@ impl JobSource for JobCatalog<'_> {
     }
 
     fn public_data(&self, sources: &[DataSource]) -> Result<Loader, JobFailure> {
-        Ok(self.mixture(sources)?)
+        Ok(self.heldout_data(sources)?)
     }
 
     fn sample(&self, trainer: &Trainer, proceed: &dyn Fn() -> bool) -> Option<String> {

@@ -1,69 +1,30 @@
-//! [`EpsilonLimit`]: the privacy budget that the owner of a private text allows.
+//! Holds a federation to the privacy budget that the owner of a private text allows.
 //!
 //! The founders choose the noise, but the text is not theirs. So the member keeps its own limit,
 //! and its trainer compares the federation's mechanism with it before it reads the text.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_base::format::Format;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::{files, naming};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::access::STATE;
-use neuroshard_run::job::Error;
+pub use neuroshard_run::job::EpsilonLimit;
+use neuroshard_run::job::{Error, PrivateMember};
 use neuroshard_train::privacy;
 use neuroshard_train::privacy::DpSgd;
 use neuroshard_train::train::{Plan, PrivacyConfig};
-use serde::{Deserialize, Serialize};
-
-/// The largest epsilon that a private member's trainer may spend on its text.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum EpsilonLimit {
-    /// At most this, in a federation and all its successors together.
-    AtMost(f64),
-    /// Any. It may even publish updates without noise.
-    Unlimited,
-}
-
-impl FromStr for EpsilonLimit {
-    type Err = Diagnostic;
-
-    fn from_str(text: &str) -> Result<Self, Diagnostic> {
-        match text.parse::<f64>() {
-            Ok(epsilon) if epsilon > 0.0 && epsilon.is_finite() => Ok(Self::AtMost(epsilon)),
-            _ if text == UNLIMITED => Ok(Self::Unlimited),
-            _ => Err(Diagnostic::new(format!("expected a number above 0, or {UNLIMITED}"))),
-        }
-    }
-}
-
-impl fmt::Display for EpsilonLimit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::AtMost(epsilon) => epsilon.fmt(f),
-            Self::Unlimited => f.write_str(UNLIMITED),
-        }
-    }
-}
 
 /// The limit in a member's directory.
 pub(crate) struct KeptLimit {
     trainer: PathBuf,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct LimitFile {
-    epsilon: EpsilonLimit,
+    member: PrivateMember,
 }
 
 impl KeptLimit {
     pub fn new(member: &Path) -> Self {
-        Self { trainer: member.join(STATE) }
+        Self { trainer: member.join(STATE), member: PrivateMember::new(member) }
     }
 
     /// Fails if the federation adds no noise, and the owner has not agreed to that: now with
@@ -77,9 +38,8 @@ impl KeptLimit {
              reveal your text",
         )
         .with_remedy(format!(
-            "ask for a federation with privacy.epsilon. To train without noise, add {} \
-             {UNLIMITED}",
-            naming::named("max_epsilon")
+            "ask for a federation with privacy.epsilon. To train without noise, add {}",
+            naming::named("max_epsilon").with(EpsilonLimit::Unlimited)
         ))
         .into())
     }
@@ -128,7 +88,7 @@ impl KeptLimit {
                     ))
                     .into());
             }
-            None => DEFAULT,
+            None => EpsilonLimit::DEFAULT,
         })
     }
 
@@ -155,7 +115,7 @@ impl KeptLimit {
 
     /// Whether the member has ever been started on a private text.
     pub fn is_in_use(&self) -> bool {
-        self.has_secret() || files::exists(&self.trainer.join(FILE))
+        self.has_secret() || self.member.has_limit()
     }
 
     /// Leaves nothing to spend if the directory `old` of a predecessor has had a private text, so
@@ -180,16 +140,12 @@ impl KeptLimit {
     fn read_unless(&self, named: Option<EpsilonLimit>) -> Result<Option<EpsilonLimit>, Error> {
         match named {
             Some(limit) => Ok(Some(limit)),
-            None => Ok(FORMAT.read(&self.trainer.join(FILE))?.map(|it: LimitFile| it.epsilon)),
+            None => self.member.limit(),
         }
     }
 
     fn write(&self, epsilon: EpsilonLimit) -> Result<(), Error> {
-        files::create_dir(&self.trainer, 0o700)?;
-        let path = self.trainer.join(FILE);
-        FORMAT.write(&path, &LimitFile { epsilon })?;
-        files::keep(&path);
-        Ok(())
+        self.member.set_limit(epsilon)
     }
 }
 
@@ -213,12 +169,7 @@ fn round_up(epsilon: f64) -> f64 {
     (epsilon * 100.0).ceil() / 100.0
 }
 
-/// The limit of an owner who has named none.
-const DEFAULT: EpsilonLimit = EpsilonLimit::AtMost(8.0);
 const SPENT: EpsilonLimit = EpsilonLimit::AtMost(0.0);
-const UNLIMITED: &str = "unlimited";
-const FILE: &str = "epsilon-limit.json";
-const FORMAT: Format = Format::json(1, &[]);
 
 #[cfg(test)]
 mod tests {
@@ -231,7 +182,7 @@ mod tests {
         let new = KeptLimit::new(&temp.path().join("new"));
         new.exhaust_after(&old).unwrap();
         assert!(!new.is_in_use());
-        KeptLimit::new(&old).write(DEFAULT).unwrap();
+        KeptLimit::new(&old).write(EpsilonLimit::DEFAULT).unwrap();
         new.exhaust_after(&old).unwrap();
 
         let mut genesis = Genesis::default();
@@ -240,7 +191,7 @@ mod tests {
         plan.privacy = genesis.privacy;
         let refusal = new.enforce(&genesis, &plan, 1000, None).unwrap_err().to_string();
         assert!(refusal.contains("has spent already"), "{refusal}");
-        new.enforce(&genesis, &plan, 1000, Some(DEFAULT)).unwrap();
+        new.enforce(&genesis, &plan, 1000, Some(EpsilonLimit::DEFAULT)).unwrap();
         new.enforce(&genesis, &plan, 1000, None).unwrap();
     }
 }

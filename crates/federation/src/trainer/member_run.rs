@@ -24,7 +24,6 @@ use neuroshard_train::train::{StopSignal, Timeouts};
 
 use super::catalog::JobCatalog;
 use super::epsilon_limit::{EpsilonLimit, KeptLimit};
-use crate::node_dir::NodeDir;
 
 /// One invocation of a member's trainer or auditor job.
 #[derive(Clone)]
@@ -263,7 +262,7 @@ impl MemberRun {
         };
         rank.agree(rank.is_rank_zero().then(enforce).transpose())?;
         if rank.is_rank_zero() {
-            NodeDir::new(&self.dir).note_private_text(text);
+            neuroshard_run::job::PrivateMember::new(&self.dir).note_text(text);
         }
         catalog.add_private_job(job, &self.config.run.dir, has_published)
     }

@@ -40,7 +40,9 @@ fn is_exported(name: &str, part: HfPart) -> bool {
     match part {
         HfPart::Model => {
             let is_weights = name.starts_with("model") && name.ends_with(".safetensors");
-            is_weights && !name.contains('/') || name == INDEX_FILE || KeptFile::is_essential(name)
+            is_weights && !name.contains('/')
+                || [INDEX_FILE, super::MergedAdapter::FILE].contains(&name)
+                || KeptFile::is_essential(name)
         }
         HfPart::Adapter => {
             [ADAPTER_CONFIG, ADAPTER_WEIGHTS, BASE_HASH].contains(&name)

@@ -67,7 +67,7 @@ impl HfDir {
     /// Finds the tensors, and checks them against the architecture.
     pub fn with_weights(&self) -> Result<Self, Error> {
         let Self { dir, overlay, model, .. } = self;
-        let mut tensors = find_tensors(dir)?;
+        let mut tensors = with_usual_names(find_tensors(dir)?);
         // Some programs save a tied table under its other name.
         if model.dims.tied && !tensors.contains_key(EMBEDDING) {
             let head = tensors.remove(LM_HEAD);
@@ -230,6 +230,12 @@ impl HfDir {
         let mut left: BTreeSet<&str> = self.tensors.keys().map(String::as_str).collect();
         for part in self.weights.iter().flat_map(|w| &w.parts) {
             let Some(TensorLocation { file, entry }) = self.tensors.get(&part.name) else {
+                let own = format!(".{}", part.name.trim_start_matches("model."));
+                if let Some(other) = self.tensors.keys().find(|name| name.ends_with(&own)) {
+                    let what = format!("tensor {} is called {other}", part.name);
+                    let remedy = "save the language model alone, without this prefix";
+                    return Err(Error::rejected(&self.dir, what, remedy));
+                }
                 let remedy = if part.name == LM_HEAD {
                     "if the embedding is its LM head, set tie_word_embeddings to true"
                 } else {
@@ -255,7 +261,14 @@ impl HfDir {
         if left.contains(LM_HEAD) && self.head_is_copy()? {
             left.remove(LM_HEAD);
         }
-        let Some(name) = left.into_iter().find(|name| !name.ends_with(DERIVED)) else {
+        // Other heads, such as that of a reward, do not affect the next token.
+        let (unknown, heads): (Vec<_>, Vec<_>) = (left.into_iter())
+            .filter(|name| !name.ends_with(DERIVED))
+            .partition(|name| name.starts_with("model.") || name.starts_with("lm_head."));
+        let Some(&name) = unknown.first() else {
+            if let Some(first) = heads.first() {
+                tracing::warn!("left out the tensors of other heads, such as {first:?}");
+            }
             return Ok(());
         };
         let path = self.tensors.get(name).map_or(self.dir.clone(), |t| self.dir.join(&t.file));
@@ -297,6 +310,21 @@ fn find_tensors(dir: &Path) -> Result<BTreeMap<String, TensorLocation>, Error> {
     let entries = header::read(&dir.join(SINGLE_FILE))?.into_iter();
     let tensor = |(name, entry)| (name, TensorLocation { file: SINGLE_FILE.to_owned(), entry });
     Ok(entries.map(tensor).collect())
+}
+
+/// `tensors` under the names of a model with its head. transformers also loads them without the
+/// prefix `model.`, and torch.compile and DistributedDataParallel add their own.
+fn with_usual_names(tensors: BTreeMap<String, TensorLocation>) -> BTreeMap<String, TensorLocation> {
+    let usual = |name: &str| {
+        let parts = name.split('.').filter(|part| !WRAPPERS.contains(part));
+        let name = Vec::from_iter(parts).join(".");
+        let is_bare = ["embed_tokens.", "layers.", "norm."].iter().any(|it| name.starts_with(it));
+        if is_bare { format!("model.{name}") } else { name }
+    };
+    if BTreeSet::from_iter(tensors.keys().map(|name| usual(name))).len() < tensors.len() {
+        return tensors;
+    }
+    tensors.into_iter().map(|(name, tensor)| (usual(&name), tensor)).collect()
 }
 
 /// The tensors in the files that an index names.
@@ -347,3 +375,5 @@ const MAX_CONFIG_BYTES: u64 = 1 << 20;
 const MAX_TOKENIZER_BYTES: u64 = 256 << 20;
 const OTHER_MODEL: &str = "config.json and weights belong to different models: get both again";
 const OTHER_FILES: &str = "index and files belong to different models: get all again";
+const WRAPPERS: [&str; 4] =
+    ["_orig_mod", "module", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"];

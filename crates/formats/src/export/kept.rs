@@ -144,7 +144,7 @@ impl KeptFiles {
             let is_model = name == TOKENIZER_FILE
                 || [super::PROVENANCE_FILE, InputList::FILE].contains(&&name[..])
                 || ADAPTER_FILES.contains(&&name[..])
-                || name == SOURCE_ADAPTER
+                || [SOURCE_ADAPTER, super::MergedAdapter::FILE].contains(&&name[..])
                 || name.ends_with(".safetensors")
                 || name.ends_with(".safetensors.index.json");
             if is_model || name.starts_with('.') {

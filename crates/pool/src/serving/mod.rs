@@ -69,6 +69,11 @@ impl<'a> ServingPool<'a> {
         model.check_is_grid("pools")?;
         let kernels = model.kernels.as_ref();
         let dims = *model.dims();
+        if model.loader().dims() != dims {
+            let reason = "a pool would round away a part of the adapter that is merged into this \
+                          export; serve its run, or BASE+ADAPTER";
+            return Err(neuroshard_base::diagnostic::Diagnostic::new(reason).into());
+        }
         let precision = model.precision();
         let tokens = PIPELINE_LANES * CONTEXTS_PER_LANE * context.next_multiple_of(CACHE_BLOCK);
         let costs = ServingCosts::new(&dims, precision, tokens);

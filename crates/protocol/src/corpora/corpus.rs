@@ -94,25 +94,28 @@ impl PublicCorpus {
     /// Checks a name. It appears in commands and on every member's terminal.
     pub fn check_name(name: &str) -> Result<(), RulesError> {
         let is_plain = (1..=Self::MAX_NAME_BYTES).contains(&name.len())
-            && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-            && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+            && name.starts_with(Self::is_letter)
+            && name.chars().all(|c| Self::is_letter(c) || "-_.".contains(c));
         let seat = name.strip_prefix(PRIVATE_PREFIX).and_then(|rest| rest.parse::<u32>().ok());
         if is_plain && seat.is_none() {
             return Ok(());
         }
         Err(RulesError::Invalid(
-            "the name of a corpus has 1 to 64 letters, digits, `-`, `_`, `.`, begins with a letter \
-             or a digit, and is not private-N",
+            "the name of a corpus has 1 to 64 bytes of letters, digits, `-`, `_`, `.`, begins with \
+             a letter or a digit, and is not private-N",
         ))
+    }
+
+    /// Whether a name may begin with `c`. This must not depend on the version of Unicode, so beyond
+    /// ASCII, all count that are visible and no general punctuation.
+    pub fn is_letter(c: char) -> bool {
+        let is_space_or_sign =
+            matches!(c, '\0'..='\u{bf}' | '\u{1680}' | '\u{2000}'..='\u{2bff}' | '\u{3000}');
+        c.is_ascii_alphanumeric() || !is_space_or_sign && !is_invisible(c)
     }
 
     /// Checks a license, which must not move the cursor, break the line or reorder the text.
     pub fn check_license(license: &str) -> Result<(), RulesError> {
-        let is_invisible = |c: char| {
-            c.is_control()
-                || matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}')
-                || matches!(c, '\u{2060}'..='\u{206f}' | '\u{feff}')
-        };
         if (1..=Self::MAX_LICENSE_BYTES).contains(&license.len()) && !license.contains(is_invisible)
         {
             return Ok(());
@@ -206,6 +209,12 @@ impl CorpusEntry {
             license: None,
         }
     }
+}
+
+fn is_invisible(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}')
+        || matches!(c, '\u{2060}'..='\u{206f}' | '\u{feff}')
 }
 
 const PRIVATE_PREFIX: &str = "private-";

@@ -3,7 +3,10 @@
 use neuroshard_base::crypto::PeerId;
 
 use super::{Ledger, LedgerEvent, RestorePoint};
-use crate::{Amendment, ByzantineFraction, Charter, DataChange, Grant, Member, RulesError, Seat};
+use crate::{
+    Amendment, ByzantineFraction, Charter, DataChange, Grant, Member, PublicCorpus, RulesError,
+    Seat,
+};
 
 /// An invitation proposes f = 1/3 from this many trainers on.
 const TRAINERS_FOR_A_THIRD: usize = 4;
@@ -28,6 +31,13 @@ impl Ledger {
             }
         }
         self.check_kept_work(amendment)?;
+        if let DataChange::Offer(PublicCorpus { name, .. }) | DataChange::Labels { name, .. } =
+            &amendment.data
+            && !name.is_ascii()
+            && !self.rules.flags.keeps_model_history
+        {
+            return invalid("in this federation, the name of a corpus has only letters of ASCII");
+        }
         let grows = next.model_size > self.charter.model_size;
         if grows && (amendment.rollback.is_some() || !self.has_work_left(&next)) {
             return invalid("the model cannot grow in a rollback, or once the run has finished");

@@ -154,7 +154,7 @@ fn list_files(repository: &Repository) -> Result<BTreeSet<String>, HubError> {
         &HfListing::SIDE_FILES,
         &HfListing::WEIGHT_FILES,
         &FURTHER_FILES,
-        &[InputList::FILE],
+        &[InputList::FILE, export::MergedAdapter::FILE],
         &PICKLES,
     ];
     find_files(repository, BTreeSet::from_iter(usual.concat()))

@@ -63,6 +63,9 @@ pub struct JobConfig {
     pub from: Option<PathBuf>,
     /// Which weights it takes if that is a federation's member.
     pub member_weights: super::MemberWeights,
+    /// The most that the run and its ancestors may spend on its text together. Default: what the
+    /// private member with this text allows, or 8 after any private member, and otherwise any.
+    pub max_epsilon: Option<super::EpsilonLimit>,
     /// Whether the run is that of `pool start --grow`. Its size and learning rate then only say
     /// where it begins, and it resumes with those that it has reached.
     pub grow: bool,

@@ -7,7 +7,7 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{DataError, is_prepared};
 
 use super::data::{LocatedText, hub_dataset};
-use super::model::{EvalText, StoredModel, split_at_plus};
+use super::model::{EvalText, Scoring, StoredModel, split_at_plus};
 use super::{EvalObserver, EvalOptions, EvalReport, Model, ModelError, ModelOptions};
 
 /// Models and texts that are open, and ready to be scored. One model at a time is in memory.
@@ -63,7 +63,10 @@ impl Comparison {
         if all.texts.is_empty() {
             let models = || all.models.iter().map(|(_, model)| model);
             let run = models().find(|it| it.config.data.first_dir().is_some());
-            let text = EvalText::from_run(run.unwrap_or(&all.models[0].1))?;
+            let mut text = EvalText::from_run(run.unwrap_or(&all.models[0].1))?;
+            if let EvalText::Own(run) = &mut text {
+                run.keeps_passages = all.models.len() == 1;
+            }
             all.texts.push((None, text));
         }
         Ok(all)
@@ -90,13 +93,7 @@ impl Comparison {
         let split = self.options.split.map(|split| split.to_string());
         match LocatedText::find_for_evaluation(name, split.as_deref()) {
             Ok(located) => {
-                let description = located.describe_sample();
-                let mut text = EvalText::from_split(located.paths, description, &self.options)?;
-                if let EvalText::Files { is_estimate, .. } | EvalText::Task { is_estimate, .. } =
-                    &mut text
-                {
-                    *is_estimate |= located.sample.is_some_and(|sample| sample.has_more_files);
-                }
+                let text = EvalText::from_located(located, name, &self.options)?;
                 self.texts.push((Some(name.to_owned()), text));
                 Ok(())
             }
@@ -108,7 +105,8 @@ impl Comparison {
     }
 
     /// Scores each model on each text, as [`Model::evaluate_with`] does. The default length follows
-    /// from the shortest context of all models.
+    /// from the shortest context of all models, and a passage that any of them has been trained on
+    /// is left out for all.
     ///
     /// # Errors
     /// As [`Model::evaluate`].
@@ -117,11 +115,12 @@ impl Comparison {
         observer: EvalObserver<'_>,
     ) -> Result<Vec<ComparedScore<'_>>, ModelError> {
         let mut scores = Vec::new();
+        let trained = Model::trained_text(self.models.iter().map(|(_, model)| model))?;
+        let scoring = Scoring { context: self.context, options: &self.options, trained: &trained };
         for (model_name, model) in &self.models {
             model.warn_of_its_scores();
             for (text_name, text) in &self.texts {
-                let report = match model.evaluate_text(text, self.context, &self.options, observer)
-                {
+                let report = match model.evaluate_text(text, scoring, observer) {
                     Err(error) if self.models.len() > 1 => {
                         let which = format!("cannot evaluate {}", model_name.display());
                         return Err(error.diagnose().context(which).into());

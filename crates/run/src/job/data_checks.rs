@@ -3,15 +3,17 @@
 use std::sync::Arc;
 
 use neuroshard_base::diagnostic::Diagnostic;
-use neuroshard_data::{Corpus, Dataset, InputList, ValidationText, open_validation_sets};
+use neuroshard_base::naming::named;
+use neuroshard_data::{
+    ChoiceTask, Corpus, Dataset, InputList, ValidationText, open_validation_sets,
+};
 use neuroshard_train::train::Plan;
-use neuroshard_train::train::provenance::Lineage;
 
 use super::data::is_stories;
 use super::inputs::{FirstState, JobInputs};
 use super::little_data::warn_of_little_data;
 use super::model::check_tokenizer_of;
-use super::private_text::{PrivateText, check_inputs_are_known, check_is_public};
+use super::private_text::{PrivateText, check_is_public};
 use super::{Error, PreparationLevel, check_vocab};
 
 impl JobInputs {
@@ -41,6 +43,7 @@ impl JobInputs {
         } else {
             let usage = "the run adds no noise without privacy.epsilon";
             dataset.corpora().try_for_each(|it| check_is_public(it.dir(), it.manifest(), usage))?;
+            self.check_has_no_private_text(&dataset)?;
         }
         Ok(Some(dataset))
     }
@@ -49,17 +52,22 @@ impl JobInputs {
     pub(super) fn check_sequences(&self, plan: &Plan, dataset: &Arc<Dataset>) -> Result<(), Error> {
         let seq_len = plan.train.seq_len;
         for set in open_validation_sets(&self.config.data, dataset, seq_len)? {
-            let ValidationText::Dataset(text) = &set.text else { continue };
-            let corpus = text.corpus();
-            let usage = "the losses on data.validation are recorded without noise";
-            check_is_public(corpus.dir(), corpus.manifest(), usage)?;
-            // Of a dataset that the run trains on, only the held-out text is scored.
-            let hash = corpus.manifest().dataset_hash();
-            if dataset.corpora().all(|it| it.manifest().dataset_hash() != hash) {
-                self.warn_if_parent_has_read(&set.name, corpus)?;
+            match &set.text {
+                ValidationText::Dataset(text) => {
+                    let usage = "the losses on data.validation are recorded without noise";
+                    check_is_public(text.corpus().dir(), text.corpus().manifest(), usage)?;
+                }
+                ValidationText::Task(task, _) if self.is_new() => self.check_cuts(task, dataset)?,
+                ValidationText::Task(..) => {}
+            }
+            if set.is_trained_text {
+                warn_of_trained_text(&set.name);
             }
         }
         for corpus in dataset.corpora() {
+            if corpus.is_trained_text() {
+                warn_of_trained_text(&format!("the held-out part of {}", corpus.name()));
+            }
             // The end of the run says it too, which is enough for a tiny text or a user's choice.
             let is_unexpected = corpus.manifest().split.validation_tokens > 0
                 || !corpus.manifest().split.has_streams();
@@ -70,6 +78,22 @@ impl JobInputs {
         let loader = plan.loader(dataset.clone())?;
         if self.is_new() {
             warn_of_little_data(&self.explanations, plan, &loader);
+        }
+        Ok(())
+    }
+
+    /// Checks that the run scores the same tokens of `task` as `eval` would.
+    fn check_cuts(&self, task: &ChoiceTask, dataset: &Dataset) -> Result<(), Error> {
+        let seq_len = self.config.train.seq_len;
+        let cut = task.encode(dataset.tokenizer(), seq_len)?.truncated;
+        let parent = self.new_run.as_ref().and_then(|run| run.parent.as_ref());
+        let items = format!("{cut} items of {} have more than {seq_len} tokens", task.name);
+        if cut > 0 && parent.is_some_and(|parent| parent.context > seq_len) {
+            let problem = format!("{items}, so the run would cut what `eval` scores in full");
+            let remedy = format!("raise {}, or score the task afterwards", named("train.seq_len"));
+            return Err(Diagnostic::new(problem).with_remedy(remedy).into());
+        } else if cut > 0 {
+            tracing::warn!("{items}, and lose their start, as they do in `eval`");
         }
         Ok(())
     }
@@ -102,29 +126,11 @@ impl JobInputs {
         }
         text.check_preparation(self.config.given.contains("train.seq_len").then_some(seq_len), None)
     }
+}
 
-    /// Checks that the parent has not spent anything on the private `text` in `dataset`.
-    fn check_private_parent(&self, text: &PrivateText<'_>, dataset: &Dataset) -> Result<(), Error> {
-        let Some((saved, name)) = self.open_parent()?.zip(self.request.from.as_ref()) else {
-            return Ok(());
-        };
-        let texts = self.parent_texts(&saved)?;
-        let mut has_read = saved.manifest().plan.get("data") == Some(&dataset.hash().to_string())
-            || text.is_among(&texts)?;
-        let parent = self.new_run.as_ref().and_then(|run| run.parent.as_ref());
-        for dir in parent.iter().flat_map(|it| it.config.data.dirs()) {
-            has_read |= text.is_in_dataset(dir)?;
-        }
-        let problem = if has_read {
-            "or an ancestor of it has read the same text without noise"
-        } else if Lineage::from_checkpoint(&saved)?.has_private_work {
-            "was trained by a private member, whose text may be this one and would get a second \
-             budget"
-        } else {
-            return check_inputs_are_known(&texts, name.display());
-        };
-        Err(Diagnostic::new(format!("{} {problem}", name.display()))
-            .with_remedy("start from a new model, or from one that was trained on other text")
-            .into())
-    }
+fn warn_of_trained_text(text: &str) {
+    tracing::warn!(
+        "the model is trained on too much of {text}, so that score is labeled as one on trained \
+         text, and decides nothing; to measure a loss, evaluate on new text"
+    );
 }

@@ -116,13 +116,14 @@ impl JobInputs {
     /// The second half of [`Request::resolve`]. Whatever can be checked without the weights is
     /// checked before they are downloaded.
     pub fn resolve(mut self, hardware: Hardware) -> Result<ResolvedJob, Error> {
-        self.note_seen_text()?;
+        let trained = self.find_trained_text()?;
         let dataset = self.open_dataset()?.map(Arc::new);
         let dataset_hash = dataset.as_ref().map(|dataset| dataset.hash());
         self.derive(hardware, dataset.as_deref())?;
         self.check_schedule()?;
         self.check_hardware(hardware, dataset.as_deref())?;
         self.prepare_evaluation_texts(dataset.as_deref())?;
+        let dataset = dataset.map(|dataset| self.fix_passages(trained, dataset)).transpose()?;
         if let Some(dataset) = &dataset {
             self.check_sequences(&self.plan(hardware, Some(dataset))?, dataset)?;
         }

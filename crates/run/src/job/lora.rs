@@ -65,8 +65,8 @@ pub(super) fn warn_of_rounded_export(loss: &MergeLoss, dtype: ExportDtype) {
     };
     match lost {
         Some(lost) if dtype == ExportDtype::F32 => tracing::warn!(
-            "the merged weights have the whole adapter, but rounding them to bf16, as this program \
-             and most others do when they load a model, loses {lost:.0}% of it; export with \
+            "the merged weights have the whole adapter, but rounding them to bf16, as most other \
+             programs do when they load a model, loses {lost:.0}% of it; export with \
              {}, or compute in f32",
             named("ExportFormat::Adapter")
         ),

@@ -27,6 +27,8 @@ mod model;
 mod open;
 mod parent_pin;
 mod preview;
+mod private_member;
+mod private_parent;
 mod private_text;
 mod ranks;
 mod readers;
@@ -36,12 +38,14 @@ mod resolve;
 mod resolved;
 mod run_target;
 mod sample;
+mod seeds;
 mod seen_text;
 mod self_test;
 mod setup;
 mod speed;
 mod stored_config;
 mod train;
+mod trained_text;
 mod weights_view;
 
 pub use arguments::{JobConfig, ResumeMode};
@@ -51,7 +55,7 @@ pub use branch::{Branch, BranchCommand};
 pub use comparison::{ComparedScore, Comparison};
 pub use conversion::ParentModel;
 pub use data::{
-    HubSelection, LocatedText, NamedReport, find_tokenizer, hub_dataset, is_stories,
+    HubSelection, LocatedText, NamedReport, find_tokenizer, has_stories, hub_dataset, is_stories,
     likely_options, names, options_for_text, prepare, prepare_cached, prepare_corpora,
     prepare_stories, prepare_stories_for_model, restore_stories, show_progress, split_weight,
     tokenizer_of,
@@ -79,8 +83,8 @@ pub use model::member::{
     AgreedModel, CHAIN_FILE, GENESIS_FILE, ModelWork, RoundMixture, SignedHistory, check_bundle,
     check_file, federation_settings, genesis_in, last_clean_point, last_clean_snapshot, lineage_of,
     lineage_with_history, missing_dataset, model_files, newest_mixture, newest_sources,
-    node_history, origin_of, read_genesis, read_model_history, seat_name, training_texts,
-    with_local_data,
+    node_history, note_later_corpora, origin_of, read_genesis, read_model_history, seat_name,
+    training_texts, with_local_data,
 };
 pub use model::{
     AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,
@@ -90,6 +94,7 @@ pub use model::{
     StoredModel, TextKind, WeightLoader, free_bytes, split_at_plus, tokenizer_file,
 };
 pub use preview::{DataUse, PrivacyBudget, RunPreview};
+pub use private_member::{EpsilonLimit, PrivateMember, account_dir};
 pub use private_text::{PrivateText, check_inputs_are_known, check_is_public};
 pub use ranks::{PeakMemory, PoolSeat, Rank, RankMesh};
 pub use readers::{model_dirs, readers_of_inputs};
@@ -97,7 +102,7 @@ pub use request::{Length, Request, check_data};
 pub use resolve::{PreparationLevel, Target, resolve};
 pub use resolved::{JobStart, ResolvedJob};
 pub use sample::{generate, or_warn, sample_bytes, sample_text};
-pub use seen_text::have_read_heldout;
+pub use seeds::Replicate;
 pub use self_test::{
     EntryStatus, GPU_WORKER, GpuReportEntry, TRAIN_WORKER, describe_driver, describe_gpu,
     diagnose_gpu,
@@ -109,6 +114,7 @@ pub use setup::{
 pub use speed::{measure_rank_speed, ranks_on_a_device, time_steps, trial_plan};
 pub use stored_config::read_stored_config;
 pub use train::{Job, JobEvent, JobOptions, JobOutcome};
+pub use trained_text::{ModelReading, TrainedText};
 pub use weights_view::WeightsView;
 
 pub use crate::config::{Error as ConfigError, RunConfig};

@@ -28,6 +28,7 @@ pub struct Request {
     pub text: TextOptions,
     pub from: Option<PathBuf>,
     pub member_weights: MemberWeights,
+    pub max_epsilon: Option<super::EpsilonLimit>,
     /// It replaces the length that a config file or the parent has.
     pub length: Option<Length>,
     pub settings: Settings,
@@ -126,6 +127,7 @@ impl Request {
             text,
             from,
             member_weights,
+            max_epsilon: config.max_epsilon,
             length,
             settings,
             resume,

@@ -195,6 +195,9 @@ impl Request {
             |it: &Settings| GivenSettings::new(it)?.over(&name, &own, inherits)?.into_existing();
         let mut config = over(&settings)?;
         config.run.parent.clone_from(&own.run.parent);
+        if !config.given.contains("data.seen") {
+            config.data.seen.clone_from(&own.data.seen);
+        }
         let parent = newest.as_ref().and_then(|it| train::Parent::from_settings(&it.plan));
         dir.path().clone_into(&mut config.run.dir);
         self.find_resumed_data(&mut config, &own.data)?;

@@ -1,53 +1,146 @@
-//! Finds the datasets of a new run whose held-out text its parent may have been trained on.
+//! Fixes the passages that a run or a federation scores, in its setting `data.seen`.
 
 use std::path::Path;
+use std::sync::Arc;
 
-use neuroshard_data::{Corpus, InputEntry, InputList, Manifest, NamedSplit};
+use neuroshard_base::crypto::Hash;
+use neuroshard_data::{
+    self as data, Corpus, Dataset, Overlap, ScoredText, ScoredTokens, SeenText, ValidationSet,
+    ValidationText, open_validation_sets,
+};
 use neuroshard_formats::checkpoint::SavedCheckpoint;
-use neuroshard_train::train::provenance::{SharedText, TrainingTexts};
+use neuroshard_train::train::provenance::{ModelOrigin, TrainingTexts};
+use neuroshard_train::train::{self, Disclosure};
 
-use super::Error;
-use super::inputs::JobInputs;
+use super::data::{has_stories, scored_files};
+use super::inputs::{FirstState, JobInputs, newest_checkpoint};
+use super::{Error, ModelReading, PreparationLevel, RunConfig, TrainedText};
 
-impl JobInputs {
-    /// Adds those datasets to `data.seen`, so that the run measures no held-out loss on them.
-    pub(super) fn note_seen_text(&mut self) -> Result<(), Error> {
-        // A dataset that cannot be read is reported when it is opened.
-        let dirs = self.config.data.dirs();
-        let datasets =
-            Vec::from_iter(dirs.filter_map(|dir| Some((dir, Manifest::load(dir).ok()?))));
-        if datasets.is_empty() {
-            return Ok(());
-        }
-        let Some(saved) = self.open_parent()? else { return Ok(()) };
-        let mut texts = self.parent_texts(&saved)?;
-        for (dir, manifest) in &datasets {
-            texts.restore_from(dir, manifest);
-        }
-        let mut seen = Vec::new();
-        for (dir, manifest) in &datasets {
-            if have_read_heldout(&texts, dir, manifest)? {
-                seen.push(manifest.dataset_hash().to_string());
+impl TrainedText {
+    /// Notes in `data` what has been trained on of the held-out sequences that `train` scores, for
+    /// each of the `corpora` and the `sets`. What `data` has already stays left out.
+    pub fn note_seen(
+        &self,
+        data: &mut data::Config,
+        train: &train::Config,
+        corpora: &[&Corpus],
+        sets: &[&ValidationSet],
+    ) {
+        let mut samples = Vec::new();
+        let mut tasks: Vec<(Hash, &dyn ScoredText)> = Vec::new();
+        let mut corpora = corpora.to_vec();
+        for set in sets {
+            match &set.text {
+                ValidationText::Dataset(dataset) => corpora.push(dataset.corpus()),
+                ValidationText::Task(task, _) => tasks.push((task.id(), &**task)),
             }
         }
-        self.edit_settings(|config| config.data.seen.extend(seen.iter().cloned()));
-        Ok(())
+        for corpus in corpora.into_iter().filter(|corpus| !has_stories(corpus)) {
+            // A damaged shard is reported when the run reads it.
+            let sample = ScoredTokens::from_heldout(corpus, train.seq_len, train.eval_sequences);
+            let sample = sample.ok().filter(|sample| sample.targets() > 0);
+            samples.extend(sample.map(|sample| (corpus.manifest().dataset_hash(), sample)));
+        }
+        let samples = samples.iter().map(|(hash, sample)| (*hash, sample as &dyn ScoredText));
+        let (hashes, texts): (Vec<_>, Vec<_>) = samples.chain(tasks).unzip();
+        for (hash, seen) in hashes.into_iter().zip(self.search(&texts)) {
+            let earlier = data.seen_text(hash).unwrap_or(SeenText::NOTHING);
+            data.set_seen_text(hash, &seen.with(&earlier));
+        }
+    }
+}
+
+impl JobInputs {
+    /// Finds the text that the run and its ancestors train on. Where that is not here, the hashes
+    /// of files decide which datasets of a new run get no held-out loss.
+    pub(super) fn find_trained_text(&mut self) -> Result<TrainedText, Error> {
+        let mut trained = TrainedText::new(Some(&self.config.run.dir));
+        let own = Vec::from_iter(self.config.data.dirs().map(Path::to_owned));
+        if self.config.privacy.may_depend_on_text(Disclosure::Settings) {
+            own.iter().for_each(|dir| trained.add_dataset(dir));
+        } else {
+            trained.add_unknown_text();
+        }
+        if !self.is_new() {
+            return Ok(trained);
+        }
+        self.edit_settings(|config| config.data.forget_passages());
+        let Some(saved) = self.open_parent()? else { return Ok(trained) };
+        let parent = self.new_run.as_ref().and_then(|run| run.parent.as_ref());
+        let mut config = parent.map(|parent| parent.config.clone()).unwrap_or_default();
+        // A member's model is a checkpoint in another place.
+        config.run.parent.clone_from(&self.config.run.parent);
+        let is_whole = match &self.pretrained {
+            Some(model) => model.began_at_random(),
+            None => began_at_random(&saved),
+        };
+        let texts = self.parent_texts(&saved)?;
+        trained.add_model(&ModelReading { texts, is_whole, config, path: saved.path().into() });
+        for dir in &own {
+            if trained.may_have_heldout(dir)? {
+                let hash = data::Manifest::load(dir)?.dataset_hash();
+                self.edit_settings(|config| config.data.set_seen_text(hash, &SeenText::FILES));
+            }
+        }
+        Ok(trained)
     }
 
-    /// Warns if an ancestor has been trained on the evaluation text `name`. That is no mistake if
-    /// the run is to show what the model forgets.
-    pub(super) fn warn_if_parent_has_read(&self, name: &str, text: &Corpus) -> Result<(), Error> {
-        let Some(saved) = self.open_parent()? else { return Ok(()) };
-        let Manifest { recipe, split, .. } = text.manifest();
-        let scored =
-            if split.has_validation_files() { NamedSplit::Validation } else { NamedSplit::Train };
-        let texts = self.parent_texts(&saved)?;
-        let shared = texts.sharing_inputs(&InputList::load(text.dir(), recipe)?)?;
-        let mut inputs = shared.iter().flat_map(|earlier| &earlier.inputs);
-        if inputs.any(|(theirs, ours)| theirs.split.is_train() && ours.split == scored) {
-            tracing::warn!("the parent has been trained on {name}, so that loss is not held out");
+    /// Searches the `trained` text for what a run on `dataset` is about to score. A resumed run
+    /// keeps its passages, unless it is to score more. Returns the dataset with those passages.
+    pub(super) fn fix_passages(
+        &mut self,
+        mut trained: TrainedText,
+        dataset: Arc<Dataset>,
+    ) -> Result<Arc<Dataset>, Error> {
+        let RunConfig { data: before, train, privacy, run, .. } = self.config.clone();
+        let stored = match &self.state {
+            FirstState::Resumed(Some(newest)) => RunConfig::from_text("", &newest.config, &[]).ok(),
+            _ => None,
+        };
+        let keeps_sample = stored.is_some_and(|it| it.train.eval_sequences >= train.eval_sequences);
+        let has_new_texts = self.config.given.contains("data.validation");
+        let starts = self.preparation == PreparationLevel::Everything;
+        if !starts || train.eval_sequences == 0 || keeps_sample && !has_new_texts {
+            return Ok(dataset);
         }
-        Ok(())
+        let sets = open_validation_sets(&before, &dataset, train.seq_len)?;
+        let is_own = |set: &ValidationSet| {
+            dataset.corpora().any(|corpus| corpus.manifest().dataset_hash() == set.hash())
+        };
+        let is_due = |it: &&ValidationSet| !keeps_sample || before.seen_text(it.hash()).is_none();
+        let sets = Vec::from_iter(sets.iter().filter(|set| !is_own(set)).filter(is_due));
+        let is_public = privacy.may_depend_on_text(Disclosure::Settings);
+        let corpora = Vec::from_iter(dataset.corpora().filter(|_| is_public && !keeps_sample));
+        if sets.is_empty() && corpora.is_empty() {
+            return Ok(dataset);
+        }
+        if !self.is_new()
+            && let Some((path, _)) = newest_checkpoint(&run.dir)?
+        {
+            let saved = SavedCheckpoint::open_groups(&path, &[])?;
+            let texts = TrainingTexts::with_moved_data(&saved, Some(&before))?;
+            let is_whole = began_at_random(&saved);
+            trained.add_model(&ModelReading { texts, is_whole, config: self.config.clone(), path });
+        }
+        let mut data = before.clone();
+        for set in &sets {
+            if let ValidationText::Dataset(text) = &set.text
+                && trained.has_any_file(|| scored_files(text.corpus().dir()))?
+            {
+                data.set_seen_text(
+                    set.hash(),
+                    &SeenText { overlap: Overlap::Most, is_checked: false },
+                );
+            }
+        }
+        trained.note_seen(&mut data, &train, &corpora, &sets);
+        self.edit_settings(|config| config.data.seen.clone_from(&data.seen));
+        let is_plain = |corpus: &Corpus| {
+            data.seen_text(corpus.manifest().dataset_hash())
+                .is_none_or(|it| it == SeenText::NOTHING)
+        };
+        let is_unchanged = dataset.corpora().all(is_plain);
+        Ok(if is_unchanged { dataset } else { Arc::new(Dataset::open(&data)?) })
     }
 
     /// What the parent has read, whose checkpoint is `saved`.
@@ -57,36 +150,10 @@ impl JobInputs {
     }
 }
 
-/// Whether a model's `texts` may include something that the dataset in `dir` holds out.
-pub fn have_read_heldout(
-    texts: &TrainingTexts,
-    dir: &Path,
-    manifest: &Manifest,
-) -> Result<bool, Error> {
-    if !texts.is_complete() || texts.datasets().is_empty() {
-        return Ok(!texts.is_complete());
-    }
-    let shared = texts.sharing_inputs(&InputList::load(dir, &manifest.recipe)?)?;
-    Ok(shared.iter().any(|earlier| has_trained_on_heldout(earlier, manifest)))
-}
-
-/// Whether the training text of an `earlier` dataset may have something that `own` holds out.
-fn has_trained_on_heldout(earlier: &SharedText<'_>, own: &Manifest) -> bool {
-    if earlier.dataset.hash == own.dataset_hash() {
-        return false;
-    }
-    let split = own.split;
-    let holds_out_pieces = split.validation_tokens > 0 || !split.has_streams();
-    let has_same_keys = earlier.dataset.split.is_some_and(|theirs| {
-        split.has_streams() && theirs.has_streams() && split.heldout_below <= theirs.heldout_below
-    });
-    let is_affected = |(theirs, ours): &(InputEntry, InputEntry)| match ours.split {
-        _ if !theirs.split.is_train() => false,
-        NamedSplit::Validation => true,
-        NamedSplit::Train if holds_out_pieces && !split.has_validation_files() => {
-            !has_same_keys || theirs.file != ours.file || theirs.columns != ours.columns
-        }
-        NamedSplit::Train | NamedSplit::Test => false,
-    };
-    earlier.inputs.iter().any(is_affected)
+/// An imported model has no steps.
+fn began_at_random(saved: &SavedCheckpoint) -> bool {
+    ModelOrigin::from_checkpoint(saved, None).is_ok_and(|origin| {
+        let is_import = matches!(&origin, ModelOrigin::Run(run) if run.step == 0);
+        origin.began_at_random() && !is_import
+    })
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::metrics::{RunDir, SourceEvalRecord};
+use neuroshard_base::metrics::{RunDir, SourceEvalRecord, TaskEvalRecord};
 use neuroshard_data::{Dataset, Loader, ValidationSet};
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::parallel::Placement;
@@ -90,6 +90,8 @@ pub struct JobOutcome {
     pub evaluation: Option<Evaluation>,
     /// The same for each dataset of a mixture, and each validation set.
     pub source_evaluations: Vec<SourceEvalRecord>,
+    /// The same for each task.
+    pub task_evaluations: Vec<TaskEvalRecord>,
     /// The hash of the final weights and optimizer state.
     pub state_hash: Hash,
     /// The directory of the last checkpoint.
@@ -224,6 +226,7 @@ impl Job {
             loss: run.last_loss,
             evaluation: run.evaluation,
             source_evaluations: run.source_evaluations,
+            task_evaluations: run.task_evaluations,
             state_hash: run.state_hash,
             checkpoint: run.checkpoint,
             sample,

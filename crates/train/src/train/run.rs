@@ -56,6 +56,8 @@ pub struct RunOutcome {
     pub evaluation: Option<Evaluation>,
     /// The same for each dataset of a mixture, and each validation set.
     pub source_evaluations: Vec<metrics::SourceEvalRecord>,
+    /// The same for each task.
+    pub task_evaluations: Vec<TaskEvalRecord>,
 }
 
 /// Trains until the plan's last step or a stop request. After a hardware fault or a NaN, it rolls
@@ -100,7 +102,9 @@ struct RunLoop<'a, 'o> {
     /// The stop requests of all ranks so far.
     stop: StopReasons,
     last_loss: Option<f64>,
-    evaluation: Option<(Evaluation, Vec<metrics::SourceEvalRecord>)>,
+    evaluation: Option<Evaluation>,
+    source_evaluations: Vec<metrics::SourceEvalRecord>,
+    task_evaluations: Vec<TaskEvalRecord>,
 }
 
 impl<'a, 'o> RunLoop<'a, 'o> {
@@ -146,6 +150,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             stop: StopReasons::NONE,
             last_loss: None,
             evaluation: None,
+            source_evaluations: Vec::new(),
+            task_evaluations: Vec::new(),
         };
         run.catch_up_on_evaluation()?;
         if done == 0 {
@@ -319,30 +325,32 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
         self.world.set_timeout(self.timeouts.step_timeout());
         let started = Instant::now();
-        let mut losses = |batch: &Batch| self.trainer.losses(batch);
-        let found = match evaluate_run(&self.setup, &mut losses) {
+        let mut measure = |batch: &Batch, measure| self.trainer.measure(batch, measure);
+        let found = match evaluate_run(&self.setup, &mut measure) {
             Err(Error::Interrupted(stop)) => {
                 self.stop |= stop;
                 return Ok(());
             }
             found => found?,
         };
-        let mut sources = Vec::new();
+        self.source_evaluations.clear();
+        self.task_evaluations.clear();
         for (name, text) in found.texts {
             let record = text.source_record(step, &name);
             self.observer.observe(&TrainEvent::SourceEvaluated(&record));
             self.keep_samples(Some(name), text.samples);
             self.append(MetricsRecord::SourceEval(record.clone()));
-            sources.push(record);
+            self.source_evaluations.push(record);
         }
         for (name, samples) in found.tasks {
             let record = TaskEvalRecord::from_samples(step, &name, &samples);
             self.observer.observe(&TrainEvent::TaskEvaluated(&record));
             self.keep_samples(Some(name), samples);
-            self.append(MetricsRecord::TaskEval(record));
+            self.append(MetricsRecord::TaskEval(record.clone()));
+            self.task_evaluations.push(record);
         }
         let Some(heldout) = found.heldout else { return Ok(()) };
-        self.evaluation = Some((heldout.evaluation, sources));
+        self.evaluation = Some(heldout.evaluation);
         let record = EvalRecord {
             epsilon: self.privacy_statement().and_then(|statement| statement.epsilon),
             eval_ms: started.elapsed().as_secs_f64() * 1e3,
@@ -449,8 +457,9 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             trainer: self.trainer,
             checkpoint,
             last_loss: self.last_loss,
-            evaluation: self.evaluation.as_ref().map(|(all, _)| *all),
-            source_evaluations: self.evaluation.map_or_else(Vec::new, |(_, sources)| sources),
+            evaluation: self.evaluation,
+            source_evaluations: self.source_evaluations,
+            task_evaluations: self.task_evaluations,
         }
     }
 

@@ -22,7 +22,7 @@ use super::integrity::spot_check::SelfChecks;
 use super::optimizer::loss_spike::LossSpikeDetector;
 use super::optimizer::state::{StageLayout, State};
 use super::passes::gradients::MicroBatches;
-use super::passes::heldout::{ForwardOnly, Inspector};
+use super::passes::heldout::{ForwardOnly, Inspector, TokenMeasure};
 use super::passes::model_stage::ModelStage;
 use super::persistence::resume;
 use super::schedule::Schedule;
@@ -236,14 +236,24 @@ impl Trainer {
     /// The per-token losses of one sequence per data-parallel rank, in nats, on every stage.
     /// Collective over the pipeline, and over the data-parallel ranks if weights are partitioned.
     pub fn losses(&mut self, batch: &Batch) -> Result<Vec<f32>, Error> {
+        self.measure(batch, TokenMeasure::Loss)
+    }
+
+    /// [`Self::losses`], or another `measure`.
+    pub(super) fn measure(
+        &mut self,
+        batch: &Batch,
+        measure: TokenMeasure,
+    ) -> Result<Vec<f32>, Error> {
         let kernels = self.kernels.clone();
-        ops::run_in_pool(kernels.as_ref(), || self.forward_only(batch, None))
+        ops::run_in_pool(kernels.as_ref(), || self.forward_only(batch, measure, None))
     }
 
     /// [`Self::losses`]; with `inspect` layer by layer.
     pub(super) fn forward_only(
         &mut self,
         batch: &Batch,
+        measure: TokenMeasure,
         inspect: Option<Inspector<'_>>,
     ) -> Result<Vec<f32>, Error> {
         let kernels = self.kernels.as_ref();
@@ -252,6 +262,7 @@ impl Trainer {
             Some(memory) => memory,
             None => self.heldout.insert(ForwardOnly::new(kernels, &self.plan, state.layout)?),
         };
+        memory.measure = measure;
         memory.losses(kernels, batch, &self.stage.context, state, &mut self.comm, inspect)
     }
 

@@ -7,11 +7,11 @@ use std::time::Instant;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::dispute::{DisputedPart, TraceLevel};
 use neuroshard_node::node::{
-    ConvictionStatus, Judgment, KeptProof, NodeStatus, PROOFS, Severity, Standing, WORK_FILE,
-    WorkTotals,
+    ConvictionStatus, FraudStatus, Judgment, KeptProof, NodeStatus, PROOFS, Severity, Standing,
+    WORK_FILE, WorkTotals,
 };
 use neuroshard_page::{PageLink, RoundCell, Sample, SampleLog};
-use neuroshard_protocol::{Amount, Offence, Seat};
+use neuroshard_protocol::{Amount, Doubt, ModelHistory, Offence, Seat};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -68,7 +68,12 @@ fn directory() -> TempDir {
     };
     let work = WorkTotals { tokens: 1000, replayed_tokens: 259, ..WorkTotals::default() };
     let rounds_in_model = vec![Range { start: 0, end: 3 }];
-    NodeStatus { convictions: vec![conviction], work, rounds_in_model, ..example() }
+    let ConvictionStatus { id: author, seat, offence, .. } = conviction;
+    let doubts =
+        vec![Doubt { seat, author, round: 1, offence, end: 3, batches: 0, is_kept: false }];
+    let history = ModelHistory { doubts, first_rounds: [(seat, 0)].into(), ..Default::default() };
+    let fraud = Some(FraudStatus { history, is_agreed: true, ..FraudStatus::default() });
+    NodeStatus { convictions: vec![conviction], fraud, work, rounds_in_model, ..example() }
         .write(dir.path())
         .unwrap();
     fs::create_dir(dir.path().join(PROOFS)).unwrap();
@@ -102,7 +107,11 @@ fn a_saved_page_has_the_removed_cheater_and_its_proof() {
         matches!(&fraud.proof, Some(PageLink::Embedded { bytes, .. }) if bytes == PROOF.as_bytes())
     );
     assert_eq!(page.answers[1].verdict, "No: it has false work");
-    assert!(page.answers[1].detail.contains("stays in the model"));
+    assert!(
+        page.answers[1].detail.starts_with("The model is not clean: "),
+        "{:?}",
+        page.answers[1]
+    );
     let [anna, erin] = &page.picture.unwrap().rows[..] else { panic!() };
     assert!(anna.is_own && anna.cells == [RoundCell::Used, RoundCell::Absent]);
     assert_eq!((&*erin.name, &*erin.state), ("erin", "removed for fraud"));
@@ -132,6 +141,7 @@ fn a_page_shows_the_judgment_of_its_status_and_no_sample_of_a_discarded_model() 
     assert_eq!(page.samples.len(), 2);
     record.status.round = 5;
     record.status.rounds_in_model = vec![0..0, 4..5];
+    record.status.fraud.as_mut().unwrap().history.rollbacks.push(0..3);
     assert_eq!(record.samples(), [Sample::after_rounds(0, "text".into())]);
 }
 

@@ -16,7 +16,9 @@ pub(super) fn flatten(table: &Table) -> FlatSettings {
     for (key, value) in table {
         add(key, value, &mut out);
     }
-    out.retain(|key, _| key != "version" && key != "run.dir" && !is_retired(key));
+    out.retain(|key, _| {
+        !["version", "run.dir", "data.seen"].contains(&&key[..]) && !is_retired(key)
+    });
     if out.contains_key("optim.betas") {
         // A complete file names only other optimizers.
         out.entry("optim.kind".into()).or_insert_with(|| "adamw".into());

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use neuroshard_base::metrics::TextScore;
 use neuroshard_base::units::format_number;
 use neuroshard_data::{ChoiceTask, Config, DatasetIdentity, Manifest, corpus_label};
 use serde_json::Value;
@@ -65,10 +66,14 @@ impl RunTexts {
             let name = corpus_label(path);
             match Manifest::load(path) {
                 Ok(it) => NamedText { name, identity: format!("all {}", it.recipe.inputs.hash) },
-                Err(_) => NamedText::by_name(&name),
+                Err(_) => NamedText { name, identity: path.to_string_lossy().into_owned() },
             }
         };
-        Self { corpora, evaluated: data.validation.iter().map(|path| evaluated(path)).collect() }
+        let mut evaluated = Vec::from_iter(data.validation.iter().map(|path| evaluated(path)));
+        let names = Vec::from_iter(evaluated.iter().map(|text| text.name.as_str()));
+        let labels = data.evaluation_labels(dir, &names);
+        evaluated.iter_mut().zip(labels).for_each(|(text, label)| text.name = label);
+        Self { corpora, evaluated }
     }
 
     /// Puts the names of the texts in place of their paths.
@@ -111,6 +116,12 @@ impl RunTexts {
                 _ => NamedText { name: "mixture".into(), ..all },
             };
         };
+        if let Some(own) = label.strip_suffix(TextScore::TRAINED_TEXT) {
+            let is_only = matches!(&self.corpora[..], [only] if only.text.name == own);
+            let identity =
+                self.scored((!is_only).then_some(own)).identity + TextScore::TRAINED_TEXT;
+            return NamedText { name: label.to_owned(), identity };
+        }
         let corpora = Vec::from_iter(self.corpora.iter().map(|corpus| &corpus.text));
         let mut mixed = corpora.iter().copied().filter(|_| corpora.len() > 1);
         // Earlier releases wrote `0-books` and `validation-0-wiki`.
@@ -118,13 +129,18 @@ impl RunTexts {
             Some(rest) => self.evaluated.get(rest.split_once('-')?.0.parse::<usize>().ok()?),
             None => corpora.get(label.split_once('-')?.0.parse::<usize>().ok()?).copied(),
         };
-        // An evaluation text with the name of a corpus gets a suffix.
-        let evaluated = |name: &str| self.evaluated.iter().find(|text| text.name == name);
-        let named = mixed.find(|text| text.name == label).or_else(|| evaluated(label));
-        match named.or_else(|| evaluated(label.strip_suffix("-eval")?)) {
-            Some(text) => NamedText { name: label.to_owned(), ..text.clone() },
-            None => numbered().cloned().unwrap_or_else(|| NamedText::by_name(label)),
-        }
+        let named = mixed.find(|text| text.name == label);
+        let named = named.or_else(|| self.evaluated.iter().find(|text| text.name == label));
+        // Two runs whose texts are gone may still have used one name for different ones.
+        let unknown =
+            || NamedText { name: label.into(), identity: format!("{:?} {label}", self.evaluated) };
+        named.or_else(numbered).cloned().unwrap_or_else(unknown)
+    }
+
+    /// Whether the score with this `label` is that of one of its corpora.
+    pub fn is_corpus(&self, label: &str) -> bool {
+        let name = label.strip_suffix(TextScore::TRAINED_TEXT).unwrap_or(label);
+        self.corpora.iter().any(|corpus| corpus.text.name == name)
     }
 
     /// How often a run of this many `tokens` reads the corpus that it repeats most, if known.

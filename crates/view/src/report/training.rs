@@ -8,7 +8,7 @@ use neuroshard_base::files::check_link;
 use neuroshard_base::metrics::{Difference, RunDir, TextScore, read_scores};
 use neuroshard_base::{bounded_toml, files};
 use neuroshard_run::config::RunConfig;
-use neuroshard_run::job::{RunState, RunStatus};
+use neuroshard_run::job::{Replicate, RunState, RunStatus};
 use neuroshard_train::train::{Disclosure, PrivacyConfig, is_retired};
 use toml::Table;
 
@@ -31,6 +31,7 @@ pub struct TrainingRun {
     /// Its first and its latest score on each text.
     pub(super) scores: BTreeMap<Option<String>, [TextScore; 2]>,
     pub(super) texts: RunTexts,
+    pub(super) replicate: Option<Replicate>,
     /// The model that it began with, unless its weights were random.
     pub(super) parent: Option<String>,
     /// The device it ran on.
@@ -145,6 +146,11 @@ impl TrainingRun {
         if let Some(data) = config.map(|config| config.data.clone()).or_else(written) {
             self.texts = RunTexts::read(&self.dir, &data);
             self.texts.name_in(&mut self.settings);
+            let identity = format!(
+                "{:?}",
+                (self.texts.training_data().identity, self.settings.get(settings::DATA_HASH))
+            );
+            self.replicate = config.and_then(|config| Replicate::new(config, &identity));
         }
     }
 

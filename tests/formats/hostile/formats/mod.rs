@@ -289,7 +289,7 @@ fn input(path: &Path) -> Outcome {
     let limit = MaxBadRecords::Count(10);
     let paths = [path.to_owned()];
     let data = EvalData::from_files(&paths, None, tokenizer, template.clone(), None, limit)?;
-    Ok(data.read::<DataError>(64, 4, |_| Ok(())).map(drop)?)
+    Ok(data.read::<DataError>(64, 4, |_, _| Ok(())).map(drop)?)
 }
 
 /// Runs without the worker process, so that the fuzzer sees the template engine.

@@ -275,11 +275,14 @@ impl Tokenizer {
 
     /// The bytes of text that `tokens` stand for. Special and masked tokens have none.
     pub fn text_bytes(&self, tokens: &[u32]) -> u64 {
-        let is_text = |&token: &u32| {
-            token & MASKED == 0 && token != self.end_of_text && !self.special.contains(token)
-        };
         let tokens = tokens.iter().map(|token| token & !crate::DOCUMENT_START);
-        tokens.filter(is_text).map(|token| self.token_bytes(token).len() as u64).sum()
+        let tokens = tokens.filter(|token| self.is_text(*token));
+        tokens.map(|token| self.token_bytes(token).len() as u64).sum()
+    }
+
+    /// Whether `token` is neither special nor masked.
+    pub(crate) fn is_text(&self, token: u32) -> bool {
+        token & MASKED == 0 && token != self.end_of_text && !self.special.contains(token)
     }
 
     /// Returns the tokenizer if its hash is `hash`. `path` is for errors.

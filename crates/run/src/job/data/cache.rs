@@ -118,13 +118,13 @@ pub(super) fn reject_link(run: &Path) -> Result<(), files::Error> {
 }
 
 /// Writes the file `name` into the cache beside the directory `beside`, unless it is there already.
-pub(super) fn store(beside: &Path, name: &str, bytes: &[u8]) -> Result<PathBuf, Error> {
+pub(in crate::job) fn store(beside: &Path, name: &str, bytes: &[u8]) -> Result<PathBuf, Error> {
     let path = cache_beside(beside).join(name);
     files::store_in_cache(&path, &checked_work_dir(&path)?, bytes)?;
     Ok(path)
 }
 
-fn cache_beside(dir: &Path) -> PathBuf {
+pub(in crate::job) fn cache_beside(dir: &Path) -> PathBuf {
     match dir.file_name() {
         Some(_) => dir.with_file_name(CACHE_DIR),
         None => dir.join("..").join(CACHE_DIR),

@@ -10,7 +10,7 @@ use neuroshard_data::{Corpus, Dataset, InputList, Manifest, NamedSplit, Options}
 use neuroshard_train::train::Disclosure;
 
 use super::name::is_raw_setting;
-use super::{LocatedText, cache, task};
+use super::{LocatedText, TaskRequest, cache, task};
 use crate::job::inputs::{JobInputs, newest_checkpoint};
 use crate::job::{Error, TOKENIZER_FILE, tokenizer_file};
 
@@ -63,8 +63,9 @@ impl JobInputs {
     /// The dataset with all of the text `name`, or the copy of a task.
     fn prepare_evaluation_text(&self, name: &Path, dataset: &Dataset) -> Result<PathBuf, Error> {
         let located = LocatedText::find_for_evaluation(name, None)?;
-        if let Some(task) = located.read_task()? {
-            return task::store(name, &task, dataset, &self.config.run.dir);
+        let request = TaskRequest { shots: self.config.data.shots, ..TaskRequest::default() };
+        if let Some(task) = located.read_task(name, &request)? {
+            return task::store(name, task, dataset, &self.config.run.dir);
         }
         let located = located.for_evaluation(&self.request.text)?;
         let has_chats = located.has_chats()?;
@@ -105,9 +106,7 @@ impl JobInputs {
         if !is_raw && (!self.is_new() || dataset.corpora().any(is_own)) {
             return Ok(true);
         }
-        let has_validation = manifest.split.has_validation_files();
-        let split = if has_validation { NamedSplit::Validation } else { NamedSplit::Train };
-        let scored = files_of(&InputList::load(dir, &manifest.recipe)?, split);
+        let scored = scored_files(dir)?;
         let mut is_trained_on = false;
         for corpus in dataset.corpora() {
             let list = InputList::load(corpus.dir(), &corpus.manifest().recipe)?;
@@ -123,8 +122,6 @@ impl JobInputs {
         } else if is_raw || self.config.privacy.is_on() {
             let remedy = "evaluate on other files, or move these out of the corpus";
             return Err(Diagnostic::new(problem).with_remedy(remedy).into());
-        } else {
-            tracing::warn!("{problem}, so that loss is not held out");
         }
         Ok(!is_inherited)
     }
@@ -146,6 +143,14 @@ fn may_be_private(name: &Path) -> Error {
     let remedy = "score it afterwards with `neuroshard eval`, which only prints. If it is public, \
                   prepare it with the run's tokenizer, and name that dataset";
     Diagnostic::new(problem).with_remedy(remedy).into()
+}
+
+/// The hashes of the files that are scored if the dataset in `dir` is an evaluation text.
+pub(in crate::job) fn scored_files(dir: &Path) -> Result<HashSet<Hash>, Error> {
+    let manifest = Manifest::load(dir)?;
+    let has_validation = manifest.split.has_validation_files();
+    let split = if has_validation { NamedSplit::Validation } else { NamedSplit::Train };
+    Ok(files_of(&InputList::load(dir, &manifest.recipe)?, split))
 }
 
 /// The hashes of the files of `split`.

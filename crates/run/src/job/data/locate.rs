@@ -79,7 +79,7 @@ impl LocatedText {
         Ok(self)
     }
 
-    pub(super) fn from_paths(paths: Vec<PathBuf>, text: &TextOptions) -> Self {
+    pub(in crate::job) fn from_paths(paths: Vec<PathBuf>, text: &TextOptions) -> Self {
         Self { paths, text: text.clone(), sample: None }
     }
 

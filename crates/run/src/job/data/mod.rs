@@ -24,8 +24,10 @@ use neuroshard_data::{
 };
 use neuroshard_formats::checkpoint;
 
+pub(super) use self::cache::{cache_beside, store as store_in_cache};
 pub use self::cache::{prepare_cached, show_progress};
 pub use self::corpora::prepare_corpora;
+pub(super) use self::evaluation::scored_files;
 pub use self::hub::HubSelection;
 pub use self::locate::LocatedText;
 pub(super) use self::name::split_at_number;
@@ -33,7 +35,10 @@ pub use self::name::{hub_dataset, split_weight};
 pub use self::reports::NamedReport;
 pub(crate) use self::reports::dataset_reports;
 pub(super) use self::requested::set_datasets;
-pub use self::stories::{is_stories, prepare_stories, prepare_stories_for_model, restore_stories};
+pub use self::stories::{
+    has_stories, is_stories, prepare_stories, prepare_stories_for_model, restore_stories,
+};
+pub(super) use self::task::TaskRequest;
 pub use self::unrecorded::likely_options;
 use super::private_text::record_tokenizer_history;
 use super::{Error, TOKENIZER_FILE, tokenizer_file};
@@ -51,7 +56,7 @@ pub fn prepare(
     observer: impl Fn(PrepareProgress) + Sync,
 ) -> Result<Manifest, Error> {
     let tokenizer = options.tokenizer.as_deref().map(find_tokenizer).transpose()?;
-    let options = Options { tokenizer, ..options.clone() };
+    let options = Options { tokenizer, hides_file_name: true, ..options.clone() };
     let manifest = data::prepare(inputs, out, &options, &observer)?;
     if let Some(tokenizer) = &options.tokenizer {
         record_tokenizer_history(tokenizer, out)?;

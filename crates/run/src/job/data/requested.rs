@@ -217,7 +217,7 @@ impl Request {
             return Ok(at_commit(name, text.find_evaluation_split()?.0.commit()));
         }
         let located = LocatedText::find_for_evaluation(name, None)?;
-        let is_task = located.read_task()?.is_some();
+        let is_task = located.read_task(name, &super::TaskRequest::default())?.is_some();
         Ok(if is_task { located } else { located.for_evaluation(&self.text)? }.pin(name))
     }
 

@@ -49,6 +49,15 @@ pub fn is_stories(dataset: &Path) -> bool {
     prefix_of(dataset).is_some()
 }
 
+/// Whether `corpus` has the stories, wherever it lies. They are made of templates, so every passage
+/// is like a trained one.
+pub fn has_stories(corpus: &data::Corpus) -> bool {
+    let recipe = &corpus.manifest().recipe;
+    is_stories(corpus.dir())
+        || STORIES_FILE.strip_suffix(".jsonl") == Some(&recipe.name)
+            && recipe.inputs.bytes == data::generate_stories().len() as u64
+}
+
 fn prefix_of(dataset: &Path) -> Option<&'static str> {
     let name = dataset.file_name().filter(|_| cache::contains(dataset))?.to_string_lossy();
     [DIR_PREFIX, VERSION_3_PREFIX].into_iter().find(|prefix| name.starts_with(prefix))

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_data as data;
-use neuroshard_data::{ChoiceTask, Dataset, NamedSplit, TaskFiles};
+use neuroshard_data::{ChoiceTask, Dataset, NamedSplit};
 
 use super::{EvalOptions, Model, ModelError};
+use crate::job::data::{LocatedText, TaskRequest};
 
 /// The kinds of evaluation text.
 #[derive(Debug)]
@@ -39,6 +40,10 @@ pub(crate) struct RunData {
     pub dir: PathBuf,
     pub seq_len: usize,
     pub sequences: u64,
+    /// Whether only the passages that the run has fixed are left out, where it has any.
+    pub keeps_passages: bool,
+    /// Whether the run has fixed any.
+    pub has_passages: bool,
 }
 
 impl EvalText {
@@ -47,36 +52,36 @@ impl EvalText {
         if data::is_prepared(path) {
             return Ok(Self::Prepared(path.to_owned()));
         }
-        let paths = vec![path.to_owned()];
-        let Some(mut files) = find_task(&paths, options) else {
-            return Ok(Self::Files { paths, split: options.split, name: None, is_estimate: false });
-        };
-        files.choose_split(options.split);
-        Self::from_task(files, &path.to_string_lossy(), options)
+        let located = LocatedText::from_paths(vec![path.to_owned()], &data::TextOptions::default());
+        Self::from_located(located, path, options)
     }
 
-    /// What the files of one split hold, which are called `name`.
-    pub fn from_split(
-        paths: Vec<PathBuf>,
-        name: String,
+    /// What the files hold that the user has called `name`.
+    pub fn from_located(
+        located: LocatedText,
+        name: &Path,
         options: &EvalOptions,
     ) -> Result<Self, ModelError> {
-        match find_task(&paths, options) {
-            Some(files) => Self::from_task(files, &name, options),
-            None => Ok(Self::Files { paths, split: None, name: Some(name), is_estimate: false }),
-        }
-    }
-
-    fn from_task(files: TaskFiles, name: &str, options: &EvalOptions) -> Result<Self, ModelError> {
-        let mut task = files.read(name)?;
-        let mut left_out = files.left_out;
+        let EvalOptions { split, task: form, shots, .. } = *options;
+        let request = TaskRequest { split, form, shots };
+        // A named column is text, whatever the others are.
+        let found = options.field.is_none().then(|| located.read_task(name, &request));
+        let Some(found) = found.transpose()?.flatten() else {
+            let is_estimate = located.sample.as_ref().is_some_and(|it| it.has_more_files);
+            let name = located.sample.as_ref().map(|_| located.describe_sample());
+            // The split of a dataset on the Hub has been chosen.
+            let split = split.filter(|_| name.is_none());
+            return Ok(Self::Files { paths: located.paths, split, name, is_estimate });
+        };
+        let mut task = found.task;
+        let mut left_out = found.files.left_out;
         let limit = options.sequences.filter(|&limit| limit < task.items().len() as u64);
         if let Some(limit) = limit {
             task.truncate(limit as usize);
             let remedy = format!("raise {} to score them", named("sequences"));
             left_out.insert(0, format!("all later items; {remedy}"));
         }
-        Ok(Self::Task { task, left_out, is_estimate: limit.is_some() })
+        Ok(Self::Task { task, left_out, is_estimate: found.is_sample || limit.is_some() })
     }
 
     /// The dataset that `model` was trained on.
@@ -104,11 +109,8 @@ impl EvalText {
             dir,
             seq_len: train.seq_len,
             sequences: train.eval_sequences,
+            keeps_passages: true,
+            has_passages: model.config.data.has_passages(),
         }))
     }
-}
-
-/// A named column is text, whatever the others are.
-fn find_task(paths: &[PathBuf], options: &EvalOptions) -> Option<TaskFiles> {
-    options.field.is_none().then(|| TaskFiles::find(paths)).flatten()
 }

@@ -38,8 +38,12 @@ impl Model {
             ..Evaluation::default()
         };
         let mut progress = |done| observer(&so_far(done), groups.len() as u64);
-        let all = weights.log_likelihoods(self.kernels.as_ref(), groups, &mut progress)?;
-        let samples = task.mark(&all);
+        let scores = weights.score_choices(self.kernels.as_ref(), groups, &mut progress)?;
+        let all = Vec::from_iter(scores.iter().map(|score| score.log_likelihood));
+        let misses = Vec::from_iter(scores.iter().map(|score| -f64::from(score.misses)));
+        let samples = task.mark(if task.is_greedy() { &misses } else { &all });
+        let mean = -all.iter().sum::<f64>() / all.len() as f64;
+        let loss = if task.is_greedy() { mean } else { f64::NAN };
         let record = TaskEvalRecord::from_samples(self.step(), &task.name, &samples);
         let items = task.items().iter().zip(task.by_item(&all));
         let items =
@@ -48,10 +52,15 @@ impl Model {
         let cut =
             format!("the start of items with more than {seq_len} tokens: {}", encoded.truncated);
         Ok(EvalReport {
-            evaluation: Evaluation { tokens, ..so_far(task.items().len()) },
+            evaluation: Evaluation { loss, tokens, ..so_far(task.items().len()) },
             scores: vec![TextScore { text: None, samples: Some(samples), ..(&record).into() }],
             items: items.collect(),
-            scored: vec![format!("{} items of {}", record.items, task.name)],
+            scored: vec![format!(
+                "{} items of {} {}",
+                record.items,
+                task.name,
+                task.describe_prompts()
+            )],
             left_out: Vec::from_iter((encoded.truncated > 0).then_some(cut)),
             seq_len,
             ..EvalReport::default()

@@ -18,8 +18,9 @@ impl Model {
     /// atomic, and holds one tensor in memory at a time. It includes a model card and a manifest.
     ///
     /// # Errors
-    /// If `out` is occupied, the format cannot describe the model, a weight is damaged, or the
-    /// tokenizer was learned from the text of a private run.
+    /// If `out` is occupied, the format cannot describe the model, a weight is damaged, the
+    /// tokenizer was learned from the text of a private run, or the model has read a private text
+    /// without noise.
     pub fn export(&self, out: &Path, format: ExportFormat) -> Result<ExportSummary, ModelError> {
         let is_private_run = self.config.privacy.is_on() && self.checkpoint().is_some();
         let text = self.config.data.first_dir().filter(|_| is_private_run);
@@ -38,8 +39,30 @@ impl Model {
     /// Like [`Model::export`], even if the tokenizer has words of a private text.
     ///
     /// # Errors
-    /// If `out` is occupied, the format cannot describe the model, or a weight is damaged.
+    /// As [`Model::export`], apart from that.
     pub fn export_revealing_tokenizer(
+        &self,
+        out: &Path,
+        format: ExportFormat,
+    ) -> Result<ExportSummary, ModelError> {
+        if self.lineage()?.reveals_private_text {
+            let problem = "this model was trained on a private text without noise, so an export \
+                           could recite it";
+            let remedy = format!(
+                "train it again with a privacy budget, or pass {} if the export stays as secret as \
+                 that text",
+                named("export_revealing_text")
+            );
+            return Err(Diagnostic::new(problem).with_remedy(remedy).into());
+        }
+        self.export_revealing_text(out, format)
+    }
+
+    /// Like [`Model::export`], whatever the export may reveal of a private text.
+    ///
+    /// # Errors
+    /// If `out` is occupied, the format cannot describe the model, or a weight is damaged.
+    pub fn export_revealing_text(
         &self,
         out: &Path,
         format: ExportFormat,
@@ -57,7 +80,8 @@ impl Model {
                 .into());
         }
         let profile = self.config.numerics.profile;
-        let manifest = ExportManifest::for_model(self.weights(), format, profile)?;
+        let mut manifest = ExportManifest::for_model(self.weights(), format, profile)?;
+        manifest.heldout = self.logged_heldout_loss();
         self.export_with_manifest(out, manifest, None)
     }
 

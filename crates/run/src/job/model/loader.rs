@@ -1,9 +1,11 @@
 //! Brings stored weights onto a device.
 
+use neuroshard_formats::export::MergedAdapter;
+use neuroshard_kernels::ops::elementwise::to_device;
 use neuroshard_kernels::ops::{Kernels, Precision};
-use neuroshard_kernels::tensor::{Tensor, ViewMut};
+use neuroshard_kernels::tensor::{DType, Tensor, ViewMut};
 use neuroshard_model::{
-    NeuroLlm, PackedModel, Params, UnpackedWeight, is_lora_factor, is_table, to_compute_dtype,
+    Dims, NeuroLlm, PackedModel, Params, UnpackedWeight, is_lora_factor, is_table, to_compute_dtype,
 };
 use neuroshard_train::train::weights::StoredWeights;
 
@@ -18,23 +20,34 @@ pub struct WeightLoader<'a> {
     pub precision: Precision,
 }
 
-impl WeightLoader<'_> {
+impl<'a> WeightLoader<'a> {
+    /// The sizes of what it reads.
+    pub fn dims(self) -> Dims {
+        *self.merged_adapter().map_or(self.weights.dims(), MergedAdapter::dims)
+    }
+
+    /// In f32, nothing of it is lost in the sum.
+    fn merged_adapter(self) -> Option<&'a MergedAdapter> {
+        self.weights.merged_adapter().filter(|_| self.precision != Precision::F32)
+    }
+
     /// Reads the whole model, for sequences of at most `positions` tokens.
     pub fn load(self, positions: usize) -> Result<NeuroLlm, ModelError> {
-        let Self { weights, kernels, precision } = self;
+        let Self { kernels, precision, .. } = self;
         // Each weight is rounded before the next is read, so that `7b` loads on a GPU with 24 GB.
-        let params = Params::shapes(weights.dims()).try_map(|name, shape| {
+        let params = Params::shapes(&self.dims()).try_map(|name, shape| {
             let weight = self.read(name, &shape)?;
             Ok::<_, ModelError>(to_compute_dtype(kernels, precision, name, weight)?)
         })?;
-        Ok(NeuroLlm::new(kernels, *weights.dims(), precision, params, positions)?)
+        Ok(NeuroLlm::new(kernels, self.dims(), precision, params, positions)?)
     }
 
     /// Like [`Self::load`], for decoding. At most one weight is in memory in unpacked form.
     pub fn load_packed(self, positions: usize) -> Result<PackedModel, ModelError> {
-        let dims = *self.weights.dims();
+        let dims = self.dims();
         let mut open = |name: &str, shape: &[usize]| {
             let is_adapted = is_lora_factor(name) || is_table(name) && dims.lora_tokens().is_some();
+            let is_adapted = is_adapted || !is_table(name) && self.merged_adapter().is_some();
             if !is_adapted && let Some(reader) = self.weights.open_base(name)? {
                 let read = move |first, rows: ViewMut<'_>| Ok(reader.read_rows(first, rows)?);
                 return Ok(UnpackedWeight::Rows(Box::new(read)));
@@ -46,6 +59,16 @@ impl WeightLoader<'_> {
 
     /// The weight `name` in f32, in the memory of the kernels.
     pub fn read(self, name: &str, shape: &[usize]) -> Result<Tensor, ModelError> {
-        Ok(self.weights.load(self.kernels, self.precision, name, shape)?)
+        let Some(adapter) = self.merged_adapter().filter(|_| !is_table(name)) else {
+            return Ok(self.weights.load(self.kernels, self.precision, name, shape)?);
+        };
+        let mut weight = Tensor::zeros(DType::F32, shape);
+        if is_lora_factor(name) {
+            adapter.read_factor(name, weight.host_mut())?;
+        } else {
+            self.weights.read_base(name, weight.host_mut())?;
+            adapter.subtract(name, weight.host_mut())?;
+        }
+        Ok(if self.kernels.is_gpu() { to_device(self.kernels, weight.view())? } else { weight })
     }
 }

@@ -22,5 +22,10 @@ pub enum MemberWeights {
 /// number of rounds.
 pub(crate) fn is_member_origin(origin: &str, dir: &Path) -> bool {
     let real = |dir: &Path| dir.canonicalize().ok();
-    origin.rsplit_once(" after ").is_some_and(|(own, _)| real(own.as_ref()) == real(dir))
+    member_in(origin).is_some_and(|own| real(own) == real(dir))
+}
+
+/// The member's directory, if that is what the setting `run.parent` with the value `origin` names.
+pub(crate) fn member_in(origin: &str) -> Option<&Path> {
+    Some(origin.strip_suffix(" rounds")?.rsplit_once(" after ")?.0.as_ref())
 }

@@ -17,7 +17,9 @@ use neuroshard_formats::export::{
 use neuroshard_formats::{checkpoint, export};
 use neuroshard_model as model;
 use neuroshard_model::Dims;
-use neuroshard_train::train::provenance::{Lineage, ModelOrigin, TrainingTexts, public_name};
+use neuroshard_train::train::provenance::{
+    ExportLocation, ExportManifest, Lineage, ModelOrigin, TrainingTexts, public_name,
+};
 use neuroshard_train::train::weights::{ModelFiles, StoredWeights, context_length_in};
 use neuroshard_train::train::{
     Plan, expected_weights, keep_context, warn_of_adapter_stop_tokens, weights,
@@ -53,12 +55,28 @@ pub struct Pretrained {
 pub struct PretrainedWeights {
     pub model: Pretrained,
     base: HfDir,
+    merged_adapter: Option<export::MergedAdapter>,
     /// With the hash of the base model, if there is an adapter.
     config: RunConfig,
     plan: Plan,
 }
 
 impl Pretrained {
+    /// Whether it is an export that states all its training.
+    pub(in crate::job) fn began_at_random(&self) -> bool {
+        self.export_manifest().is_some_and(|manifest| manifest.origin.began_at_random())
+    }
+
+    /// That of its adapter if it has one, and otherwise that of the model.
+    pub(super) fn export_manifest(&self) -> Option<ExportManifest> {
+        self.export_location()?.read_manifest().ok()
+    }
+
+    pub(super) fn export_location(&self) -> Option<ExportLocation> {
+        let location = ExportLocation::new(self.files.parts().last()?.0.dir());
+        location.has_manifest().then_some(location)
+    }
+
     /// Reads the settings and the tokenizer of `files`, which the user calls `name`.
     pub fn open(name: &Path, files: HfFiles) -> Result<Self, Error> {
         let mut source = files.open_base()?;
@@ -145,7 +163,13 @@ impl Pretrained {
             config.model.lora_base = Some(hash);
         }
         let plan = Plan::new(&config.parts(), NO_DATA)?;
-        Ok(PretrainedWeights { model: self, base, config, plan })
+        self.files.base.fetch_if_present(export::MergedAdapter::FILE)?;
+        let merged_adapter = match self.adapter {
+            None => export::MergedAdapter::open(self.files.base.dir(), &plan.dims)?,
+            // A further adapter was trained on the rounded sum.
+            Some(_) => None,
+        };
+        Ok(PretrainedWeights { model: self, base, merged_adapter, config, plan })
     }
 }
 
@@ -253,6 +277,10 @@ impl StoredWeights for PretrainedWeights {
 
     fn open_base(&self, name: &str) -> Result<Option<HfWeightReader>, weights::Error> {
         Ok(Some(self.base.open_weight(name)?))
+    }
+
+    fn merged_adapter(&self) -> Option<&export::MergedAdapter> {
+        self.merged_adapter.as_ref()
     }
 
     fn base_name(&self) -> Result<BaseModelName, weights::Error> {

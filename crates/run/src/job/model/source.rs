@@ -199,6 +199,16 @@ impl HfLocation {
         }
     }
 
+    /// Downloads a `file` that belongs to the weights, if the model has it.
+    pub(super) fn fetch_if_present(&self, file: &str) -> Result<(), ModelError> {
+        match self {
+            Self::Hub(snapshot) if snapshot.listing().has(file) => {
+                Ok(snapshot.download(&[file.to_owned()])?)
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn open_without_weights(&self) -> Result<HfDir, ModelError> {
         let open = || HfDir::open_without_weights(self.dir()).map_err(|error| self.name_in(error));
         let listing = self.listing()?;

@@ -131,3 +131,12 @@ impl ModelStore {
         }
     }
 }
+
+/// Where the run or the member of the model in `path` keeps its datasets.
+pub(in crate::job) fn dataset_folder(path: &Path) -> PathBuf {
+    #[cfg(feature = "federation")]
+    if path.join(crate::job::GENESIS_FILE).is_file() {
+        return crate::job::node_history(path).bundles_dir();
+    }
+    crate::job::data::cache_beside(run_of(path).unwrap_or(path))
+}

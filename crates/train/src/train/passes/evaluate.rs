@@ -1,10 +1,11 @@
 //! Loss on held-out sequences.
 
 use neuroshard_base::IGNORE_INDEX;
-use neuroshard_base::metrics::{Samples, SourceEvalRecord};
+use neuroshard_base::metrics::{Samples, SourceEvalRecord, TextScore};
 use neuroshard_collective::Communicator;
 use neuroshard_data::{Batch, Corpus, Dataset, Loader, ValidationText};
 
+use super::heldout::TokenMeasure;
 use super::tally::{Evaluation, LossTally, TextEvaluation};
 use crate::parallel::Mesh;
 use crate::train::Error;
@@ -48,7 +49,7 @@ pub fn evaluate_sources(
     name: &dyn Fn(&Corpus) -> String,
     losses: &mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
 ) -> Result<(EvalOutcome, Vec<SourceEvalRecord>), Error> {
-    let mut evaluator = Evaluator { mesh, stop, losses };
+    let mut evaluator = Evaluator { mesh, stop, measure: &mut |batch, _| losses(batch) };
     let found = match evaluator.heldout(loader, sequences) {
         Err(Error::Interrupted(stop)) => return Ok((EvalOutcome::Stopped(stop), Vec::new())),
         found => found?,
@@ -79,20 +80,23 @@ pub(crate) struct RunEvaluation {
 /// Evaluates a run on all its texts. A stop request gives [`Error::Interrupted`]. Collective.
 pub(crate) fn evaluate_run(
     setup: &RunSetup<'_>,
-    losses: &mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
+    measure: &mut Measure<'_>,
 ) -> Result<RunEvaluation, Error> {
     let RunSetup { loader, mesh, stop, .. } = setup;
     let sequences = setup.plan.train.eval_sequences;
-    let mut evaluator = Evaluator { mesh, stop, losses };
+    let mut evaluator = Evaluator { mesh, stop, measure };
     let mut found = evaluator.heldout(loader, sequences)?;
     for set in setup.validation {
+        let name = label(&set.name, set.is_trained_text);
         match &set.text {
             ValidationText::Dataset(dataset) => {
                 let own = evaluator.dataset(dataset, loader.seq_len(), sequences)?;
-                found.texts.extend(own.map(|own| (set.name.clone(), own)));
+                found.texts.extend(own.map(|own| (name, own)));
             }
             ValidationText::Task(task, packed) if sequences > 0 => {
-                found.tasks.push((set.name.clone(), task.mark(&evaluator.choices(packed)?)));
+                let measure =
+                    if task.is_greedy() { TokenMeasure::Miss } else { TokenMeasure::Loss };
+                found.tasks.push((name, task.mark(&evaluator.choices(packed, measure)?)));
             }
             ValidationText::Task(..) => {}
         }
@@ -100,31 +104,35 @@ pub(crate) fn evaluate_run(
     Ok(found)
 }
 
-/// Shares sequences among the ranks. A stop request gives [`Error::Interrupted`] on all of them.
-struct Evaluator<'a> {
-    mesh: &'a Mesh,
-    stop: &'a StopSignal,
-    losses: &'a mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
+fn label(name: &str, is_trained_text: bool) -> String {
+    name.to_owned() + if is_trained_text { TextScore::TRAINED_TEXT } else { "" }
 }
 
-impl Evaluator<'_> {
+/// Shares sequences among the ranks. A stop request gives [`Error::Interrupted`] on all of them.
+struct Evaluator<'a, 'm> {
+    mesh: &'a Mesh,
+    stop: &'a StopSignal,
+    measure: &'a mut Measure<'m>,
+}
+
+impl Evaluator<'_, '_> {
     fn heldout(&mut self, loader: &Loader, sequences: u64) -> Result<RunEvaluation, Error> {
-        let sources = loader.dataset().sources();
-        if sources.is_empty() {
-            let heldout = self.dataset(loader.dataset(), loader.seq_len(), sequences)?;
-            return Ok(RunEvaluation { heldout, ..RunEvaluation::default() });
-        }
+        let whole = &**loader.dataset();
+        let sources = whole.sources().iter().map(|it| (it.name.clone(), it.weight, &*it.dataset));
+        let only = whole.sources().is_empty().then(|| (whole.corpus().label(), 1, whole));
         let mut texts = Vec::new();
-        let mut weights = Vec::new();
-        for source in sources {
-            if let Some(own) = self.dataset(&source.dataset, loader.seq_len(), sequences)? {
-                texts.push((source.name.clone(), own));
-                weights.push(f64::from(source.weight));
+        let mut parts = Vec::new();
+        for (name, weight, dataset) in sources.chain(only) {
+            let Some(own) = self.dataset(dataset, loader.seq_len(), sequences)? else { continue };
+            let is_trained_text = dataset.corpus().is_trained_text();
+            if !is_trained_text && whole.sources().is_empty() {
+                return Ok(RunEvaluation { heldout: Some(own), ..RunEvaluation::default() });
             }
+            parts.extend((!is_trained_text).then_some((f64::from(weight), texts.len())));
+            texts.push((label(&name, is_trained_text), own));
         }
-        let parts = weights.into_iter().zip(texts.iter().map(|(_, own)| own));
-        let heldout = TextEvaluation::from_mixture(parts);
-        Ok(RunEvaluation { heldout, texts, tasks: Vec::new() })
+        let parts = parts.into_iter().map(|(weight, index)| (weight, &texts[index].1));
+        Ok(RunEvaluation { heldout: TextEvaluation::from_mixture(parts), texts, tasks: Vec::new() })
     }
 
     fn dataset(
@@ -133,21 +141,24 @@ impl Evaluator<'_> {
         seq_len: usize,
         sequences: u64,
     ) -> Result<Option<TextEvaluation>, Error> {
-        let has_chats = dataset.corpus().manifest().is_masked();
+        let corpus = dataset.corpus();
+        let has_chats = corpus.manifest().is_masked();
         let mut tally = LossTally::new(if has_chats { dataset.stop_tokens() } else { Vec::new() });
         let count = sequences.min(dataset.num_heldout(seq_len)?);
         let read = |index| Ok(dataset.heldout_sequence(index, seq_len)?);
-        self.share(count, &read, &mut |sequence, batch, losses| {
-            tally.add(batch, losses, dataset.tokenizer().text_bytes(&sequence[1..]));
+        self.share(count, &read, TokenMeasure::Loss, &mut |sequence, batch, losses| {
+            tally.add(batch, losses, corpus.text_bytes(&sequence[1..]));
         })?;
+        let is_checked = corpus.seen().is_none_or(|seen| seen.is_checked);
+        tally.leave_out(corpus.left_out_tokens(count, seq_len)?, is_checked);
         Ok(tally.finish())
     }
 
-    /// The log-likelihood of each choice in the `packed` sequences, which is a run of targets.
-    fn choices(&mut self, packed: &[Vec<u32>]) -> Result<Vec<f64>, Error> {
+    /// Minus the `measure` of each choice in the `packed` sequences, which is a run of targets.
+    fn choices(&mut self, packed: &[Vec<u32>], measure: TokenMeasure) -> Result<Vec<f64>, Error> {
         let mut sums = Vec::new();
         let read = |index: u64| Ok(packed[index as usize].clone());
-        self.share(packed.len() as u64, &read, &mut |_, batch, losses| {
+        self.share(packed.len() as u64, &read, measure, &mut |_, batch, losses| {
             let is_target = batch.targets.iter().map(|&target| target != IGNORE_INDEX);
             let scored = Vec::from_iter(is_target.zip(losses));
             for choice in scored.split(|(is_target, _)| !is_target).filter(|it| !it.is_empty()) {
@@ -162,6 +173,7 @@ impl Evaluator<'_> {
         &mut self,
         count: u64,
         read: &dyn Fn(u64) -> Result<Vec<u32>, Error>,
+        measure: TokenMeasure,
         take: &mut TakeLosses<'_>,
     ) -> Result<(), Error> {
         let group = self.mesh.dp_group();
@@ -175,7 +187,7 @@ impl Evaluator<'_> {
             let batch = to_batch(&read((first + group.rank() as u64).min(count - 1))?);
             let request = self.stop.reasons();
             let mine = match request.is_empty() {
-                true => (self.losses)(&batch)?,
+                true => (self.measure)(&batch, measure)?,
                 false => vec![0.0; batch.targets.len()],
             };
             let (reasons, all) = gather(self.mesh.world().as_ref(), request, &mine)?;
@@ -191,6 +203,9 @@ impl Evaluator<'_> {
         Ok(())
     }
 }
+
+/// Measures each target of a sequence.
+type Measure<'a> = dyn FnMut(&Batch, TokenMeasure) -> Result<Vec<f32>, Error> + 'a;
 
 /// Receives a sequence, the same as a batch, and the losses of its targets.
 type TakeLosses<'a> = dyn FnMut(&[u32], &Batch, &[f32]) + 'a;

@@ -19,11 +19,21 @@ use crate::train::{Error, Plan};
 /// Visits every tensor of a forward pass in order, with the operation that produced it.
 pub(crate) type Inspector<'a> = &'a mut (dyn FnMut(String, &Tensor) -> Result<(), Error> + Send);
 
+/// What a pass finds out about each target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TokenMeasure {
+    Loss,
+    /// 0 if it is the likeliest token, and otherwise 1.
+    Miss,
+}
+
 /// Buffers for the forward pass of one sequence.
 #[derive(Debug)]
 pub(crate) struct ForwardOnly {
     acts: MicroBatchActivations,
     scratch: Scratch,
+    /// What [`Self::losses`] returns.
+    pub measure: TokenMeasure,
 }
 
 impl ForwardOnly {
@@ -37,7 +47,7 @@ impl ForwardOnly {
             precision: plan.precision,
         };
         let acts = MicroBatchActivations::new(kernels, &plan.dims, &spec)?;
-        Ok(Self { acts, scratch: new_scratch(kernels, plan, &spec)? })
+        Ok(Self { acts, scratch: new_scratch(kernels, plan, &spec)?, measure: TokenMeasure::Loss })
     }
 
     /// The per-token losses, on every stage. With `inspect`, runs layer by layer.
@@ -50,7 +60,7 @@ impl ForwardOnly {
         comm: &mut Comm,
         mut inspect: Option<Inspector<'_>>,
     ) -> Result<Vec<f32>, Error> {
-        let Self { acts, scratch } = &mut *self;
+        let Self { acts, scratch, measure } = &mut *self;
         let layout = state.layout;
         let pass = context.pass(kernels, acts)?;
         pass.load(model::MicroBatch { tokens: &batch.inputs, targets: &batch.targets }, acts)?;
@@ -74,11 +84,7 @@ impl ForwardOnly {
             let weights = [state.block_weights(layer)];
             pass.forward(layer..layer + 1, &weights, None, acts, scratch)?;
             comm.release_weights(state, b);
-            if let Some(inspect) = &mut inspect {
-                for (place, tensor) in pass.block_results(layer, acts, scratch) {
-                    inspect(place, tensor)?;
-                }
-            }
+            show(&mut inspect, || Vec::from_iter(pass.block_results(layer, acts, scratch)))?;
         }
         if layout.has_head() {
             for b in layout.head_buckets() {
@@ -87,15 +93,17 @@ impl ForwardOnly {
             }
             let head = state.head_weights();
             pass.head_forward(head, acts, scratch)?;
-            pass.losses(head, acts, scratch)?;
+            match measure {
+                TokenMeasure::Loss => pass.losses(head, acts, scratch)?,
+                TokenMeasure::Miss => {
+                    let likeliest = pass.likeliest_tokens(head.lm_head, acts, scratch)?;
+                    write_misses(kernels, &likeliest, &batch.targets, &mut acts.losses)?;
+                }
+            }
             for b in layout.head_buckets() {
                 comm.release_weights(state, b);
             }
-            if let Some(inspect) = &mut inspect {
-                for (place, tensor) in pass.head_results(acts, scratch) {
-                    inspect(place, tensor)?;
-                }
-            }
+            show(&mut inspect, || Vec::from_iter(pass.head_results(acts, scratch)))?;
         }
         self.share_losses(kernels, layout, comm)
     }
@@ -125,4 +133,23 @@ impl ForwardOnly {
         comm.peers.flush()?;
         Ok(losses)
     }
+}
+
+fn write_misses(
+    kernels: &dyn Kernels,
+    likeliest: &[u32],
+    targets: &[u32],
+    out: &mut Tensor,
+) -> Result<(), Error> {
+    let misses = Vec::from_iter(likeliest.iter().zip(targets).map(|(a, b)| f32::from(a != b)));
+    Ok(elementwise::copy(kernels, out.view_mut(), View::from_slice(&misses, &[misses.len()]))?)
+}
+
+/// Shows `results` to the inspector, if there is one.
+fn show<'a>(
+    inspect: &mut Option<Inspector<'_>>,
+    results: impl FnOnce() -> Vec<(String, &'a Tensor)>,
+) -> Result<(), Error> {
+    let Some(inspect) = inspect else { return Ok(()) };
+    results().into_iter().try_for_each(|(place, tensor)| inspect(place, tensor))
 }

@@ -67,7 +67,7 @@ fn search_batch(trainer: &mut Trainer, batch: &Batch) -> Result<Option<Found>, E
             }
             Ok(())
         };
-        trainer.forward_only(&batch, Some(&mut look))?;
+        trainer.forward_only(&batch, super::heldout::TokenMeasure::Loss, Some(&mut look))?;
     }
     Ok(found)
 }

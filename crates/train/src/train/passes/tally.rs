@@ -21,6 +21,10 @@ pub struct Evaluation {
     pub sequences: u64,
     /// Whether the model ends the answers of the chats among them.
     pub endings: AnswerEndings,
+    /// The tokens that are left out, because the model is trained on them.
+    pub left_out_tokens: u64,
+    /// Whether some of the model's training text could not be searched for this one.
+    pub is_unchecked: bool,
 }
 
 impl Evaluation {
@@ -72,6 +76,12 @@ impl LossTally {
         evaluation
     }
 
+    /// Notes that so many `tokens` are left out, and whether the search for them `is_checked`.
+    pub fn leave_out(&mut self, tokens: u64, is_checked: bool) {
+        self.evaluation.left_out_tokens += tokens;
+        self.evaluation.is_unchecked |= !is_checked;
+    }
+
     /// The result, unless there was no target.
     pub fn finish(self) -> Option<TextEvaluation> {
         let text_bytes = self.sequences.iter().map(|&(_, _, bytes)| u64::from(bytes)).sum();
@@ -106,11 +116,13 @@ impl TextEvaluation {
         let mut losses = Vec::new();
         let mut texts = Vec::new();
         for (weight, part) in parts {
-            let Evaluation { loss, loss_se, tokens, sequences, endings } = part.evaluation;
+            let Evaluation { loss, loss_se, tokens, sequences, endings, .. } = part.evaluation;
             losses.push((weight, Estimate { value: loss, standard_error: loss_se }));
             all.tokens += tokens;
             all.sequences += sequences;
             all.endings += endings;
+            all.left_out_tokens += part.evaluation.left_out_tokens;
+            all.is_unchecked |= part.evaluation.is_unchecked;
             text_bytes += part.text_bytes;
             if let Samples::Sequences(own) = &part.samples {
                 texts.extend(own.iter().map(|own| SequenceLosses { weight, ..own.clone() }));
@@ -133,6 +145,8 @@ impl TextEvaluation {
             bits_per_byte_se: self.bits_per_byte.and_then(|it| it.standard_error),
             eval_tokens: self.evaluation.tokens,
             eval_sequences: self.samples.count(),
+            left_out_tokens: self.evaluation.left_out_tokens,
+            is_unchecked: self.evaluation.is_unchecked,
             ..EvalRecord::default()
         }
     }
@@ -149,6 +163,8 @@ impl TextEvaluation {
             bits_per_byte_se: record.bits_per_byte_se,
             eval_tokens: record.eval_tokens,
             eval_sequences: record.eval_sequences,
+            left_out_tokens: record.left_out_tokens,
+            is_unchecked: record.is_unchecked,
         }
     }
 }

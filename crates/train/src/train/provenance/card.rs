@@ -9,8 +9,8 @@ use neuroshard_data::PrivacyUnit;
 use super::manifest::percent;
 use super::texts::is_same;
 use super::{
-    DatasetIdentity, ExportFormat, ExportManifest, FederationOrigin, ModelOrigin, RunOrigin, Stage,
-    public_name,
+    DatasetIdentity, ExportFormat, ExportManifest, FederationOrigin, HeldOutLoss, ModelOrigin,
+    RunOrigin, Stage, public_name,
 };
 
 /// The card of an export. `parent_card` is empty if the model came without one.
@@ -22,11 +22,17 @@ pub(super) fn render(manifest: &ExportManifest, parent_card: &str) -> String {
         ModelOrigin::Private { .. } => vec![TRAINED.to_owned(), describe_private(manifest)],
         ModelOrigin::Converted { .. } => vec![CONVERTED.to_owned()],
     };
+    parts.extend(manifest.heldout.as_ref().map(describe_heldout));
     parts.extend(manifest.origin.parent().map(|name| format!("Its parent model is `{name}`.")));
     let lineage = &manifest.lineage;
     if let Some(privacy) = lineage.privacy {
         parts.push(format!(
-            "Its author states a guarantee of differential privacy with epsilon {} and delta {:e}.",
+            "{} a guarantee of differential privacy with epsilon {} and delta {:e}.",
+            if lineage.has_private_work {
+                "For its last run alone, its author states"
+            } else {
+                "Its author states"
+            },
             privacy.epsilon.unwrap_or(f64::INFINITY),
             privacy.delta
         ));
@@ -36,6 +42,7 @@ pub(super) fn render(manifest: &ExportManifest, parent_card: &str) -> String {
         parts.push("This adapter needs a base model that includes an earlier adapter.".to_owned());
     }
     parts.extend(lineage.has_private_work.then(|| PRIVATE_WORK.to_owned()));
+    parts.extend(lineage.describe_budgets());
     parts.extend(lineage.volunteer_warning());
     parts.extend(manifest.inherited_warning().map(|text| format!("**Warning.** {text}")));
     parts.extend(describe_statement(manifest));
@@ -95,6 +102,14 @@ fn describe_run(run: &RunOrigin) -> Vec<String> {
     facts.push(format!("Arithmetic: `{}`, which {machines} repeats", planned("numerics.profile")));
     facts.push(format!("Last hash of the log: `{}`", run.log.chain()));
     vec![TRAINED.to_owned(), format!("* {}", facts.join("\n* "))]
+}
+
+fn describe_heldout(HeldOutLoss { loss, tokens, .. }: &HeldOutLoss) -> String {
+    format!(
+        "Its held-out loss is {loss:.4} nats per token, over {tokens} tokens that the manifest \
+         identifies. To compute it again without training:\n\n\
+         ```sh\nneuroshard eval EXPORT TEXT --reproduce\n```"
+    )
 }
 
 /// Its length and, if it has a `number` among several, its model and its schedule.
@@ -251,7 +266,7 @@ fn quote(text: &str) -> String {
     text.chars().map(escape).collect()
 }
 
-/// The text of a parent's card. One from an export of version 3 has the name of a file.
+/// The text of a parent's card. One from an export of version 3 or 4 has the name of a file.
 fn without_file_names(body: &str) -> String {
     let mut kept = String::new();
     for line in body.split_inclusive('\n') {
@@ -261,7 +276,7 @@ fn without_file_names(body: &str) -> String {
                 let name = quoted.split('`').next().unwrap_or_default();
                 public_name(name).is_none() && name.parse::<Hash>().is_err()
             }
-            None => rest.contains(" files, such as `"),
+            None => rest.contains(" files, such as `") || rest.starts_with("the corpus "),
         };
         match parts {
             Some((start, rest)) if names_file(rest) => {

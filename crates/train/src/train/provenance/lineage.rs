@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{
-    ChainSummary, ExportLocation, ExportManifest, ExportWriter, FederationOrigin,
+    ChainSummary, ExportLocation, ExportManifest, ExportWriter, FederationBudget, FederationOrigin,
     InheritedConviction, KeptWork, ModelOrigin,
 };
 use crate::train::{Error, PrivacyStatement};
@@ -43,6 +43,12 @@ pub struct Lineage {
     /// may have.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_private_work: bool,
+    /// What those federations have spent, oldest first. Earlier releases have recorded none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub budgets: Vec<FederationBudget>,
+    /// Whether a run has read the text of such a member without noise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reveals_private_text: bool,
 }
 
 impl Lineage {
@@ -55,8 +61,9 @@ impl Lineage {
         let privacy = PrivacyStatement::from_checkpoint(saved)?.map(round_up);
         let mut lineage =
             Self { privacy, ..saved.json_attachment(Self::FILE)?.unwrap_or_default() };
+        lineage.reveals_private_text |= super::run_origin::reveals_private_text(saved);
         let origin: Option<FederationOrigin> = saved.json_attachment(FederationOrigin::FILE)?;
-        lineage.has_private_work |= origin.is_some_and(|origin| origin.has_private_work());
+        lineage.add_origin(origin.as_ref());
         Ok(lineage)
     }
 
@@ -70,8 +77,14 @@ impl Lineage {
         let mut lineage = Self { privacy: privacy.map(round_up), ..Self::from_attachments(files)? };
         let origin: Option<FederationOrigin> =
             find(FederationOrigin::FILE).map(Attachment::parse_json).transpose()?;
-        lineage.has_private_work |= origin.is_some_and(|origin| origin.has_private_work());
+        lineage.add_origin(origin.as_ref());
         Ok(lineage)
+    }
+
+    fn add_origin(&mut self, origin: Option<&FederationOrigin>) {
+        if let Some(origin) = origin.filter(|origin| origin.has_private_work()) {
+            self.add_private_work(origin);
+        }
     }
 
     /// That in the files of a federation's model, which has no privacy guarantee.
@@ -103,11 +116,15 @@ impl Lineage {
 
     /// That of this base model with an `adapter`, whose own counts include those of its base.
     #[must_use]
-    pub fn with_adapter(self, adapter: Self) -> Self {
+    pub fn with_adapter(self, mut adapter: Self) -> Self {
+        let more = self.budgets.iter().filter(|budget| !adapter.budgets.contains(budget));
+        let more = Vec::from_iter(more.copied());
+        adapter.budgets.splice(0..0, more);
         Self {
             volunteer_updates: self.volunteer_updates.max(adapter.volunteer_updates),
             anonymous_updates: self.anonymous_updates.max(adapter.anonymous_updates),
             has_private_work: self.has_private_work || adapter.has_private_work,
+            reveals_private_text: self.reveals_private_text || adapter.reveals_private_text,
             kept_work: &self.kept_work | &adapter.kept_work,
             is_unchecked: self.is_unchecked || adapter.is_unchecked,
             ..adapter
@@ -179,8 +196,9 @@ impl ExportManifest {
             is_in_weights: work.has_false_update(),
             is_cleared: is_whole && work.rounds_in_model.is_empty(),
         });
-        let has_private_work = self.lineage.has_private_work || origin.has_private_work();
-        Lineage { has_private_work, ..self.lineage.clone() }.with_convictions(proven)
+        let mut lineage = self.lineage.clone();
+        lineage.add_origin(Some(origin));
+        lineage.with_convictions(proven)
     }
 
     /// Names the convictions of its lineage, unless the summary of a whole chain does that, and
@@ -215,7 +233,21 @@ impl ExportManifest {
         let Lineage { mut kept_work, .. } = self.lineage.clone();
         kept_work.extend(derived.kept_work.iter().filter(|_| !is_unchecked));
         let convictions = stated.clone();
-        Lineage { convictions, kept_work, is_unchecked, has_private_work, ..derived }
+        let has_all = derived.budgets.iter().all(|budget| self.lineage.budgets.contains(budget));
+        let is_stated = has_all || self.writer() < Some(ExportWriter::Version5);
+        let budgets = if is_stated { &self.lineage.budgets } else { &derived.budgets }.clone();
+        // Only its author can know that.
+        let reveals_private_text =
+            self.lineage.reveals_private_text || derived.reveals_private_text;
+        Lineage {
+            convictions,
+            kept_work,
+            is_unchecked,
+            has_private_work,
+            budgets,
+            reveals_private_text,
+            ..derived
+        }
     }
 
     /// Whether its run began with a federation's model, and the `derived` lineage has only more
@@ -226,6 +258,9 @@ impl ExportManifest {
             volunteer_updates: stated.volunteer_updates.max(derived.volunteer_updates),
             anonymous_updates: stated.anonymous_updates.max(derived.anonymous_updates),
             has_private_work: stated.has_private_work || derived.has_private_work,
+            budgets: if derived.budgets.starts_with(&stated.budgets) { derived } else { stated }
+                .budgets
+                .clone(),
             ..stated.clone()
         };
         matches!(&self.origin, ModelOrigin::Run(run) if run.parent_rounds.is_some())

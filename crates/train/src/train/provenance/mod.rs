@@ -3,8 +3,10 @@
 //! [`publish`] adds them to what a writer has produced, and [`ExportLocation`] reads and checks
 //! them.
 
+mod budgets;
 mod card;
 mod convictions;
+mod heldout;
 mod lineage;
 mod location;
 mod manifest;
@@ -15,8 +17,10 @@ mod texts;
 
 use std::path::Path;
 
+pub use budgets::FederationBudget;
 pub use card::license_metadata;
 pub use convictions::{ConvictedWork, InheritedConviction, KeptWork, describe_rounds};
+pub use heldout::HeldOutLoss;
 pub use lineage::Lineage;
 pub use location::{CARD_FILE, ExportLocation, is_fixed_path};
 pub use manifest::{

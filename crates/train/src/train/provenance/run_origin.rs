@@ -74,7 +74,12 @@ impl ModelOrigin {
         let Some(data) = public_data(saved, moved_data)? else {
             return Ok(Self::Private { parent });
         };
-        let datasets = find_datasets(saved, &data)?.into_iter().map(|(it, _)| it.without_names());
+        let is_secret = reveals_private_text(saved);
+        let datasets = find_datasets(saved, &data)?.into_iter().zip(data.dirs());
+        let datasets = datasets.map(|((dataset, _), dir)| match has_public_name(&dataset, dir) {
+            true if !is_secret => dataset.without_names(),
+            _ => without_corpus_name(&dataset),
+        });
         let mut datasets = Vec::from_iter(datasets);
         if datasets.iter().any(|it| !it.recipe.is_complete()) {
             datasets.clear();
@@ -181,6 +186,14 @@ impl RunOrigin {
     }
 }
 
+/// Whether the name of the `dataset` in `dir` was meant as that of a corpus: it is on the Hub, or
+/// the user has prepared a folder. Otherwise it is only what a file or folder is called.
+fn has_public_name(dataset: &DatasetIdentity, dir: &Path) -> bool {
+    let recipe = &dataset.recipe;
+    let is_cached = dir.parent().is_some_and(|parent| parent.ends_with(data::CACHE_DIR));
+    recipe.name.is_empty() || recipe.options.hub.is_some() || !is_cached && recipe.inputs.files > 1
+}
+
 /// Whether the setting `key` affects the results of the stage with this `log`, and is not a path.
 pub(super) fn is_recorded(key: &str, log: &SegmentReceiptLog) -> bool {
     let Some((section, name)) = key.split_once('.') else { return false };
@@ -257,6 +270,12 @@ fn find_datasets(
         remembered.clear();
     }
     Ok(remembered.into_iter().map(|it| (it, run.path().to_owned())).collect())
+}
+
+/// The setting `run.reveals_private_text` of `saved`.
+pub(super) fn reveals_private_text(saved: &SavedCheckpoint) -> bool {
+    let config = read_sections(&saved.manifest().config).unwrap_or_default();
+    config.get("run").and_then(|run| run.get("reveals_private_text")?.as_bool()) == Some(true)
 }
 
 /// The datasets that the run of `saved` has read without noise.

@@ -140,6 +140,17 @@ impl TrainingTexts {
             && self.datasets.iter().all(|it| self.lists.has(&it.recipe))
     }
 
+    /// The hashes of all its datasets and mixtures.
+    pub fn hashes(&self) -> BTreeSet<Hash> {
+        self.datasets.iter().map(|it| it.hash).chain(self.unknown.iter().copied()).collect()
+    }
+
+    /// Forgets the dataset with this `hash`.
+    pub fn remove(&mut self, hash: Hash) {
+        self.datasets.retain(|dataset| dataset.hash != hash);
+        self.unknown.remove(&hash);
+    }
+
     /// Oldest first.
     pub fn datasets(&self) -> &[DatasetIdentity] {
         &self.datasets

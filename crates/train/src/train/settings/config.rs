@@ -26,11 +26,16 @@ pub struct Run {
     #[schemars(extend("without_effect" = "a path; the plan has the hash of the parent's state"))]
     #[schemars(extend("scope" = "run"))]
     pub parent: Option<String>,
+    /// Whether the run or an ancestor reads the text of a private member without noise, so that an
+    /// export could reveal it. This is a record. Default: false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(extend("without_effect" = "a record"))]
+    pub reveals_private_text: bool,
 }
 
 impl Default for Run {
     fn default() -> Self {
-        Self { dir: "runs/default".into(), seed: 1, parent: None }
+        Self { dir: "runs/default".into(), seed: 1, parent: None, reveals_private_text: false }
     }
 }
 

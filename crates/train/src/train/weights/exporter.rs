@@ -74,6 +74,7 @@ impl<'a> Exporter<'a> {
                 ExportWriter::Version3 | ExportWriter::Version4 => {
                     self.write_version_3(draft, format, note.as_deref())
                 }
+                ExportWriter::Version5 => self.write_version_5(draft, format, note.as_deref()),
             };
             // The user does not know the draft.
             if let Err(Error::Export(error)) = &mut written
@@ -101,6 +102,24 @@ impl<'a> Exporter<'a> {
             ExportFormat::Gguf(weights) => self.write_gguf(out, weights, note),
             ExportFormat::Adapter => self.write_adapter(out),
         }
+    }
+
+    /// Also keeps the factors of an adapter that has been merged in f32, and is computed in bf16.
+    fn write_version_5(
+        &mut self,
+        out: &Path,
+        format: ExportFormat,
+        note: Option<&str>,
+    ) -> Result<ExportSummary, Error> {
+        let summary = self.write_version_3(out, format, note)?;
+        if let ExportFormat::HuggingFace { weights, .. } = format
+            && weights == ExportedWeights::Rounded(ExportDtype::F32)
+            && self.precision != Precision::F32
+        {
+            let read = |name: &str, values: &mut [f32]| self.model.read_trainable(name, values);
+            export::MergedAdapter::write(out, self.model.dims(), read)?;
+        }
+        Ok(summary)
     }
 
     fn write_directory(

@@ -86,6 +86,11 @@ pub trait StoredWeights: ModelFiles + Send + Sync {
         Ok(None)
     }
 
+    /// The adapter that is in its weights, if it has that apart from them too.
+    fn merged_adapter(&self) -> Option<&neuroshard_formats::export::MergedAdapter> {
+        None
+    }
+
     /// The name of the base model, for an export of the adapter. Warns of the adapter's settings
     /// that PEFT would take from that model instead.
     fn base_name(&self) -> Result<BaseModelName, Error>;

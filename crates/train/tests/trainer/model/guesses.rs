@@ -32,7 +32,7 @@ fn follow_script(
         Some(vec![bits as u32, (bits >> 32) as u32])
     };
     for client in 0..clients {
-        let scope = CacheScope { client: client as u64, salt: 0 };
+        let scope = CacheScope { client: client as u64, salt: client as u64 };
         batch.add(client, DecodingRequest { scope, ..request.clone() }).unwrap();
     }
     let mut answers = vec![Answer::default(); clients];

@@ -22,7 +22,7 @@ fn request(prompt: &[u32], scope: u64) -> DecodingRequest {
         prompt: prompt.to_vec(),
         max_tokens: 3,
         logprobs: Some(5),
-        scope: CacheScope { client: scope, salt: 0 },
+        scope: CacheScope { client: scope, salt: scope },
         ..DecodingRequest::default()
     }
 }

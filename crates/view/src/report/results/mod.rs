@@ -1,9 +1,11 @@
 //! The one table of results, with a row for each model and text.
 //!
-//! This file decides which rows are compared, and which is best. `records` turns the rows into
-//! JSON and CSV, `text` into cells and sentences, and `sweep` into a chart.
+//! This file decides which rows are compared, and which is best. `seeds` pools the runs that repeat
+//! each other. `records` turns the rows into JSON and CSV, `text` into cells and sentences, and
+//! `sweep` into a chart.
 
 mod records;
+mod seeds;
 mod sweep;
 mod text;
 
@@ -11,6 +13,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use neuroshard_base::metrics::{Difference, Metric, TextScore};
+use neuroshard_run::job::Replicate;
 use serde_json::Value;
 
 pub(super) use self::text::list;
@@ -28,7 +31,13 @@ pub struct ResultRow {
     settings: FlatSettings,
     /// `None` for a model that was evaluated on its own.
     run: Option<RunFacts>,
+    replicate: Option<Replicate>,
+    /// The rows that this one is the mean of, if there are several.
+    pooled: Vec<Self>,
+    /// Whether it has the best score, and the seeds do not speak against calling it the best.
     is_best: bool,
+    /// Whether it has the best score.
+    is_leading: bool,
     /// Its score minus the best one, if it competes with that.
     to_best: Option<Difference>,
 }
@@ -54,7 +63,10 @@ impl ResultRow {
             score,
             settings: FlatSettings::new(),
             run: None,
+            replicate: None,
+            pooled: Vec::new(),
             is_best: false,
+            is_leading: false,
             to_best: None,
         }
     }
@@ -74,13 +86,21 @@ impl ResultRow {
         self
     }
 
+    /// Says which experiment its model repeats, so that it is pooled with those of other seeds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_replicate(self, replicate: Option<Replicate>) -> Self {
+        Self { replicate, ..self }
+    }
+
     /// The rows of a run, whose data is called `data`. It has one even without a score.
     fn from_run(run: &TrainingRun, data: String) -> Vec<Self> {
         let mut settings = run.settings.clone();
         settings.entry(DATA.to_owned()).and_modify(|own| *own = data.into());
         let verdict = run.judgment().verdict;
         let row = |score: &TextScore| Self {
-            text: run.texts.scored(score.text.as_deref()),
+            text: of_passages(run.texts.scored(score.text.as_deref()), run, score),
+            replicate: run.replicate.clone(),
             settings: settings.clone(),
             run: Some(RunFacts {
                 state: run.state(),
@@ -104,12 +124,32 @@ impl ResultRow {
         }
     }
 
+    /// The least bad of several diverged runs is nothing to recommend.
+    fn is_sound(&self) -> bool {
+        self.run.as_ref().is_none_or(|run| run.verdict != Verdict::Diverged)
+    }
+
     /// Whether its score is final, and so can be ranked.
     fn competes(&self) -> bool {
         let value = self.score.acc_norm.or(self.score.loss).map_or(f64::NAN, |it| it.value);
         let is_final = |run: &RunFacts| run.is_finished && Some(self.score.step) >= run.steps;
-        value.is_finite() && self.run.as_ref().is_none_or(is_final)
+        value.is_finite()
+            && !self.score.is_on_trained_text()
+            && self.run.as_ref().is_none_or(is_final)
     }
+}
+
+/// Runs that leave out other passages of a `text` have not scored the same text.
+fn of_passages(mut text: NamedText, run: &TrainingRun, score: &TextScore) -> NamedText {
+    let is_trained = |name: &&String| name.ends_with(TextScore::TRAINED_TEXT);
+    // The loss of a mixture is without those of its corpora that are trained text.
+    let trained = run.scores.keys().flatten().filter(is_trained);
+    text.identity
+        .extend(trained.filter(|name| score.text.is_none() && run.texts.is_corpus(name)).cloned());
+    if score.left_out_tokens > 0 {
+        text.identity += &format!(" {} without {}", score.tokens, score.left_out_tokens);
+    }
+    text
 }
 
 /// Scores side by side, with the settings in which their models differ.
@@ -123,7 +163,8 @@ pub struct ResultsTable {
 
 impl ResultsTable {
     /// Groups the rows by their text, and compares those of each text.
-    pub fn new(mut rows: Vec<ResultRow>) -> Self {
+    pub fn new(rows: Vec<ResultRow>) -> Self {
+        let mut rows = seeds::pool(rows);
         let names = distinct_names(&Vec::from_iter(rows.iter().map(|row| &row.text)));
         let mut order = BTreeMap::new();
         for (row, name) in rows.iter_mut().zip(names) {
@@ -154,12 +195,13 @@ impl ResultsTable {
 
     /// Whether it has more than one row.
     pub fn has_several_rows(&self) -> bool {
-        self.rows.len() > 1
+        self.rows.len() > 1 || self.rows.iter().any(|row| !row.pooled.is_empty())
     }
 
-    /// The best model on the first text that has one.
+    /// The best model on the first text that has one. Of several seeds, it is the first.
     pub fn best_model(&self) -> Option<&str> {
-        self.rows.iter().find(|row| row.is_best).map(|row| row.model.as_str())
+        let best = self.rows.iter().find(|row| row.is_best)?;
+        Some(&best.pooled.first().unwrap_or(best).model)
     }
 
     /// The settings that were varied on purpose.
@@ -179,18 +221,20 @@ fn rank(rows: &mut [ResultRow]) {
         let value = row.score.get(metric).map_or(f64::NAN, |estimate| estimate.value);
         if metric.is_lower_better() { value } else { -value }
     };
-    // The least bad of several diverged runs is nothing to recommend.
-    let is_sound =
-        |row: &ResultRow| row.run.as_ref().is_none_or(|it| it.verdict != Verdict::Diverged);
-    let candidates = rows.iter().enumerate().filter(|(_, row)| row.competes() && is_sound(row));
+    let candidates = rows.iter().enumerate().filter(|(_, row)| row.competes() && row.is_sound());
     let best = candidates.min_by(|a, b| badness(a.1).total_cmp(&badness(b.1)));
-    let Some((best, score)) = best.map(|(index, row)| (index, row.score.clone())) else { return };
+    let Some((best, leader)) = best.map(|(index, row)| (index, row.clone())) else { return };
+    let spread = seeds::Spread::new(rows, metric);
     for (index, row) in rows.iter_mut().enumerate() {
-        row.is_best = index == best;
+        row.is_leading = index == best;
         if index != best && row.competes() {
-            row.to_best = row.score.compare_by(&score, metric);
+            let by_text = row.score.compare_by(&leader.score, metric);
+            row.to_best =
+                by_text.map(|it| spread.map_or(it, |spread| spread.widen(it, row, &leader)));
         }
     }
+    let is_clear = |row: &ResultRow| row.to_best.is_none_or(|it| it.exceeds_noise() == Some(true));
+    rows[best].is_best = spread.is_none() || rows.iter().all(is_clear);
 }
 
 /// What the competing rows of one text are ranked by, if there is a metric that is fair to all.
@@ -257,6 +301,28 @@ mod tests {
             text.contains("best has the lowest loss") && text.contains("to close is within"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn seeds_are_one_row_and_must_support_the_best() {
+        let table = |nats: [[f64; 3]; 2]| {
+            let run = |(experiment, seed): (usize, usize)| {
+                let replicate = Replicate {
+                    experiment: Hash([experiment as u8; 32]),
+                    seeds: vec![seed as u64],
+                };
+                let model = format!("{experiment}-{seed}");
+                row(&model, 10, |_| nats[experiment][seed]).with_replicate(Some(replicate))
+            };
+            ResultsTable::new((0..6).map(|index| run((index % 2, index / 2))).collect())
+        };
+        let close = table([[0.0, 1.0, 2.0], [0.5, 1.5, 2.5]]);
+        let json = close.to_json();
+        assert_eq!((json.as_array().unwrap().len(), &json[0]["seeds"]), (2, &3.into()));
+        assert!((json[0]["loss"].as_f64().unwrap() - 2.85).abs() < 1e-12);
+        assert!((json[0]["loss_sd"].as_f64().unwrap() - 0.1).abs() < 1e-12);
+        assert_eq!((close.best_model(), &json[1]["within_noise"]), (None, &true.into()));
+        assert_eq!(table([[5.0, 6.0, 7.0], [0.5, 1.5, 2.5]]).best_model(), Some("1-0"));
     }
 
     #[test]

@@ -6,11 +6,16 @@ use serde_json::{Map, Value, json};
 use super::{ResultRow, ResultsTable};
 
 impl ResultsTable {
-    /// An array with an object for each row. Its key `settings` has those that differ.
+    /// An array with an object for each row. Its key `settings` has those that differ, and
+    /// `runs` has the row of each seed if there are several.
     pub fn to_json(&self) -> Value {
         let object = |row: &ResultRow| {
             let mut fields = Map::from_iter(row.fields());
             fields.insert("settings".into(), Map::from_iter(self.settings_of(row)).into());
+            if !row.pooled.is_empty() {
+                let run = |own: &ResultRow| Value::Object(Map::from_iter(own.fields()));
+                fields.insert("runs".into(), row.pooled.iter().map(run).collect());
+            }
             Value::Object(fields)
         };
         self.rows.iter().map(object).collect()
@@ -81,6 +86,12 @@ impl ResultRow {
             ("parent_within_noise", json!(parent.and_then(|it| it.exceeds_noise()).map(|it| !it))),
         ];
         fields.extend(rest.map(|(key, value)| (key.to_owned(), value)));
+        fields.push(("left_out_tokens".into(), self.score.left_out_tokens.into()));
+        fields.push(("is_unchecked".into(), self.score.is_unchecked.into()));
+        fields.push(("seeds".into(), self.seeds().into()));
+        for metric in METRICS {
+            fields.push((format!("{}_sd", metric.name()), json!(self.deviation(metric))));
+        }
         fields
     }
 }

@@ -64,12 +64,20 @@ impl ResultsTable {
         for metric in METRICS {
             add(metric_name(metric), &|row| {
                 let estimate = row.score.get(metric)?;
-                Some(with_error(format_nats(estimate.value), estimate.standard_error))
+                Some(match row.deviation(metric) {
+                    Some(spread) => {
+                        format!("{} (sd {})", format_nats(estimate.value), format_nats(spread))
+                    }
+                    None => with_error(format_nats(estimate.value), estimate.standard_error),
+                })
             });
         }
+        add("seeds", &|row| (row.seeds() > 1).then(|| row.seeds().to_string()));
+        add("trained text", &|row| row.score.describe_overlap());
         add("epsilon", &|row| row.run.as_ref()?.epsilon.map(|epsilon| format_number(epsilon, 3)));
         add("against the best", &|row| match row.is_best {
             true => Some("best".to_owned()),
+            false if row.is_leading => Some("leads, within the noise".to_owned()),
             false => row.to_best.map(describe_difference),
         });
         add("against its parent", &|row| row.run.as_ref()?.to_parent.map(describe_difference));
@@ -99,7 +107,18 @@ impl ResultsTable {
             let hidden = list(&Vec::from_iter(hidden.iter().map(String::as_str)), MAX_SETTINGS);
             notes.push(format!("JSON and CSV also have the other settings that differ: {hidden}."));
         }
-        if self.rows.iter().any(|row| row.to_best.is_some_and(|it| it.standard_error.is_some())) {
+        if self.rows.iter().any(|row| row.score.is_on_trained_text()) {
+            notes.push("Scores on trained text are not ranked.".to_owned());
+        }
+        if self.rows.iter().any(|row| row.seeds() > 1) {
+            let note = "sd is the standard deviation over seeds. ± is a standard error, which for \
+                        a difference to the best includes the seeds of that text's rows.";
+            notes.push(note.to_owned());
+        } else if self
+            .rows
+            .iter()
+            .any(|row| row.to_best.is_some_and(|it| it.standard_error.is_some()))
+        {
             let note = "± is a standard error over the text. Other seeds would add to the noise.";
             notes.push(note.to_owned());
         }
@@ -108,7 +127,7 @@ impl ResultsTable {
 }
 
 fn conclude(rows: &[ResultRow]) -> Option<String> {
-    let best = rows.iter().find(|row| row.is_best)?;
+    let best = rows.iter().find(|row| row.is_leading)?;
     let start = format!("On {}, model {}", best.text.name, best.model);
     let Some(metric) = rows.iter().find_map(|row| Some(row.to_best?.metric)) else {
         return Some(format!("{start} is the only one with a final score."));
@@ -123,6 +142,9 @@ fn conclude(rows: &[ResultRow]) -> Option<String> {
     };
     if let Some(close) = models(Some(false)) {
         text += &format!(" Its difference to {close} is within the noise.");
+    }
+    if !best.is_best {
+        text += " So the seeds show no best model.";
     }
     if let Some(unknown) = models(None) {
         text += &format!(" Its difference to {unknown} has no standard error.");

@@ -254,6 +254,7 @@ fn a_restore_point_that_would_bring_back_a_cheaters_work_is_refused() {
 
     // Only the ledger's totals tell a node that has missed the rollback.
     let mut late = status.clone();
+    history(&mut late).seen_from = 3;
     late.mark_restore_points(|_, round| round > 0);
     (status.round, status.rounds_in_model) = (5, vec![0..0, 4..5]);
     history(&mut status).rollbacks = vec![Range { start: 0, end: 3 }];

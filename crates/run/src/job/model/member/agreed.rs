@@ -167,7 +167,9 @@ impl AgreedModel {
         let (genesis, history, end) = (&self.genesis, &self.history, self.origin.rounds);
         let mut kept = model_files(genesis, history)?;
         let mut lineage = lineage_of(&kept, history.volunteer_totals()?)?;
-        lineage.has_private_work |= has_private_work;
+        if has_private_work || self.origin.has_private_work() {
+            lineage.add_private_work(&self.origin);
+        }
         lineage_with_history(lineage, genesis.hash(), known, end, weights).attach(&mut kept);
         training_texts(genesis, history, &kept)?.attach(&mut kept);
         let bytes = serde_json::to_vec(&self.origin).unwrap_or_default();

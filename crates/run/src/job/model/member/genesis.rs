@@ -34,7 +34,11 @@ pub fn genesis_in(dir: &Path) -> Result<Genesis, Error> {
 /// The settings of a federation as the config of a run in `dir`.
 pub fn federation_settings(genesis: &Genesis, dir: &Path) -> RunConfig {
     RunConfig {
-        run: train::Run { dir: dir.to_owned(), seed: genesis.federation.seed, parent: None },
+        run: train::Run {
+            dir: dir.to_owned(),
+            seed: genesis.federation.seed,
+            ..Default::default()
+        },
         model: genesis.model.clone(),
         data: genesis.data.clone(),
         numerics: genesis.numerics.clone(),

@@ -14,7 +14,7 @@ use neuroshard_protocol::{BlobRef, DataSource, VolunteerTotals};
 use neuroshard_train::train::provenance::{FederationOrigin, Lineage, TrainingTexts};
 
 use super::signed::is_archive;
-use crate::job::Error;
+use crate::job::{Error, TrainedText};
 
 /// The history of the node in `dir`, or `dir` itself if it is an archive.
 pub fn node_history(dir: &Path) -> History {
@@ -98,6 +98,30 @@ pub fn training_texts(
         texts.add(data::DatasetIdentity::new(&manifest), &lists);
     }
     Ok(texts)
+}
+
+/// Adds to `data` the held-out passages of those corpora of `dataset` that have none yet, because
+/// they have come after the founding. A federation that has fixed none keeps all.
+pub fn note_later_corpora(
+    genesis: &Genesis,
+    history: &History,
+    dataset: &data::Dataset,
+    data: &mut data::Config,
+) -> Result<(), Error> {
+    let is_new = |it: &&data::Corpus| data.seen_text(it.manifest().dataset_hash()).is_none();
+    let new = Vec::from_iter(dataset.corpora().filter(is_new));
+    if new.is_empty() || !genesis.data.has_passages() {
+        return Ok(());
+    }
+    let mut trained = TrainedText::new(Some(&history.bundles_dir()));
+    for id in history.bundles()? {
+        trained.add_dataset(&history.bundle_dir(id));
+    }
+    if genesis.federation.initial_weights.is_some() {
+        trained.add_unknown_text();
+    }
+    trained.note_seen(data, &genesis.train, &new, &[]);
+    Ok(())
 }
 
 /// The lineage of a model whose initial one came with `files`, after these volunteers' updates.

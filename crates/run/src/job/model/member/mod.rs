@@ -26,7 +26,7 @@ pub use clean::{last_clean_point, last_clean_snapshot, lineage_with_history};
 pub use genesis::{GENESIS_FILE, federation_settings, genesis_in, read_genesis};
 pub use history::{
     RoundMixture, lineage_of, missing_dataset, model_files, newest_mixture, newest_sources,
-    node_history, origin_of, training_texts, with_local_data,
+    node_history, note_later_corpora, origin_of, training_texts, with_local_data,
 };
 pub use signed::{CHAIN_FILE, SignedHistory, check_bundle, check_file, read_model_history};
 pub(super) use tokenizer::tokenizer_dir;

@@ -26,7 +26,9 @@ impl AgreedModel {
     ) -> Result<ExportManifest, Error> {
         self.complete_statement(chain.as_mut(), stop);
         let mut lineage = Lineage::from_attachments(&self.files)?;
-        lineage.has_private_work |= chain.as_ref().is_some_and(ChainSummary::has_private_work);
+        if chain.as_ref().is_some_and(ChainSummary::has_private_work) {
+            lineage.add_private_work(&self.origin);
+        }
         let origin = FederationOrigin { is_from_site: true, chain, ..self.origin.clone() };
         let origin = ModelOrigin::Federation(Box::new(origin));
         let profile = self.genesis.numerics.profile;

@@ -72,7 +72,9 @@ impl AgreedModel {
         let mesh = Mesh::single(plan.parallel.shards);
         let mut records = Vec::new();
         for (hash, dir) in dirs {
-            let config = data::Config { dir: Some(dir), ..data::Config::default() };
+            let mut config = data::Config { dir: Some(dir), ..self.genesis.data.clone() };
+            let dataset = Dataset::open(&config)?;
+            super::note_later_corpora(&self.genesis, &self.history, &dataset, &mut config)?;
             let loader = plan.loader(Arc::new(Dataset::open(&config)?))?;
             let name = |_: &Corpus| hash.to_string();
             records

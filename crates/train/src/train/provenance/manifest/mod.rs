@@ -21,7 +21,9 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::texts::is_same;
-use super::{ConvictedWork, Lineage, RunOrigin, Statement, TrainingTexts, public_name};
+use super::{
+    ConvictedWork, HeldOutLoss, Lineage, RunOrigin, Statement, TrainingTexts, public_name,
+};
 use crate::train::Profile;
 
 /// What an export claims about itself. It is not signed, so only an audit shows that it is true.
@@ -42,6 +44,9 @@ pub struct ExportManifest {
     pub files: BTreeMap<String, ExportedFile>,
     pub origin: ModelOrigin,
     pub lineage: Lineage,
+    /// `None` unless a run on public text has measured it for these very weights.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub heldout: Option<HeldOutLoss>,
     /// The other datasets that the weights have read without noise, such as those of ancestors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_datasets: Vec<DatasetIdentity>,
@@ -61,10 +66,11 @@ pub struct ExportManifest {
 
 /// What decides every byte of an export's files, given its model and its [`ExportFormat`]. Each is
 /// named after a version of the manifest, and never changes: other bytes need another version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ExportWriter {
     Version3 = 3,
     Version4 = 4,
+    Version5 = 5,
 }
 
 /// The form of an export.
@@ -167,6 +173,17 @@ pub struct DatasetShare {
     pub tokens: u64,
 }
 
+impl ModelOrigin {
+    /// Whether its weights were random before the training that it describes.
+    pub fn began_at_random(&self) -> bool {
+        match self {
+            Self::Run(run) => run.parent_state().is_none(),
+            Self::Federation(federation) => federation.initial_weights.is_none(),
+            Self::Private { .. } | Self::Converted { .. } => false,
+        }
+    }
+}
+
 impl FederationOrigin {
     /// Names every conviction, and what remains of that member's work. `None` without convictions.
     pub fn conviction_warning(&self) -> Option<String> {
@@ -239,6 +256,7 @@ impl ExportManifest {
             files: BTreeMap::new(),
             origin,
             lineage,
+            heldout: None,
             earlier_datasets: Vec::new(),
             unknown_datasets: BTreeSet::new(),
             input_lists: None,
@@ -260,7 +278,7 @@ impl ExportManifest {
     /// The writer of its files. `None` for version 1, of whose files only the tensors can be made
     /// again.
     pub fn writer(&self) -> Option<ExportWriter> {
-        let all = [ExportWriter::Version3, ExportWriter::Version4];
+        let all = [ExportWriter::Version3, ExportWriter::Version4, ExportWriter::Version5];
         all.into_iter().find(|writer| *writer as u32 == self.version)
     }
 
@@ -442,12 +460,13 @@ struct Head {
 
 pub(super) const GGUF_NAME: &str = "model.gguf";
 pub(super) const FORMAT: &str = "neuroshard export";
-const NEWEST_WRITER: ExportWriter = ExportWriter::Version4;
+const NEWEST_WRITER: ExportWriter = ExportWriter::Version5;
 /// No release has written version 2.
 const VERSIONS: Evidence<ExportManifest> = Evidence(&[
     (1, version_1::read),
     (3, version_3::read),
     (4, |bytes| serde_json::from_slice(bytes)),
+    (5, |bytes| serde_json::from_slice(bytes)),
 ]);
 static ONLY_SAME_GPU: LazyLock<String> = LazyLock::new(|| {
     format!(
