@@ -779,7 +779,7 @@ def load_export(directory):
     """Reads the manifest's account of the run (docs/internals/provenance.md), and the weights."""
     require("the export", "a file" if directory.is_file() else "a directory", ["a directory"])
     manifest = json.loads((directory / "provenance.json").read_bytes())
-    require("the manifest's version", manifest["version"], [3, 4])
+    require("the manifest's version", manifest["version"], [3, 4, 5])
     require("the version of the arithmetic", manifest["arithmetic"], [4])
     require("the export's origin", *manifest["origin"], ["run"])
     require("the export's format", *manifest["export"], ["hugging_face"])

@@ -68,12 +68,7 @@ impl<'a> ServingPool<'a> {
     ) -> Result<(Self, ServedModel), Error> {
         model.check_is_grid("pools")?;
         let kernels = model.kernels.as_ref();
-        let dims = *model.dims();
-        if model.loader().dims() != dims {
-            let reason = "a pool would round away a part of the adapter that is merged into this \
-                          export; serve its run, or BASE+ADAPTER";
-            return Err(neuroshard_base::diagnostic::Diagnostic::new(reason).into());
-        }
+        let dims = model.loader().dims();
         let precision = model.precision();
         let tokens = PIPELINE_LANES * CONTEXTS_PER_LANE * context.next_multiple_of(CACHE_BLOCK);
         let costs = ServingCosts::new(&dims, precision, tokens);
@@ -87,7 +82,7 @@ impl<'a> ServingPool<'a> {
         let original = model.checkpoint().map_or(checkpoint.as_path(), |saved| saved.path());
         let base = BaseModel::path_for(original);
         let mut readable = checkpoint_files(&checkpoint)?;
-        if model.dims().lora.is_some() {
+        if dims.lora.is_some() {
             readable.extend(checkpoint_files(&base)?);
         }
         let access = FileAccess { readable, checkpoints: None };
@@ -197,7 +192,7 @@ fn pin_checkpoint(model: &Model, pinned: &Path) -> Result<PathBuf, Error> {
     let Some(saved) = model.checkpoint() else {
         // The machines verify what they read against the hashes of a checkpoint.
         files::remove_dir(pinned)?;
-        return model.to_checkpoint(pinned);
+        return model.to_served_checkpoint(pinned);
     };
     let checkpoint = saved.path();
     // Once pinned, the target of a symlink would pass for a regular file.

@@ -75,7 +75,7 @@ const EXPECTED_RARELY: &str = "honest TimedOut, honest MemberLeft, honest receip
     places withdrawn, late spans attested";
 /// Cheap seeds that together cover [`EXPECTED`]. A change of the rules or of the simulator may need
 /// others: `cargo xtask simulate seeds 1 SEED` prints what a seed covers.
-const SAMPLE: [u64; 10] = [29, 33, 59, 76, 79, 89, 92, 117, 242, 305];
+const SAMPLE: [u64; 11] = [6, 29, 33, 59, 76, 79, 89, 92, 117, 242, 305];
 /// A search gives up after this many violations.
 const MAX_VIOLATIONS: u32 = 20;
 

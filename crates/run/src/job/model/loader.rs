@@ -27,7 +27,7 @@ impl<'a> WeightLoader<'a> {
     }
 
     /// In f32, nothing of it is lost in the sum.
-    fn merged_adapter(self) -> Option<&'a MergedAdapter> {
+    pub(super) fn merged_adapter(self) -> Option<&'a MergedAdapter> {
         self.weights.merged_adapter().filter(|_| self.precision != Precision::F32)
     }
 

@@ -396,6 +396,15 @@ impl Model {
         self.store.to_checkpoint(dir)
     }
 
+    /// As [`Self::to_checkpoint`], for a reader that must compute the same bits as this model.
+    #[doc(hidden)]
+    pub fn to_served_checkpoint(&self, dir: &Path) -> Result<PathBuf, super::Error> {
+        match self.pretrained().zip(self.loader().merged_adapter()) {
+            Some((weights, adapter)) => weights.write_unmerged(adapter, dir),
+            None => self.to_checkpoint(dir),
+        }
+    }
+
     /// The value of `key` in the plan of the job that has trained it, if there is one.
     fn planned(&self, key: &str) -> Option<&String> {
         self.store.planned(key)

@@ -222,6 +222,25 @@ impl PretrainedWeights {
         write_step_zero(&read, dir, &self.config.to_toml()?, &self.plan, attachments)?;
         Ok(checkpoint::path_for_step(&RunDir::new(dir).checkpoints(), 0))
     }
+
+    /// Writes only its weights in `dir`, as a LoRA run that has the merged `adapter` apart.
+    pub(super) fn write_unmerged(
+        &self,
+        adapter: &export::MergedAdapter,
+        dir: &Path,
+    ) -> Result<PathBuf, Error> {
+        let mut config = run_config(adapter.dims(), self.model.positions(), &[])?;
+        let read = |name: &str, values: &mut [f32]| {
+            self.read_base(name, values)?;
+            Ok(adapter.subtract(name, values)?)
+        };
+        let plan = Plan::new(&config.parts(), NO_DATA)?;
+        config.model.lora_base = Some(write_base(&read, dir, &plan, Vec::new())?);
+        let plan = Plan::new(&config.parts(), NO_DATA)?;
+        let read = |name: &str, values: &mut [f32]| Ok(adapter.read_factor(name, values)?);
+        write_step_zero(&read, dir, &config.to_toml()?, &plan, Vec::new())?;
+        Ok(checkpoint::path_for_step(&RunDir::new(dir).checkpoints(), 0))
+    }
 }
 
 impl ModelFiles for PretrainedWeights {
