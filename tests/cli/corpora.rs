@@ -81,7 +81,7 @@ fn raw_corpora_share_a_tokenizer_that_an_audit_learns_again() {
     hashes.reverse();
     assert_eq!(hashes, dataset_hashes(&dir.join("r")));
     let other = run(dir, "train wiki.txt --eval corp/novels --from r --out other --steps 1").ok();
-    assert!(other.stderr.contains("parent has been trained on novels"), "{}", other.stderr);
+    assert!(other.stderr.contains("is trained on too much of novels"), "{}", other.stderr);
     let config = JobConfig::new(dir.join("library")).eval(dir.join("wiki.txt")).steps(1);
     let config = config.corpus(dir.join("lang=rs.txt"), 0.5).corpus(dir.join("corp/novels"), 0.25);
     let job = Job::open(&config.seq_len(32), JobOptions::default()).unwrap();

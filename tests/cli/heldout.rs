@@ -31,7 +31,8 @@ fn a_child_measures_no_loss_on_text_that_an_ancestor_has_trained_on() {
     let is_measured = |data: &str, parent: &str, name: &str| {
         let ran = run(dir, &format!("train {data} --from {parent} --out {name} --steps 1"));
         let is_measured = !records(&dir.join(name), "eval").is_empty();
-        assert_eq!(ran.stderr.contains("the parent has already read"), !is_measured, "{name}");
+        let reasons = ["the parent has already read", "is trained on too much"];
+        assert_eq!(reasons.iter().any(|it| ran.stderr.contains(it)), !is_measured, "{name}");
         is_measured
     };
     fs::write(dir.join("text/b.txt"), text(2000)).unwrap();
@@ -49,8 +50,10 @@ fn a_child_measures_no_loss_on_text_that_an_ancestor_has_trained_on() {
     fs::copy(dir.join("text/a.txt"), dir.join("valid.txt")).unwrap();
     assert!(!is_measured("new.txt valid.txt", "exported", "renamed"));
 
-    // Without the list of its inputs, a model may have read anything, and so may its descendants.
+    // Without its text and the list of its inputs, a model may have read anything, and so may its
+    // descendants.
     run(dir, "export first lost");
+    fs::remove_dir_all(dir.join(".datasets")).unwrap();
     fs::write(dir.join("lost/inputs.jsonl"), "damaged\n").unwrap();
     assert!(!is_measured("text", "lost", "orphan"));
     assert!(!is_measured("new.txt", "orphan", "grandchild"));

@@ -487,7 +487,8 @@ fn audit_export(export: &Path, inputs: NamedInputs, genesis: PathBuf) {
 
     let report = open().sample(Some(1)).replay(&options, |_| {}).unwrap();
     assert_eq!(report.verdict(), AuditVerdict::Open);
-    assert_eq!(report.settled_by(), ["`trust=GENESIS_FILE`", "`sample(None)`"]);
+    assert_eq!(report.settled_by(), ["`trust=GENESIS_FILE`"]);
+    assert!(report.is_spot_check);
 }
 
 #[test]

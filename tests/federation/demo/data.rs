@@ -32,8 +32,9 @@ impl Federation {
 
     /// Writes a text that is long enough to have a held-out piece.
     pub(super) fn write_text(&self, name: &str, words: [&str; 3]) -> String {
-        let text: String =
-            (0..70_000).map(|i: usize| words[(i * i / 7 + i * i / 100_003) % 3]).collect();
+        // A text that repeats itself would have no held-out loss.
+        let word = |i: usize| words[blake3::hash(&i.to_le_bytes()).as_bytes()[0] as usize % 3];
+        let text = String::from_iter((0..70_000).map(word));
         fs::write(self.file(name), text).unwrap();
         self.file(name)
     }
@@ -179,7 +180,7 @@ fn continue_with_the_mixture(federation: &Federation) {
         &dir,
     ]);
     // The old founder is no member of it.
-    for corpus in ["first of a former member: weight 1,", "second of m1: weight 3,"] {
+    for corpus in ["text of a former member: weight 1,", "text-2 of m1: weight 3,"] {
         assert!(shown.contains(corpus), "{shown}");
     }
     let bundle = |path: &str| {

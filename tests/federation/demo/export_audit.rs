@@ -294,7 +294,7 @@ fn every_amendment_is_printed(federation: &mut Federation) {
         &format!("key = {}", key.trim()),
         "roll back to round 2",
         "remove ",
-        &format!("add the corpus second of m0: weight 3, dataset {:.32}", &bundles[1][3..]),
+        &format!("add the corpus text-2 of m0: weight 3, dataset {:.32}", &bundles[1][3..]),
         "grow the model to size 1",
         "change m0: shares = 2",
         "optim.lr = 0.002",
