@@ -100,14 +100,11 @@ fn reproduce(args: &Args, model: &Model, out: &mut Stdout) -> Result<CommandStat
         &[ComparedScore { model, model_name: args.model.name(), text_name: None, report }],
         out,
     )?;
-    match model.stated_heldout_loss().filter(|stated| (found - stated).abs() >= 5e-5) {
+    match model.stated_heldout_loss().filter(|_| !model.has_heldout_loss(found)) {
         None => Ok(CommandStatus::Done),
         Some(stated) => {
             Err(Diagnostic::new(format!("the export states {stated:.4}, not {found:.4}"))
-                .with_remedy(
-                    "the last digits differ for a run in bf16, or for weights that the export has \
-                 rounded; `neuroshard audit` computes the loss of the run itself",
-                ))
+                .with_remedy("`neuroshard audit` computes the loss of the run itself"))
         }
     }
 }

@@ -142,6 +142,18 @@ fn a_federation_and_its_successor_keep_the_whole_adapter() {
 }
 
 #[test]
+fn a_successor_does_not_take_random_weights_for_a_trained_model() {
+    let temp = with_texts();
+    let dir = temp.path();
+    run(dir, &create("--no-start")).ok();
+    drop(start_node(dir));
+    let said = run(dir, "federation create --continue=lab --dir=next --no-start").ok().stdout;
+    assert!(said.contains("new random weights") && !said.contains("a trained model"), "{said}");
+    let refusal = run(dir, "export next hf").exited(1).stderr;
+    assert!(refusal.contains("initial weights"), "{refusal}");
+}
+
+#[test]
 fn a_privacy_budget_is_shown_and_does_not_change_the_length() {
     let temp = with_texts();
     let dir = temp.path();

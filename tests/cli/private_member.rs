@@ -76,14 +76,16 @@ fn an_adaptation_spends_a_second_budget_or_needs_the_owners_word_and_no_name_lea
     run(dir, "export more more-hf").ok();
     assert!(card("more-hf").contains("their sum: epsilon 8.5 and"), "{}", card("more-hf"));
 
-    for source in ["keller-records --from clinic", "copy.txt --from ./hf"] {
+    for source in ["keller-records --from clinic", "copy.txt --from ./hf", "keller-records"] {
         refusal(&format!("train {source} --out plain --steps 2"), "the run adds no noise");
     }
-    refusal(
-        "federation create copy.txt --from ./hf --dir lab --no-start",
-        "every member would get",
-    );
-    run(dir, "train copy.txt --from ./hf --out plain --steps 2 --max-epsilon unlimited").ok();
+    for start in ["--from ./hf", ""] {
+        let create = format!("federation create copy.txt {start} --dir lab --no-start");
+        refusal(&create, "every member would get");
+    }
+    let allowed = "train copy.txt --from ./hf --out plain --steps 2 --max-epsilon unlimited";
+    refusal(&format!("{allowed} --set train.export_every=1"), "--reveal-private-text");
+    run(dir, allowed).ok();
     run(dir, "train keller-book.txt --from plain --out child --steps 2").ok();
     refusal("export child open", "--reveal-private-text");
     run(dir, "export child open --reveal-private-text").ok();

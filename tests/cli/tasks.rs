@@ -82,6 +82,12 @@ fn what_would_be_the_score_of_another_task_is_refused() {
         json!({ "premise": "a", "choice1": "b", "choice2": "c", "question": "why", "label": 0 });
     write_records(&dir.join("copa.jsonl"), [copa.clone(), copa]);
     refusal("eval model copa.jsonl", "context, choices and label");
+    let lettered = json!({ "question": "why", "option_a": "b", "option_b": "c", "answer": "A" });
+    write_records(&dir.join("lettered.jsonl"), [lettered.clone(), lettered]);
+    refusal("eval model lettered.jsonl", "context, choices and label");
+    let listed = json!({ "text": "why", "choices": ["b", "c"], "label": 0 });
+    write_records(&dir.join("listed.jsonl"), [listed.clone(), listed]);
+    assert!(run(dir, "eval model listed.jsonl").ok().stdout.contains("as plain choices"));
 
     write_records(&dir.join("long.jsonl"), items("choices", 2, 40));
     let short = "train book.txt --from model --eval long.jsonl --seq-len 16 --steps 1 --out short";

@@ -214,3 +214,48 @@ fn the_notes_beside_a_corpus_that_cannot_be_read_are_no_corpus() {
     fs::write(dir.join("shards/00000.ds"), [0, 1, 2].repeat(9000)).unwrap();
     assert!(run(dir, "prepare shards --out data").exited(1).stderr.contains("most of the folder"));
 }
+
+#[test]
+fn a_log_that_repeats_short_lines_has_no_held_out_loss() {
+    let temp = tempfile::tempdir().unwrap();
+    let lines = sentences(1, 300, 5);
+    let drawn = |index| Address { seed: 2, purpose: Purpose::HeldOut, step: 0, index }.below(300);
+    let log = Vec::from_iter((0..6000).map(|index| &*lines[drawn(index) as usize]));
+    fs::write(temp.path().join("log.txt"), log.join("\n")).unwrap();
+    run(temp.path(), &format!("train log.txt --out log {TINY}")).ok();
+    assert_eq!(kinds(&temp.path().join("log"), "eval"), [] as [Value; 0]);
+}
+
+#[test]
+fn short_items_that_were_trained_as_chats_make_a_task_trained_text() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let answers = sentences(2, 40, 2);
+    let items = |seed| sentences(seed, 40, 6).into_iter().zip(&answers);
+    let chats =
+        items(1).map(|(question, answer)| json!({ "question": question, "answer": answer }));
+    write_records(&dir.join("chats.jsonl"), chats);
+    run(dir, &format!("train chats.jsonl --out tuned {TINY}")).ok();
+    for (seed, form) in [(1, "arc"), (1, "commonsenseqa"), (3, "arc")] {
+        let records = items(seed).map(|(question, answer)| {
+            let choices = json!({ "text": ["no", answer], "label": ["A", "B"] });
+            json!({ "question": question, "choices": choices, "answerKey": "B" })
+        });
+        write_records(&dir.join("task.jsonl"), records);
+        let said = run(dir, &format!("eval tuned task.jsonl --task {form}")).ok().stdout;
+        assert_eq!(said.contains("trained text"), seed == 1, "{said}");
+    }
+}
+
+#[test]
+fn an_adapter_and_a_rounded_export_reproduce_their_own_loss() {
+    let (temp, _) = with_parent();
+    let dir = temp.path();
+    fs::write(dir.join("new.txt"), sentences(2, 1500, 12).join(".\n")).unwrap();
+    run(dir, "export runs/parent base --dtype bf16").ok();
+    run(dir, "eval ./base book.txt --reproduce").ok();
+    run(dir, "train new.txt --from ./base --lora 2 --steps 2 --out runs/tuned").ok();
+    run(dir, "export runs/tuned adapter --format adapter").ok();
+    run(dir, "eval ./adapter new.txt --reproduce").ok();
+    run(dir, "eval ./adapter book.txt --reproduce").exited(1);
+}

@@ -38,7 +38,9 @@ impl Drop for Process {
 /// The program with these arguments.
 pub fn program(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_neuroshard"));
-    command.args(args);
+    // An account knows its private members, and refuses their text. So each test has its own.
+    let account = format!("account-{}-{:?}", std::process::id(), std::thread::current().id());
+    command.args(args).env("XDG_DATA_HOME", Path::new(env!("CARGO_TARGET_TMPDIR")).join(account));
     command
 }
 

@@ -16,7 +16,7 @@ pub struct LabelArgs {
     /// which, and this can be repeated. Default: what a prepared dataset states.
     #[arg(long = "license", value_name = "[CORPUS=]LICENSE", help_heading = CORPORA)]
     licenses: Vec<String>,
-    /// The name under which all members see the text. Default: text, or a prepared folder's.
+    /// The name under which all members see the text. Default: that of its folder, or text.
     #[arg(long = "corpus-name", value_name = "[CORPUS=]NAME", help_heading = CORPORA)]
     names: Vec<String>,
 }

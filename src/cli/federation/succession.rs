@@ -7,6 +7,7 @@ use crate::job::federation::Predecessor;
 /// Prints where the successor starts, and what becomes of the old keys and directories.
 pub fn print(predecessor: &Predecessor, out: &mut Stdout) -> Result<(), Failure> {
     let weights = match predecessor.round() {
+        _ if predecessor.has_random_weights() => "new random weights".to_owned(),
         0 => "its initial weights".to_owned(),
         round => format!("the weights before round {round}"),
     };

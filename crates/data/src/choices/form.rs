@@ -70,7 +70,9 @@ impl TaskForm {
             return None;
         } else if has("question") && has_list && has("answer") {
             Self::Mmlu
-        } else if has_any(&CONTEXTS) && has_list {
+        } else if has_list
+            && CONTEXTS.iter().any(|it| has(it) && (*it != "text" || has_any(&LABELS)))
+        {
             Self::Choices
         } else {
             return None;
@@ -90,9 +92,14 @@ impl TaskForm {
         let has = |name: &str| names.iter().any(|it| it == name);
         let is_text = ["text", "messages", "conversations"].into_iter().any(has);
         let has_label = LABELS.into_iter().any(has);
+        let is_choice = |name: &&String| {
+            let rest = ["option", "choice", "answer"].iter().find_map(|it| name.strip_prefix(it));
+            rest.is_some_and(|rest| rest.trim_start_matches(['_', ' ']).len() == 1)
+        };
+        let has_choices = has("a") && has("b") || names.iter().filter(is_choice).count() > 1;
         !is_text
             && (KEYS.into_iter().any(|key| has(key) && !LABELS.contains(&key))
-                || has_label && (has("a") && has("b") || has("passage") && has("question")))
+                || has_label && (has_choices || has("passage") && has("question")))
     }
 
     /// The splits that are scored by default, the first choice first.
@@ -160,7 +167,8 @@ pub(super) const KEYS: [&str; 14] = [
     "multiple_choice_targets",
 ];
 /// The names of the three parts of an item in the forms of MMLU and of plain choices.
-pub(super) const CONTEXTS: [&str; 6] = ["context", "ctx", "query", "prompt", "question", "input"];
+pub(super) const CONTEXTS: [&str; 7] =
+    ["context", "ctx", "query", "prompt", "question", "input", "text"];
 pub(super) const LISTS: [&str; 3] = ["choices", "options", "endings"];
 pub(super) const LABELS: [&str; 4] = ["label", "gold", "answer_index", "answer"];
 pub(super) const LAYOUTS: &str = "context, choices and label; or those of HellaSwag, ARC, PIQA, \

@@ -16,7 +16,7 @@ use neuroshard_base::metrics::{ItemResults, Samples};
 pub use read::TaskFiles;
 use serde::{Deserialize, Serialize};
 
-use crate::overlap::ngrams_of_text;
+use crate::overlap::{is_mostly_trained, ngrams_of_text};
 use crate::{HubSource, Overlap, ScoredText};
 
 /// At least one item.
@@ -64,22 +64,30 @@ impl ChoiceItem {
         }
     }
 
-    fn ngrams(&self) -> Vec<u64> {
+    /// Its right answer as it is scored, and as a training text may have it: without the words of
+    /// its form, and without the other choices.
+    fn wordings(&self) -> [String; 2] {
         let (context, continuation) = self.request(self.label);
-        ngrams_of_text(&format!("{context} {continuation}"))
+        let asked = context.trim_start_matches("Question: ").trim_end_matches("Answer:");
+        let lettered = || {
+            let answer = asked.rsplit_once(&format!("\n{continuation}. "))?.1.lines().next()?;
+            Some((asked.rsplit_once("\nA. ")?.0, answer))
+        };
+        let (question, answer) = lettered().unwrap_or((asked, continuation));
+        [format!("{context} {continuation}"), format!("{question}\n{answer}")]
     }
 }
 
 /// No item is left out, because the score would be that of another task.
 impl ScoredText for ChoiceTask {
     fn ngrams(&self) -> Vec<u64> {
-        self.items.iter().flat_map(ChoiceItem::ngrams).collect()
+        let wordings = self.items.iter().flat_map(ChoiceItem::wordings);
+        wordings.flat_map(|text| ngrams_of_text(&text)).collect()
     }
 
     fn overlap(&self, is_trained: &dyn Fn(u64) -> bool) -> Overlap {
         let is_known = |item: &&ChoiceItem| {
-            let ngrams = item.ngrams();
-            2 * ngrams.iter().filter(|ngram| is_trained(**ngram)).count() > ngrams.len()
+            item.wordings().iter().any(|text| is_mostly_trained(text, is_trained))
         };
         match 20 * self.items.iter().filter(is_known).count() >= self.items.len() {
             true => Overlap::Most,

@@ -9,7 +9,7 @@ mod passages;
 mod seen;
 
 pub use index::NgramIndex;
-pub(crate) use ngrams::ngrams_of_text;
+pub(crate) use ngrams::{is_mostly_trained, ngrams_of_text};
 pub use passages::{ScoredTokens, shares_text};
 pub use seen::{Overlap, SeenText};
 

@@ -2,16 +2,17 @@
 //!
 //! Only letters and digits count, in lower case. So wrapping, punctuation and the tokenizer have no
 //! effect. An n-gram is the [`LETTERS`] letters before the end of a word. Documents and turns can
-//! be shorter than that, so each is hashed as a whole too.
+//! be shorter than that, so each is hashed as a whole too, and so is a short line or sentence.
 
 use std::ops::Range;
 
+use super::seen::{count, join};
 use crate::{MASKED, Tokenizer, token_id};
 
 /// The length of an n-gram: about nine words of English.
 pub(super) const LETTERS: u64 = 40;
 
-/// An n-gram, a document, or a turn of a chat with its prompt.
+/// An n-gram, a short line or sentence, a document, or a turn of a chat with its prompt.
 #[derive(Clone, Debug)]
 pub(super) struct Ngram {
     pub hash: u64,
@@ -20,6 +21,13 @@ pub(super) struct Ngram {
     pub tokens: Range<u64>,
     /// The same, counted in letters.
     pub letters: Range<u64>,
+}
+
+impl Ngram {
+    /// Whether it is a short line or sentence.
+    pub fn is_clause(&self) -> bool {
+        self.kind != NgramKind::Whole && self.letters.end - self.letters.start < LETTERS
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +69,7 @@ impl Spelling {
             reader.begin_token(token & MASKED == 0);
             match self.starts.get(id as usize..id as usize + 2) {
                 Some(&[first, end]) if first < end => reader.push_bytes(&self.bytes[first..end]),
-                _ => reader.end_word(),
+                _ => reader.end_clauses(),
             }
             reader.position += 1;
             if id == self.end_of_text && token & MASKED == 0 {
@@ -75,10 +83,30 @@ impl Spelling {
 /// The hashes of the n-grams of `text`.
 pub(crate) fn ngrams_of_text(text: &str) -> Vec<u64> {
     let mut hashes = Vec::new();
-    let mut reader = Reader::new(0, |ngram: Ngram| hashes.push(ngram.hash));
-    reader.push_bytes(text.as_bytes());
-    reader.end_word();
+    read_text(text, |ngram| hashes.push(ngram.hash));
     hashes
+}
+
+/// Whether more than half of the letters of `text` are in n-grams that `is_trained` accepts.
+pub(crate) fn is_mostly_trained(text: &str, is_trained: &dyn Fn(u64) -> bool) -> bool {
+    let mut trained = Vec::new();
+    let letters = read_text(text, |it| trained.extend(is_trained(it.hash).then_some(it.letters)));
+    2 * count(&join(trained, 0)) > letters
+}
+
+/// Returns the number of letters.
+fn read_text(text: &str, visit: impl FnMut(Ngram)) -> u64 {
+    let mut reader = Reader::new(0, visit);
+    reader.push_bytes(text.as_bytes());
+    reader.end_clauses();
+    reader.letters
+}
+
+/// What ends a clause. A text may have been wrapped anew, so each also counts without the other.
+#[derive(Clone, Copy)]
+enum Break {
+    Line,
+    Sentence,
 }
 
 struct Reader<F> {
@@ -98,6 +126,8 @@ struct Reader<F> {
     targets_from: Option<(u64, u64)>,
     /// The letters up to the last of a prompt.
     prompt_end: u64,
+    /// The letters up to the last [`Break`] of each kind.
+    breaks: [u64; 2],
 }
 
 impl<F: FnMut(Ngram)> Reader<F> {
@@ -113,6 +143,7 @@ impl<F: FnMut(Ngram)> Reader<F> {
             partial: (0, 0),
             targets_from: None,
             prompt_end: 0,
+            breaks: [0; 2],
         }
     }
 
@@ -129,7 +160,7 @@ impl<F: FnMut(Ngram)> Reader<F> {
             if byte.is_ascii_alphanumeric() {
                 self.push_letter(byte.to_ascii_lowercase().into());
             } else if byte.is_ascii() {
-                self.end_word();
+                self.push_separator(byte.into());
             } else if let Some(character) = self.decode(byte) {
                 self.push_character(character);
             }
@@ -148,7 +179,7 @@ impl<F: FnMut(Ngram)> Reader<F> {
 
     fn push_character(&mut self, character: char) {
         if !character.is_alphanumeric() {
-            self.end_word();
+            self.push_separator(character);
         } else if character < FIRST_SYLLABLE {
             character.to_lowercase().take(1).for_each(|lower| self.push_letter(lower.into()));
         } else {
@@ -171,20 +202,52 @@ impl<F: FnMut(Ngram)> Reader<F> {
         }
     }
 
-    fn end_word(&mut self) {
-        if !std::mem::take(&mut self.is_in_word) || self.letters < LETTERS {
-            return;
+    fn push_separator(&mut self, character: char) {
+        self.end_word();
+        match character {
+            '\n' => self.end_clause(Break::Line),
+            '.' | '?' | '!' | ':' | '。' | '？' | '！' => self.end_clause(Break::Sentence),
+            _ => {}
         }
-        let letters = self.letters - LETTERS..self.letters;
+    }
+
+    fn end_clauses(&mut self) {
+        self.push_separator('\n');
+        self.push_separator('.');
+    }
+
+    /// Visits the letters since the last break of this `kind`, and since any, if they are few.
+    fn end_clause(&mut self, kind: Break) {
+        let after_any = self.breaks[0].max(self.breaks[1]);
+        let after_same = std::mem::replace(&mut self.breaks[kind as usize], self.letters);
+        let starts = [Some(after_any).filter(|start| *start > after_same), Some(after_same)];
+        for start in starts.into_iter().flatten() {
+            if (MIN_CLAUSE_LETTERS..LETTERS).contains(&(self.letters - start)) {
+                let letters = (start..self.letters).map(|it| self.recent[it as usize % RING].0);
+                let add = |hash: u64, it: u32| hash.wrapping_add(it.into()).wrapping_mul(BASE);
+                self.visit_from(start, letters.fold(0, add));
+            }
+        }
+    }
+
+    fn end_word(&mut self) {
+        if std::mem::take(&mut self.is_in_word) && self.letters >= LETTERS {
+            self.visit_from(self.letters - LETTERS, self.rolling);
+        }
+    }
+
+    /// Visits the n-gram from the letter `start` to the last.
+    fn visit_from(&mut self, start: u64, hash: u64) {
+        let letters = start..self.letters;
         let position = |letter: u64| self.recent[letter as usize % RING].1;
         let tokens = position(letters.start)..position(letters.end - 1) + 1;
         let is_prompt = self.prompt_end > letters.start;
         let kind = if is_prompt { NgramKind::Prompt } else { NgramKind::Targets };
-        (self.visit)(Ngram { hash: self.rolling, kind, tokens, letters });
+        (self.visit)(Ngram { hash, kind, tokens, letters });
     }
 
     fn end_whole(&mut self) {
-        self.end_word();
+        self.end_clauses();
         let Some((token, letter)) = self.targets_from.take() else { return };
         if self.whole != 0 {
             let hash = !std::mem::take(&mut self.whole);
@@ -195,6 +258,8 @@ impl<F: FnMut(Ngram)> Reader<F> {
     }
 }
 
+/// About four words.
+const MIN_CLAUSE_LETTERS: u64 = 16;
 const RING: usize = 64;
 const BASE: u64 = 0x9e37_79b9_7f4a_7c15;
 const OLDEST_FACTOR: u64 = BASE.wrapping_pow(LETTERS as u32);
@@ -211,7 +276,7 @@ mod tests {
         let saved =
             "“IT was the best\r\nof times — it’s 1775; and the worst of times in ZÜRICH too”";
         assert_eq!(ngrams_of_text(plain).len(), 4);
-        assert_eq!(ngrams_of_text(plain), ngrams_of_text(saved));
+        assert!(ngrams_of_text(saved).ends_with(&ngrams_of_text(plain)));
         assert!(ngrams_of_text(&format!("Well: {plain}")).ends_with(&ngrams_of_text(plain)));
         assert_ne!(ngrams_of_text(plain), ngrams_of_text(&plain.replace("1775", "1776")));
     }
@@ -220,6 +285,14 @@ mod tests {
     fn text_without_spaces_has_an_ngram_for_each_character() {
         let text = "天地玄黄宇宙洪荒日月盈昃辰宿列张";
         assert_eq!(ngrams_of_text(text).len(), 3);
-        assert_eq!(ngrams_of_text(&text.replace('日', "，\n日")), ngrams_of_text(text));
+        assert_eq!(ngrams_of_text(&text.replace('日', "， 日")), ngrams_of_text(text));
+    }
+
+    #[test]
+    fn a_short_sentence_is_found_on_a_line_of_its_own_and_across_two() {
+        let trained = ngrams_of_text("So it began. The ship sailed\nat dawn. Nobody was there");
+        let is_found = |text| is_mostly_trained(text, &|hash| trained.contains(&hash));
+        assert!(is_found("Yes\nthe ship sailed at dawn\nno"));
+        assert!(!is_found("the ship sailed at dusk") && !is_found("So it began."));
     }
 }

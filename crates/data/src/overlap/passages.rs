@@ -133,8 +133,8 @@ fn add_ngram(passages: &mut Vec<Passage>, ngram: &Ngram, is_trained: &dyn Fn(u64
     let mut new = Passage { tokens: tokens.clone(), letters: letters.clone(), has_whole };
     // A shorter gap is an edit, unless it is a whole document or answer of its own.
     let is_near = |it: &mut Passage| {
-        let gap = if it.has_whole || has_whole { 0 } else { LETTERS };
-        new.letters.start < it.letters.end + gap
+        let gap = if ngram.is_clause() { 1 } else { LETTERS };
+        new.letters.start < it.letters.end + if it.has_whole || has_whole { 0 } else { gap }
     };
     if let Some(last) = passages.pop_if(is_near) {
         new.tokens.start = new.tokens.start.min(last.tokens.start);
@@ -168,7 +168,9 @@ fn sample_ngrams(corpus: &Corpus) -> Result<Vec<u64>, DataError> {
     for range in intersect(&Vec::from_iter(samples), &training) {
         let mut tokens = vec![0; (range.end - range.start) as usize];
         corpus.read(range.start, &mut tokens)?;
-        spelling.read(range.start, &tokens, |ngram| hashes.push(ngram.hash));
+        spelling.read(range.start, &tokens, |ngram| {
+            hashes.extend((!ngram.is_clause()).then_some(ngram.hash));
+        });
     }
     Ok(hashes)
 }

@@ -10,7 +10,7 @@ use neuroshard_run::job::{Error, split_weight};
 /// value if it is meant for all. `CORPUS` is a text as it was named, or its file name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CorpusLabels {
-    /// 1 to 64 letters, digits, `-`, `_`, `.`. Default: that of a prepared folder, or `text`.
+    /// 1 to 64 letters, digits, `-`, `_`, `.`. Default: that of its folder, or `text`.
     pub names: Vec<String>,
     /// One line of up to 200 bytes. Default: what a prepared dataset states.
     pub licenses: Vec<String>,

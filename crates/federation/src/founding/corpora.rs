@@ -83,10 +83,9 @@ pub(super) fn set_corpora(
     if dirs.is_empty() {
         dirs.extend(leading.clone());
     }
-    if let Some(model) = model.and_then(InitialModel::model)
-        && model.lineage()?.has_private_work
-    {
-        for member in PrivateMember::find(model.path()) {
+    // The corpora of a predecessor have been shared already.
+    if model.is_none_or(|initial| initial.model().is_some()) {
+        for member in PrivateMember::find(model.and_then(|it| Some(it.model()?.path()))) {
             dirs.iter().try_for_each(|dir| member.check_is_not_shared(dir))?;
         }
     }

@@ -313,10 +313,15 @@ impl GenesisConfig {
             warn_of_epochs(&genesis, epochs_of(&request));
         }
         genesis.validate()?;
-        if let Some((model, node)) = model.zip(node) {
+        if let Some((model, node)) = model.zip(node).filter(|_| !self.continues_random_weights()) {
             add_model(&mut genesis, model, node)?;
         }
         Ok(genesis)
+    }
+
+    /// Readers would take a copy of those for a trained model.
+    fn continues_random_weights(&self) -> bool {
+        self.predecessor.as_ref().is_some_and(Predecessor::has_random_weights)
     }
 }
 

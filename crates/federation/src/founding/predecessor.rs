@@ -121,6 +121,11 @@ impl Predecessor {
         self.snapshot.map_or(0, |(round, _)| round)
     }
 
+    /// Whether nothing has trained that snapshot. A successor then draws new initial weights.
+    pub fn has_random_weights(&self) -> bool {
+        self.genesis.federation.initial_weights.is_none() && self.known.is_untrained(self.round())
+    }
+
     /// The directories and weights of the datasets in its mixture, which a successor inherits.
     pub fn mixture(&self) -> Vec<(PathBuf, u32)> {
         let history = node_history(self.dir.path());

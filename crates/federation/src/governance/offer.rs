@@ -127,7 +127,9 @@ impl OfferedText {
                 ));
             }
             None => {
-                PrivateMember::new(view.dir.path()).check_is_not_shared(dir)?;
+                for member in PrivateMember::find(Some(view.dir.path())) {
+                    member.check_is_not_shared(dir)?;
+                }
                 readers_of_inputs([dir]).restrict(view.dir.path())?;
                 add_dataset(&view.genesis, &history, dir, Some(&original))?
             }

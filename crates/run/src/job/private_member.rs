@@ -66,15 +66,20 @@ impl PrivateMember {
         Self { trainer: member.join(TRAINER) }
     }
 
-    /// The member in `model` if it is one, and those that this account has started. An export does
+    /// The member in `dir` if it is one, and those that this account has started. An export does
     /// not say whose text it has read.
-    pub fn find(model: &Path) -> Vec<Self> {
+    pub fn find(dir: Option<&Path>) -> Vec<Self> {
         let known = account_dir().map(|dir| dir.join(MEMBERS));
         let links = known.iter().flat_map(|dir| {
             files::list_names(dir).unwrap_or_default().into_iter().map(move |name| dir.join(name))
         });
-        let all = [model.to_owned()].into_iter().chain(links.filter_map(|it| it.read_link().ok()));
+        let started = links.filter_map(|link| link.read_link().ok());
+        let all = dir.map(Path::to_owned).into_iter().chain(started);
         all.map(|dir| Self::new(&dir)).filter(|it| it.trainer.is_dir()).collect()
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        self.trainer.parent().unwrap_or(&self.trainer)
     }
 
     /// The text that it was last started with.
@@ -117,7 +122,7 @@ impl PrivateMember {
         }
         let problem = format!(
             "this text has passages of the private text of {}, and every member would get it",
-            self.trainer.parent().unwrap_or(&self.trainer).display()
+            self.dir().display()
         );
         Err(Diagnostic::new(problem).with_remedy("leave those out").into())
     }

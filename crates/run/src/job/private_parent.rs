@@ -1,4 +1,4 @@
-//! What a run may do with a private text that its parent has read, or may have.
+//! What a run may do with a private text, which its parent may have read.
 //!
 //! The invariant: no weights have spent more on a private text than its owner has allowed, and none
 //! that have read it without noise leave their run without her word.
@@ -40,8 +40,8 @@ impl JobInputs {
         }
         check_inputs_are_known(&texts, name.display())?;
         let lineage = Lineage::from_checkpoint(&saved)?;
-        let owner = lineage.has_private_work.then(|| find_owner(name, dataset)).transpose()?;
-        self.check_budget(&lineage, owner.flatten(), dataset)
+        let owner = lineage.has_private_work.then(|| find_owner(Some(name), dataset));
+        self.check_budget(&lineage, owner.transpose()?.flatten(), dataset)
     }
 
     /// Nothing public says which text a private member had, so all of the `lineage` counts.
@@ -87,28 +87,37 @@ impl JobInputs {
         Err(Diagnostic::new(problem).with_remedy(remedy).into())
     }
 
-    /// For a run without noise: fails if `dataset` has the text of a private member of its parent,
-    /// unless the owner allows that. It then records it, for the run's exports.
+    /// For a run without noise: fails if `dataset` has the text of a private member, unless the
+    /// owner allows that. It then records it, for the run's exports.
     pub(super) fn check_has_no_private_text(&mut self, dataset: &Dataset) -> Result<(), Error> {
-        if !self.is_new() {
-            return Ok(());
-        }
-        if self.request.max_epsilon == Some(EpsilonLimit::Unlimited) {
-            self.edit_settings(|config| config.run.reveals_private_text = true);
-            return Ok(());
-        }
-        let mut is_private = self.request.max_epsilon.is_some();
-        if let Some((saved, name)) = self.open_parent()?.zip(self.request.from.as_ref()) {
-            let lineage = Lineage::from_checkpoint(&saved)?;
+        if self.is_new() {
+            let parent = self.open_parent()?.map(|saved| Lineage::from_checkpoint(&saved));
             // A model that is marked already stays so.
-            let is_protected = lineage.has_private_work && !lineage.reveals_private_text;
-            is_private |= is_protected && find_owner(name, dataset)?.is_some();
+            let is_marked = parent.transpose()?.is_some_and(|it| it.reveals_private_text);
+            if is_marked || self.request.max_epsilon == Some(EpsilonLimit::Unlimited) {
+                self.edit_settings(|config| config.run.reveals_private_text = true);
+            } else {
+                self.refuse_private_text(dataset)?;
+            }
         }
-        if !is_private {
-            return Ok(());
+        if self.config.run.reveals_private_text && self.config.train.export_every > 0 {
+            let reason = format!(
+                "this model could recite a private text, so each of its exports needs {}",
+                named("export_revealing_text")
+            );
+            return Err(Error::invalid(&named("train.export_every"), reason));
         }
-        let problem = "this is a private text, and the run adds no noise, so its model could \
-                       recite it";
+        Ok(())
+    }
+
+    fn refuse_private_text(&self, dataset: &Dataset) -> Result<(), Error> {
+        let text = match find_owner(self.request.from.as_deref(), dataset)? {
+            Some(owner) => format!("has passages of the private text of {}", owner.dir().display()),
+            None if self.request.max_epsilon.is_some() => "is a private text".to_owned(),
+            None => return Ok(()),
+        };
+        let problem =
+            format!("this {text}, and the run adds no noise, so its model could recite it");
         let remedy = format!(
             "name a privacy budget for it with {}. For a model that stays as secret as the text, \
              add {}",
@@ -119,8 +128,8 @@ impl JobInputs {
     }
 }
 
-/// The member whose private text is in `dataset`, among those that may have trained `model`.
-fn find_owner(model: &Path, dataset: &Dataset) -> Result<Option<PrivateMember>, Error> {
+/// The member whose private text is in `dataset`: the one in `model`, or one of this account.
+fn find_owner(model: Option<&Path>, dataset: &Dataset) -> Result<Option<PrivateMember>, Error> {
     for member in PrivateMember::find(model) {
         for corpus in dataset.corpora() {
             if member.has_text_of(corpus)? {

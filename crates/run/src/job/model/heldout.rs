@@ -8,7 +8,10 @@ use neuroshard_base::metrics::{RunDir, read_scores};
 use neuroshard_data::{
     self as data, Dataset, DatasetIdentity, Manifest, Options, SeenText, WeightedDir,
 };
-use neuroshard_train::train::provenance::{HeldOutLoss, ModelOrigin};
+use neuroshard_formats::export::ExportDtype;
+use neuroshard_train::train::provenance::{
+    ExportFormat, ExportedWeights, HeldOutLoss, ModelOrigin,
+};
 use neuroshard_train::train::{self, Disclosure};
 
 use super::eval_text::RunData;
@@ -73,6 +76,24 @@ impl Model {
     /// The held-out loss that this export states, in nats per token.
     pub fn stated_heldout_loss(&self) -> Option<f64> {
         Some(self.pretrained()?.model.export_manifest()?.heldout?.loss)
+    }
+
+    /// Whether `loss` is the one that it states. The last digits may differ if the export has
+    /// rounded the weights, or if the run has computed in `bf16`.
+    pub fn has_heldout_loss(&self, loss: f64) -> bool {
+        let manifest = self.pretrained().and_then(|weights| weights.model.export_manifest());
+        let Some(manifest) = manifest else { return false };
+        let is_rounded = matches!(
+            manifest.export,
+            ExportFormat::HuggingFace { weights: ExportedWeights::Rounded(dtype), .. }
+                if dtype != ExportDtype::F32
+        );
+        let is_inexact = matches!(
+            &manifest.origin,
+            ModelOrigin::Run(run) if run.planned("numerics.profile") == "bf16"
+        );
+        let tolerance = if is_rounded || is_inexact { 5e-3 } else { 5e-5 };
+        manifest.heldout.is_some_and(|stated| (loss - stated.loss).abs() < tolerance)
     }
 
     /// Computes that loss again from the `texts` that its run was given, as `neuroshard eval

@@ -64,17 +64,14 @@ pub struct PretrainedWeights {
 impl Pretrained {
     /// Whether it is an export that states all its training.
     pub(in crate::job) fn began_at_random(&self) -> bool {
-        self.export_manifest().is_some_and(|manifest| manifest.origin.began_at_random())
+        let manifests = self.files.parts().map(|(location, _)| read_manifest(location.dir()));
+        let manifests = manifests.collect::<Option<Vec<_>>>().unwrap_or_default();
+        manifests.last().is_some_and(|base| base.origin.began_at_random())
     }
 
     /// That of its adapter if it has one, and otherwise that of the model.
     pub(super) fn export_manifest(&self) -> Option<ExportManifest> {
-        self.export_location()?.read_manifest().ok()
-    }
-
-    pub(super) fn export_location(&self) -> Option<ExportLocation> {
-        let location = ExportLocation::new(self.files.parts().last()?.0.dir());
-        location.has_manifest().then_some(location)
+        read_manifest(self.files.parts().next()?.0.dir())
     }
 
     /// Reads the settings and the tokenizer of `files`, which the user calls `name`.
@@ -310,6 +307,10 @@ impl StoredWeights for PretrainedWeights {
     fn saved_modules(&self) -> Result<SavedModules, weights::Error> {
         Ok(self.model.adapter.as_ref().map(|it| it.saved_modules().clone()).unwrap_or_default())
     }
+}
+
+fn read_manifest(export: &Path) -> Option<ExportManifest> {
+    ExportLocation::new(export).read_manifest().ok()
 }
 
 pub(super) fn to_attachment(file: KeptFile) -> Attachment {
