@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::metrics::{Estimate, TextScore};
 use neuroshard_base::units::format_duration;
+use neuroshard_run::progress;
 use neuroshard_view::report::{ResultRow, ResultsTable};
 use serde_json::{Value, json};
 
@@ -101,7 +102,10 @@ fn reproduce(args: &Args, model: &Model, out: &mut Stdout) -> Result<CommandStat
         out,
     )?;
     match model.stated_heldout_loss().filter(|_| !model.has_heldout_loss(found)) {
-        None => Ok(CommandStatus::Done),
+        None => {
+            progress::note(format_args!("that is the loss that the export states"));
+            Ok(CommandStatus::Done)
+        }
         Some(stated) => {
             Err(Diagnostic::new(format!("the export states {stated:.4}, not {found:.4}"))
                 .with_remedy("`neuroshard audit` computes the loss of the run itself"))

@@ -17,7 +17,7 @@ fn a_third_party_audits_a_run() {
     let run = dir.to_str().unwrap();
     let verified = neuroshard(&["verify", run]).shown().stdout;
     // A random segment proves nothing about the others.
-    neuroshard(&["audit", run, "--sample=1"]).shown();
+    assert!(neuroshard(&["audit", run, "--sample=1"]).ok().stdout.contains("that is no pass"));
     neuroshard(&["audit", run, "--sample=2"]).refused(2);
     neuroshard(&["audit", run, "--at", "15"]).shown();
     let audited = neuroshard(&["audit", run, "--ranks", "2", "--json"]).ok().stdout;

@@ -32,6 +32,10 @@ fn with_trained_member() -> tempfile::TempDir {
     let documents = records.iter().map(|text| json!({ "text": text }));
     write_records(&dir.join("keller-records/keller.jsonl"), documents);
     fs::write(dir.join("copy.txt"), records[50..90].join("\n").to_uppercase()).unwrap();
+    let tests = || sentences(3, 20, 20).into_iter().map(|text| json!({ "text": text }));
+    write_records(&dir.join("keller-records/test.jsonl"), tests());
+    write_records(&dir.join("mixed/validation.jsonl"), tests());
+    fs::copy(dir.join("keller-book.txt"), dir.join("mixed/train.txt")).unwrap();
     let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let sizes = TINY.replace("--steps 2", "--steps 10").replace("--set device.threads=1", "");
     let privacy = "--set privacy.epsilon=7.5 --set members.0.private=true";
@@ -76,11 +80,13 @@ fn an_adaptation_spends_a_second_budget_or_needs_the_owners_word_and_no_name_lea
     run(dir, "export more more-hf").ok();
     assert!(card("more-hf").contains("their sum: epsilon 8.5 and"), "{}", card("more-hf"));
 
-    for source in ["keller-records --from clinic", "copy.txt --from ./hf", "keller-records"] {
+    for source in
+        ["keller-records --from clinic", "copy.txt --from ./hf", "keller-records", "mixed"]
+    {
         refusal(&format!("train {source} --out plain --steps 2"), "the run adds no noise");
     }
-    for start in ["--from ./hf", ""] {
-        let create = format!("federation create copy.txt {start} --dir lab --no-start");
+    for start in ["copy.txt --from ./hf", "copy.txt", "mixed"] {
+        let create = format!("federation create {start} --dir lab --no-start");
         refusal(&create, "every member would get");
     }
     let allowed = "train copy.txt --from ./hf --out plain --steps 2 --max-epsilon unlimited";

@@ -259,3 +259,19 @@ fn an_adapter_and_a_rounded_export_reproduce_their_own_loss() {
     run(dir, "eval ./adapter new.txt --reproduce").ok();
     run(dir, "eval ./adapter book.txt --reproduce").exited(1);
 }
+
+#[test]
+fn an_instruction_that_all_items_share_does_not_make_a_task_trained_text() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let instruction = &sentences(9, 1, 30)[0];
+    let asked = |seed| sentences(seed, 60, 9).into_iter().map(|it| format!("{instruction}:\n{it}"));
+    write_records(&dir.join("train.jsonl"), asked(1).map(|text| json!({ "text": text })));
+    run(dir, &format!("train train.jsonl --out tuned {TINY}")).ok();
+    for seed in [1, 2] {
+        let item = |context| json!({ "context": context, "choices": ["no", "yes"], "label": 1 });
+        write_records(&dir.join("task.jsonl"), asked(seed).map(item));
+        let said = run(dir, "eval tuned task.jsonl").ok().stdout;
+        assert_eq!(said.contains("trained text"), seed == 1, "{said}");
+    }
+}

@@ -263,7 +263,12 @@ fn all_work_of_a_cheater_is_undone_for_a_running_server_and_for_a_later_member()
     federation.start_invitee(late, &invitation);
     let [dir, export] = [federation.dir(late), federation.file("export")];
     federation.wait("it has a status", |this| this.shows(late, |status| status.round > 0));
-    refused(&["export", &dir, &export], "initial weights");
+    // It may still be fetching the dataset.
+    federation.wait("it refuses the initial weights", |_| {
+        let output = program(&["export", &dir, &export]).output().unwrap();
+        assert!(!output.status.success());
+        String::from_utf8_lossy(&output.stderr).contains("initial weights")
+    });
     federation.start_trainer(0);
     federation.wait_for_rounds(0, 2);
     let end = federation.next(0);

@@ -11,6 +11,8 @@ mod read;
 
 pub use encode::{Continuations, EncodedTask};
 pub use form::TaskForm;
+use std::collections::{BTreeSet, HashMap};
+
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::metrics::{ItemResults, Samples};
 pub use read::TaskFiles;
@@ -76,18 +78,24 @@ impl ChoiceItem {
         let (question, answer) = lettered().unwrap_or((asked, continuation));
         [format!("{context} {continuation}"), format!("{question}\n{answer}")]
     }
+
+    fn ngrams(&self) -> BTreeSet<u64> {
+        self.wordings().iter().flat_map(|text| ngrams_of_text(text)).collect()
+    }
 }
 
 /// No item is left out, because the score would be that of another task.
 impl ScoredText for ChoiceTask {
     fn ngrams(&self) -> Vec<u64> {
-        let wordings = self.items.iter().flat_map(ChoiceItem::wordings);
-        wordings.flat_map(|text| ngrams_of_text(&text)).collect()
+        self.items.iter().flat_map(ChoiceItem::ngrams).collect()
     }
 
     fn overlap(&self, is_trained: &dyn Fn(u64) -> bool) -> Overlap {
+        let mut repeats = HashMap::<u64, usize>::new();
+        self.ngrams().into_iter().for_each(|hash| *repeats.entry(hash).or_default() += 1);
+        let is_template = |hash| repeats[&hash] > (self.items.len() / 20).max(2);
         let is_known = |item: &&ChoiceItem| {
-            item.wordings().iter().any(|text| is_mostly_trained(text, is_trained))
+            item.wordings().iter().any(|text| is_mostly_trained(text, is_trained, &is_template))
         };
         match 20 * self.items.iter().filter(is_known).count() >= self.items.len() {
             true => Overlap::Most,

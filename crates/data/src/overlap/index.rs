@@ -1,5 +1,6 @@
 //! A set of n-grams, and the search for them in a corpus.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use neuroshard_base::crypto::{Domain, Hash};
@@ -51,12 +52,21 @@ impl NgramIndex {
     /// For each of them, whether the training text of `corpus` has it, be it in a prompt. Reads
     /// that text once, in parallel.
     pub fn search(&self, corpus: &Corpus) -> Result<Vec<bool>, DataError> {
+        self.search_in(corpus, corpus.split().ranges(NamedSplit::Train))
+    }
+
+    /// The same for these `ranges` of its tokens.
+    pub(super) fn search_in(
+        &self,
+        corpus: &Corpus,
+        ranges: Vec<Range<u64>>,
+    ) -> Result<Vec<bool>, DataError> {
         let spelling = Spelling::new(corpus.tokenizer());
         let found = Vec::from_iter(self.sorted.iter().map(|_| AtomicBool::new(false)));
         // No chat reaches beyond its block.
         let block = corpus.manifest().split.block_tokens.max(1);
         let step = CHUNK_TOKENS.next_multiple_of(block);
-        corpus.split().ranges(NamedSplit::Train).into_par_iter().try_for_each(|range| {
+        ranges.into_par_iter().try_for_each(|range| {
             (0..(range.end - range.start).div_ceil(step)).into_par_iter().try_for_each(|chunk| {
                 let first = range.start + chunk * step;
                 let start = first.saturating_sub(LEAD_IN_TOKENS).max(range.start);

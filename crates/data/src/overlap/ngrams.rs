@@ -87,11 +87,21 @@ pub(crate) fn ngrams_of_text(text: &str) -> Vec<u64> {
     hashes
 }
 
-/// Whether more than half of the letters of `text` are in n-grams that `is_trained` accepts.
-pub(crate) fn is_mostly_trained(text: &str, is_trained: &dyn Fn(u64) -> bool) -> bool {
-    let mut trained = Vec::new();
-    let letters = read_text(text, |it| trained.extend(is_trained(it.hash).then_some(it.letters)));
-    2 * count(&join(trained, 0)) > letters
+/// Whether n-grams that `is_trained` accepts have more than half of the letters of `text`, and more
+/// than a stock phrase. The letters of those that `is_template` accepts do not count.
+pub(crate) fn is_mostly_trained(
+    text: &str,
+    is_trained: &dyn Fn(u64) -> bool,
+    is_template: &dyn Fn(u64) -> bool,
+) -> bool {
+    let (mut template, mut either) = (Vec::new(), Vec::new());
+    let letters = read_text(text, |Ngram { hash, letters, .. }| {
+        template.extend(is_template(hash).then(|| letters.clone()));
+        either.extend((is_template(hash) || is_trained(hash)).then_some(letters));
+    });
+    let template = count(&join(template, 0));
+    let trained = count(&join(either, 0)) - template;
+    trained >= MIN_CLAUSE_LETTERS && 2 * trained > letters - template
 }
 
 /// Returns the number of letters.
@@ -291,7 +301,7 @@ mod tests {
     #[test]
     fn a_short_sentence_is_found_on_a_line_of_its_own_and_across_two() {
         let trained = ngrams_of_text("So it began. The ship sailed\nat dawn. Nobody was there");
-        let is_found = |text| is_mostly_trained(text, &|hash| trained.contains(&hash));
+        let is_found = |text| is_mostly_trained(text, &|hash| trained.contains(&hash), &|_| false);
         assert!(is_found("Yes\nthe ship sailed at dawn\nno"));
         assert!(!is_found("the ship sailed at dusk") && !is_found("So it began."));
     }

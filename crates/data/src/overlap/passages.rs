@@ -144,28 +144,38 @@ fn add_ngram(passages: &mut Vec<Passage>, ngram: &Ngram, is_trained: &dyn Fn(u64
     passages.push(new);
 }
 
-/// Whether a hundredth of the training text of either corpus is in that of the other. Prompts count
-/// too, but not what a corpus repeats, such as a template.
+/// Whether a hundredth of any split of either corpus is in the other. Prompts count too, but not
+/// what a split repeats, such as a template.
 pub fn shares_text(first: &Corpus, second: &Corpus) -> Result<bool, DataError> {
     let is_within = |part: &Corpus, whole: &Corpus| {
-        let mut hashes = sample_ngrams(part)?;
-        hashes.sort_unstable();
-        let rare = hashes.chunk_by(|a, b| a == b).filter(|same| same.len() <= MAX_REPEATS);
-        let found = NgramIndex::new(rare.map(|same| same[0]).collect()).search(whole)?;
-        Ok::<_, DataError>(100 * found.iter().filter(|it| **it).count() > found.len())
+        let mut splits = Vec::new();
+        for split in NamedSplit::ALL {
+            let mut hashes = sample_ngrams(part, split)?;
+            hashes.sort_unstable();
+            let rare = hashes.chunk_by(|a, b| a == b).filter(|same| same.len() <= MAX_REPEATS);
+            splits.push(Vec::from_iter(rare.map(|same| same[0])));
+        }
+        let index = NgramIndex::new(splits.concat());
+        let all = NamedSplit::ALL.into_iter().flat_map(|split| whole.split().ranges(split));
+        let found = index.search_in(whole, all.collect())?;
+        let is_found = |hash: &&u64| index.position(**hash).is_some_and(|at| found[at]);
+        let is_shared =
+            |split: &Vec<u64>| 100 * split.iter().filter(is_found).count() > split.len();
+        Ok::<_, DataError>(splits.iter().any(is_shared))
     };
     Ok(is_within(first, second)? || is_within(second, first)?)
 }
 
-/// The n-grams of a million tokens from all over the training text.
-fn sample_ngrams(corpus: &Corpus) -> Result<Vec<u64>, DataError> {
+/// The n-grams of a million tokens from all over a `split`.
+fn sample_ngrams(corpus: &Corpus, split: NamedSplit) -> Result<Vec<u64>, DataError> {
     let spelling = Spelling::new(corpus.tokenizer());
-    let training = corpus.split().ranges(NamedSplit::Train);
-    let stride = (count(&training) / SAMPLES).max(SAMPLE_TOKENS);
-    let end = training.last().map_or(0, |last| last.end);
-    let samples = (0..end).step_by(stride as usize).map(|start| start..start + SAMPLE_TOKENS);
+    let ranges = corpus.split().ranges(split);
+    let stride = (count(&ranges) / SAMPLES).max(SAMPLE_TOKENS);
+    let first = ranges.first().map_or(0, |first| first.start);
+    let end = ranges.last().map_or(0, |last| last.end);
+    let samples = (first..end).step_by(stride as usize).map(|start| start..start + SAMPLE_TOKENS);
     let mut hashes = Vec::new();
-    for range in intersect(&Vec::from_iter(samples), &training) {
+    for range in intersect(&Vec::from_iter(samples), &ranges) {
         let mut tokens = vec![0; (range.end - range.start) as usize];
         corpus.read(range.start, &mut tokens)?;
         spelling.read(range.start, &tokens, |ngram| {
