@@ -191,6 +191,9 @@ impl Mapping {
         let values = self.group_values(groups.clone())?;
         let bytes = round_out(part, GROUP_BYTES, self.payload_bytes());
         let copy = self.load(bytes.clone())?.to_vec();
+        if bytes.end - bytes.start >= STREAMED_BYTES {
+            self.unload(bytes.clone());
+        }
         self.check_groups(groups.start, &copy, &values)?;
         Ok(copy_range(&copy, bytes.start, part))
     }
@@ -316,6 +319,17 @@ impl Mapping {
         Ok(&self.map[range])
     }
 
+    /// Unmaps those pages again, so that a pass over a corpus does not count as memory of the
+    /// process. They stay in the page cache.
+    fn unload(&self, range: Range<u64>) {
+        let Range { start, end } = self.in_file(range);
+        let advice = memmap2::UncheckedAdvice::DontNeed;
+        // SAFETY: the mapping is shared and read-only, so its next access gets the same bytes.
+        _ = unsafe {
+            self.map.unchecked_advise_range(advice, start as usize, (end - start) as usize)
+        };
+    }
+
     /// The error for a shard that did not match its hash.
     fn locate_damage(&self) -> DataError {
         self.verify().err().unwrap_or_else(|| self.fail(None, "changed while it was read".into()))
@@ -366,6 +380,8 @@ pub(crate) fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>, DataError
     files::read_regular(path, limit).map_err(DataError::read(path))
 }
 
+/// A read of this size is part of a pass over the corpus, and no sequence of a batch.
+const STREAMED_BYTES: u64 = 1 << 18;
 const CHANGED: &str = "corrupt: its hash does not match";
 /// The groups in a block of 1 MiB.
 const BLOCK_GROUPS: u64 = 64;
