@@ -322,7 +322,8 @@ impl Mapping {
     /// Unmaps those pages again, so that a pass over a corpus does not count as memory of the
     /// process. They stay in the page cache.
     fn unload(&self, range: Range<u64>) {
-        let Range { start, end } = self.in_file(range);
+        // A page fault may have mapped a whole huge page.
+        let Range { start, end } = round_out(&self.in_file(range), 2 << 20, self.map.len() as u64);
         let advice = memmap2::UncheckedAdvice::DontNeed;
         // SAFETY: the mapping is shared and read-only, so its next access gets the same bytes.
         _ = unsafe {
