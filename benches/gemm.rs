@@ -10,7 +10,7 @@ use gemmkit::{GemmScalar, MatMut, MatRef, Parallelism};
 use half::bf16;
 use neuroshard_base::rng::{Address, Purpose, fill_normal};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Precision, matmul};
+use neuroshard_kernels::ops::{Profile, matmul};
 use neuroshard_kernels::tensor::{Element, View, ViewMut};
 
 /// `[N, I, O]` of `ffn_in` and `ffn_out` in `nano`, `tiny` and `125m`, for 1,024 tokens.
@@ -58,7 +58,7 @@ impl<T: GemmScalar> Gemm<T> {
 }
 
 impl<T: Element> Gemm<T> {
-    fn ours(&mut self, cpu: &Cpu, precision: Precision) {
+    fn ours(&mut self, cpu: &Cpu, precision: Profile) {
         let [n, i, o] = self.shape;
         let inp = View::from_slice(&self.inp, &[n, i]);
         let weight = View::from_slice(&self.weight, &[o, i]);
@@ -85,9 +85,9 @@ fn print_row(cpu: &Cpu, shape: [usize; 3], turns: usize) {
     let mut ours_grid = Gemm::random(shape, bf16::from_f32);
     let mut peer_bf16 = ours_grid.clone();
     let sides: [&mut dyn FnMut(); 4] = [
-        &mut || ours.ours(cpu, Precision::F32),
+        &mut || ours.ours(cpu, Profile::F32),
         &mut || peer.gemmkit(),
-        &mut || ours_grid.ours(cpu, Precision::Grid),
+        &mut || ours_grid.ours(cpu, Profile::Grid),
         &mut || peer_bf16.gemmkit(),
     ];
     let [n, i, o] = shape;

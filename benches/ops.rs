@@ -8,7 +8,7 @@ use std::time::Duration;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::cases::{Bound, Case, Selection};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::Config;
 use neuroshard_train::bench::model_shapes;
 
@@ -21,7 +21,7 @@ fn selection() -> Selection {
         model_shapes(preset, &config.dims().unwrap())
     };
     let models = presets.iter().map(model).collect();
-    let precisions = vec![Precision::F32, Precision::Grid];
+    let precisions = vec![Profile::F32, Profile::Grid];
     Selection { precisions, models, tokens, seq_len: tokens / 2, ..Selection::default() }
 }
 

@@ -10,12 +10,11 @@ use neuroshard_collective as collective;
 use neuroshard_data as data;
 use neuroshard_data::Batch;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model as model;
 use neuroshard_model::optim;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{
-    Numerics, Plan, PlanSections, PrivacyConfig, Profile, StopReasons, Trainer,
-};
+use neuroshard_train::train::{Numerics, Plan, PlanSections, PrivacyConfig, StopReasons, Trainer};
 use neuroshard_train::{parallel, train};
 
 /// Preset, sequences, tokens in a sequence: as in scripts/bench/peers.py. Each

@@ -142,8 +142,8 @@ fn every_operation_has_its_mirrors() {
     let mut missing = Vec::new();
     for contract in sources("crates/kernels/src/ops", "rs") {
         let name = contract.file_stem().unwrap().to_str().unwrap().to_owned();
-        // `packing` is no operation: it stores the operands of `matmul` and `embedding`.
-        if name == "mod" || name == "packing" {
+        // These are no operations: they describe the operands of `matmul` and `embedding`.
+        if ["mod", "operand", "packing", "profile"].contains(&name.as_str()) {
             continue;
         }
         for places in [
@@ -189,6 +189,24 @@ fn protocol_numbers_and_global_state_stay_out() {
         for word in ["static mut", "lazy_static!", "thread_rng", "rand::random"] {
             assert!(!text.contains(word), "{}: `{word}`", path.display());
         }
+    }
+}
+
+/// All other code asks a profile questions, which a new one has to answer.
+#[test]
+fn only_backends_tell_profiles_apart() {
+    let allowed = ["crates/kernels/src/backend/", "crates/kernels/src/ops/profile.rs"];
+    let variant = r"(\w+::)*Profile::[A-Z][a-z0-9]+\b";
+    let comparison = format!(r"[=!]= (Some\()?{variant}|{variant}[\w, )]*( =>| \| | [=!]= )");
+    let comparison = regex::Regex::new(&format!(r"{comparison}|matches!\(.*{variant}")).unwrap();
+    for line in ["a != ops::Profile::F32", "(Profile::Grid, _) => 1", "matches!(a, Profile::Bf16)"]
+    {
+        assert!(comparison.is_match(line), "{line}");
+    }
+    for path in in_all_crates("src").iter().filter(|path| !inside(path, &allowed)) {
+        let text = read(path);
+        let found = comparison.find(text.split("mod tests {").next().unwrap());
+        assert_eq!(found, None, "{}", path.display());
     }
 }
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 use neuroshard_base::metrics::{SourceEvalRecord, StepRecord, TaskEvalRecord, TextScore};
 use neuroshard_base::units::{format_duration, format_number, format_si};
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::Precision;
 use neuroshard_model::Dims;
 use neuroshard_model::optim::Rates;
 use neuroshard_page::Sample;
@@ -234,7 +233,7 @@ fn device_lines(job: &Job) -> Result<Vec<ScreenLine>, Failure> {
     let precision = job.plan().precision;
     let device = format!("{}, profile {}", job.device.kernels.describe(), precision.name());
     let mut lines = vec![ScreenLine::field("device", device)];
-    if precision == Precision::Bf16 {
+    if !precision.is_exact() {
         let text =
             "a run in bf16 can be audited only on this kind of GPU, and one in grid anywhere";
         lines.push(ScreenLine::field("profile", text));

@@ -42,6 +42,7 @@ pub use neuroshard_data::{
 };
 pub use neuroshard_formats::export::{ExportDtype, ExportSummary};
 pub use neuroshard_kernels::backend::{Config as DeviceConfig, DeviceKind};
+pub use neuroshard_kernels::ops::Profile;
 pub use neuroshard_model::{DecodingRequest, Dims, Sampling};
 pub use neuroshard_run::job::{
     AnswerEnding, ChatAnswer, ComparedScore, Comparison, Completion, Conversation,
@@ -55,8 +56,8 @@ pub use neuroshard_train::defaults::Explanation;
 pub use neuroshard_train::run_audit::{Error as RunAuditError, Segments};
 pub use neuroshard_train::train::provenance::{ExportFormat, ExportedWeights};
 pub use neuroshard_train::train::{
-    AnswerEndings, Error as TrainError, Evaluation, Plan, Profile, RunEnding, StopReasons,
-    StopSignal, TrainEvent,
+    AnswerEndings, Error as TrainError, Evaluation, Plan, RunEnding, StopReasons, StopSignal,
+    TrainEvent,
 };
 
 pub use crate::config::{Error as ConfigError, RunConfig};

@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
 use neuroshard::job::Model;
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::{ModelError, PackedModel};
 use neuroshard_serve::{
@@ -109,7 +109,7 @@ fn a_pool_without_its_layers_bills_nothing() {
     let read = |_: &str, shape: &[usize]| Ok::<_, ModelError>(Tensor::zeros(DType::F32, shape));
     let kernels = served.kernels.as_ref();
     served.packed =
-        PackedModel::with_pipeline(kernels, *model.dims(), Precision::F32, 8, &read).unwrap();
+        PackedModel::with_pipeline(kernels, *model.dims(), Profile::F32, 8, &read).unwrap();
     let (address, bills) = start_server(served);
     // A stream that was accepted would send its status without waiting for the pool.
     let body = json!({ "prompt": "a", "max_tokens": 1, "echo": true, "stream": true });

@@ -6,7 +6,7 @@ use std::path::Path;
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_formats::export;
 use neuroshard_formats::export::{Contents, Error, ExportDtype, HfConfig, HfDir, KeptFile, Weight};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::{Config, Dims, RopeScaling, Yarn};
 use neuroshard_serve::ModelIdentity;
 use safetensors::SafeTensors;
@@ -248,7 +248,7 @@ fn every_option_is_part_of_a_served_models_identity() {
         scaled(8.0, 1.0, 4.0, 33),
     ];
     let any = Hash::digest(Domain::Model, b"");
-    let precision = Precision::F32;
+    let precision = Profile::F32;
     let hash = |dims| ModelIdentity { precision, dims, weights: any, text: any, stop_tokens: &[] };
     let hashes: Vec<_> = all.iter().map(|dims| hash(dims).hash()).collect();
     assert!((1..all.len()).all(|i| !hashes[..i].contains(&hashes[i])), "{hashes:?}");

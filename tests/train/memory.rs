@@ -7,7 +7,7 @@ use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
 use neuroshard_collective::single_rank;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::optim::{NewtonSchulz, Orthogonalizer};
 use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
 use neuroshard_train::train::{Plan, StopReasons, Trainer};
@@ -82,7 +82,7 @@ fn waves_fit_their_buffers_and_are_bitwise_identical() {
 #[test]
 fn muon_allocations_match_its_estimate() {
     let shapes = [[6, 13], [13, 6], [8, 8], [1, 5], [37, 24], [48, 72]];
-    for precision in [Precision::F32, Precision::Bf16, Precision::Grid] {
+    for precision in [Profile::F32, Profile::Bf16, Profile::Grid] {
         let device = FakeDevice::new(Cpu::new(SimdLevel::PORTABLE, 1).unwrap());
         Orthogonalizer::new(&device, NewtonSchulz::JORDAN, precision, &shapes).unwrap();
         let allocated = u128::from(device.1.into_inner());

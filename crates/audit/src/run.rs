@@ -16,7 +16,7 @@ use neuroshard_data::{Dataset, Loader};
 use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::Kernels;
+use neuroshard_kernels::ops::{DeviceType, Kernels};
 use neuroshard_run::config::{Devices, RunConfig};
 use neuroshard_run::job::{
     Error, Rank, StoredModel, attachments, check_plan, checkpoints_directory, newest_checkpoint,
@@ -28,7 +28,7 @@ use neuroshard_train::run_audit::{
 };
 use neuroshard_train::train::provenance::Stage;
 use neuroshard_train::train::{
-    Plan, Profile, RunSetup, SegmentReceiptLog, StartMode, StopReasons, StopSignal, Trainer,
+    Plan, RunSetup, SegmentReceiptLog, StartMode, StopReasons, StopSignal, Trainer,
     check_arithmetic, start_trainer,
 };
 use neuroshard_train::{parallel, run_audit};
@@ -131,7 +131,7 @@ impl RunAudit {
         options: RunAuditOptions,
     ) -> Result<Self, Error> {
         let rank = &options.rank;
-        if config.numerics.profile == Profile::F32
+        if !config.numerics.profile.runs_on(DeviceType::Gpu)
             && config.device.kind == backend::DeviceKind::Auto
         {
             config.device.kind = backend::DeviceKind::Cpu;
@@ -143,7 +143,7 @@ impl RunAudit {
             // CPUs have kernels for larger heads.
             Err(_)
                 if config.device.kind == backend::DeviceKind::Auto
-                    && config.numerics.profile == Profile::Grid =>
+                    && config.numerics.profile.runs_on(DeviceType::Cpu) =>
             {
                 if rank.is_rank_zero() {
                     backend::warn_of_unused_gpu(&"it has no kernels for this model's heads");
@@ -320,7 +320,7 @@ impl RunAudit {
         match finding {
             None => report.equal(what),
             // An honest run differs on another kind of GPU, and must not be accused for that.
-            Some(finding) if self.config.numerics.profile == Profile::Bf16 => {
+            Some(finding) if !self.config.numerics.profile.is_exact() => {
                 let why = "In bf16, that shows a fault only on the run's kind of GPU";
                 report.not_checked(what, format!("{finding}. {why}"), None);
             }

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use neuroshard_kernels::ops::matmul::GRID_GROUP;
-use neuroshard_kernels::ops::{Kernels, OpError, Precision};
+use neuroshard_kernels::ops::{Kernels, OpError, Profile};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::buffer_plan::TrainingBuffers;
@@ -87,7 +87,7 @@ pub struct ActivationSpec {
     /// Which activations are stored.
     pub activation_mode: ActivationMode,
     /// The profile.
-    pub precision: Precision,
+    pub precision: Profile,
 }
 
 /// Which activations are stored for backward.
@@ -162,7 +162,7 @@ impl Scratch {
         let zeros_if = |is_needed, shapes| zeros(if is_needed { shapes } else { &[] });
         let has_head = layers.end == dims.layers;
         let has_backward = activation_mode != ActivationMode::ForwardOnly;
-        let chunk_rows = if has_backward && kernels.as_any_device().is_some() {
+        let chunk_rows = if has_backward && kernels.is_gpu() {
             gpu_logit_rows(dims, precision, n)
         } else {
             logit_rows(dims, precision, n)
@@ -199,7 +199,7 @@ impl Activations {
     pub fn new(
         kernels: &dyn Kernels,
         dims: &Dims,
-        precision: Precision,
+        precision: Profile,
         (sequences, seq_len): (usize, usize),
         activation_mode: ActivationMode,
     ) -> Result<Self, OpError> {
@@ -224,15 +224,12 @@ impl Activations {
 /// affect results, because a weight gradient is one chain over all rows. The bf16 profile adds one
 /// sum per call, so docs/internals/arithmetic.md fixes the number there. The grid profile needs
 /// whole groups. It rounds the head for each chunk, so a chunk is at least as large as the head.
-pub fn logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
-    let at_most = match precision {
-        Precision::F32 => (LOGIT_ELEMENTS / dims.vocab).max(MIN_LOGIT_ROWS),
-        Precision::Bf16 => BF16_LOGIT_ROWS,
-        Precision::Grid => {
-            let groups =
-                (LOGIT_ELEMENTS / dims.vocab / GRID_GROUP).max(dims.width.div_ceil(GRID_GROUP));
-            groups * GRID_GROUP
-        }
+pub fn logit_rows(dims: &Dims, precision: Profile, rows: usize) -> usize {
+    let fitting = LOGIT_ELEMENTS / dims.vocab;
+    let at_most = match precision.group_len() {
+        _ if !precision.is_exact() => BF16_LOGIT_ROWS,
+        Some(group) => (fitting / group).max(dims.width.div_ceil(group)) * group,
+        None => fitting.max(MIN_LOGIT_ROWS),
     };
     at_most.min(rows).max(1)
 }
@@ -240,12 +237,10 @@ pub fn logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
 /// [`logit_rows`] for training on a GPU. In the grid profile a chunk has as many rows as in bf16,
 /// so that the head's input gradient has tiles for all multiprocessors. A large vocabulary gets
 /// fewer, because the GPU also holds two rounded copies of the chunk.
-pub fn gpu_logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
+pub fn gpu_logit_rows(dims: &Dims, precision: Profile, rows: usize) -> usize {
     let on_cpu = logit_rows(dims, precision, rows);
-    if precision != Precision::Grid {
-        return on_cpu;
-    }
-    let fitting = GPU_LOGIT_ELEMENTS / dims.vocab / GRID_GROUP * GRID_GROUP;
+    let Some(group) = precision.group_len() else { return on_cpu };
+    let fitting = GPU_LOGIT_ELEMENTS / dims.vocab / group * group;
     fitting.min(BF16_LOGIT_ROWS).min(rows).max(on_cpu)
 }
 
@@ -253,7 +248,7 @@ pub fn gpu_logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
 pub(super) fn allocate(
     kernels: &dyn Kernels,
     dims: &Dims,
-    precision: Precision,
+    precision: Profile,
     sequences: usize,
     seq_len: usize,
     shapes: &[ValueShape],

@@ -251,14 +251,14 @@ const AFTER_THE_LIST: usize = usize::MAX;
 
 #[cfg(test)]
 mod tests {
-    use neuroshard_kernels::ops::Precision;
+    use neuroshard_kernels::ops::Profile;
     use proptest::prelude::*;
 
     use super::*;
     use crate::program::{OpKind, WeightId};
 
     /// A chain of operations with skip connections. Each choice is a kind and an earlier value.
-    fn random_list(precision: Precision, choices: &[(usize, usize)]) -> OpList {
+    fn random_list(precision: Profile, choices: &[(usize, usize)]) -> OpList {
         let weight = WeightId { index: 0, name: "weight" };
         OpList::build(precision, |p, input| {
             let mut earlier = vec![input];
@@ -301,7 +301,7 @@ mod tests {
         #[test]
         fn no_value_is_overwritten_before_its_last_read(
             choices in prop::collection::vec((0..7usize, 0..16usize), 0..12),
-            precision in prop::sample::select(&[Precision::F32, Precision::Grid]),
+            precision in prop::sample::select(&[Profile::F32, Profile::Grid]),
         ) {
             let list = random_list(precision, &choices);
             let forward: Vec<_> = list.forward.iter().map(Access::forward).collect();

@@ -2,7 +2,7 @@
 //! forward pass, whatever else is in the batch.
 
 use neuroshard_kernels::ops::attention::CACHE_BLOCK;
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, attention, elementwise};
+use neuroshard_kernels::ops::{Kernels, OpError, Profile, attention, elementwise};
 use neuroshard_kernels::tensor::Tensor;
 
 use super::decoder::{Piece, decode};
@@ -74,7 +74,7 @@ impl KvCache {
     }
 
     /// The bytes of one layer's cache with room for `positions` tokens, on any device.
-    pub fn layer_bytes(dims: &Dims, precision: Precision, positions: usize) -> u128 {
+    pub fn layer_bytes(dims: &Dims, precision: Profile, positions: usize) -> u128 {
         let [_, width] = attention::cache_shape(0, dims.kv_heads, dims.head_dim, precision);
         let rows = (positions as u128).next_multiple_of(CACHE_BLOCK as u128);
         rows * (width * precision.activation_dtype().size_bytes()) as u128

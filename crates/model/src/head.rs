@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use half::bf16;
 use neuroshard_kernels::ops::matmul::{AccumulatorInit, SavedInput};
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, cross_entropy, elementwise, matmul};
+use neuroshard_kernels::ops::{Kernels, OpError, Profile, cross_entropy, elementwise, matmul};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use super::lora::TokenGradients;
@@ -17,7 +17,7 @@ use super::weight_cache::{CacheEntry, cached_weight};
 /// `(N, C)` and `weight` is `(V, C)`.
 pub(super) struct LmHead<'a> {
     pub kernels: &'a dyn Kernels,
-    pub precision: Precision,
+    pub precision: Profile,
     pub sums: TokenSums,
     /// `(R, V)`: the logits of a chunk, then their gradients. `None` if another stage has the head.
     pub logits: Option<&'a mut Tensor>,
@@ -187,7 +187,7 @@ fn logits_of<'a>(buffer: &'a mut Option<&mut Tensor>, rows: &Range<usize>) -> Vi
 /// Computes the `logits` of some `rows` of `inp`, and returns them.
 fn forward<'a>(
     kernels: &dyn Kernels,
-    precision: Precision,
+    precision: Profile,
     mut logits: ViewMut<'a>,
     inp: &Tensor,
     rows: &Range<usize>,

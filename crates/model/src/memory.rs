@@ -3,7 +3,7 @@
 //! Weights are counted in elements, activations in bytes, both as u128 so that no config can
 //! overflow them. `parallel::RankMemory` determines which parts a rank stores.
 
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::{DeviceType, OperandFormat, Profile};
 
 use super::activations::{gpu_logit_rows, logit_rows};
 use super::buffer_plan::TrainingBuffers;
@@ -84,7 +84,7 @@ pub struct ActivationSizes {
 
 impl ActivationSizes {
     /// The sizes for `sequences` sequences of `seq_len` tokens.
-    pub fn new(dims: &Dims, precision: Precision, sequences: usize, seq_len: usize) -> Self {
+    pub fn new(dims: &Dims, precision: Profile, sequences: usize, seq_len: usize) -> Self {
         let [v, w, heads, kv_heads] =
             [dims.vocab, dims.qkv_width(), dims.heads, dims.kv_heads].map(|x| x as u128);
         let n = sequences as u128 * seq_len as u128;
@@ -100,7 +100,7 @@ impl ActivationSizes {
         let padding = |shape: &ValueShape| page_padding(n * bytes_per_token(shape));
         let buffers = TrainingBuffers::new(&ModelProgram::new(dims, precision));
         let on_gpu = gpu_logit_rows(dims, precision, rows) as u128;
-        let is_grid = u128::from(precision == Precision::Grid);
+        let is_grid = u128::from(precision.rounds_operands());
         let gpu_rounding = is_grid * gpu_rounding_bytes(dims, n, at_once);
         let [in_blocks, in_head] = linear_backward_bytes(dims, n, on_gpu);
         Self {
@@ -164,11 +164,11 @@ fn linear_backward_bytes(dims: &Dims, n: u128, logit_rows: u128) -> [u128; 2] {
 
 /// The most bytes that one CPU thread packs for a matmul. Only GPUs compute `bf16`, and they pack
 /// nothing.
-fn packed_bytes(precision: Precision) -> u128 {
-    match precision {
-        Precision::F32 => BLOCK_BYTES,
-        Precision::Grid => GRID_BLOCK_BYTES,
-        Precision::Bf16 => 0,
+fn packed_bytes(precision: Profile) -> u128 {
+    match precision.operand_format() {
+        _ if !precision.runs_on(DeviceType::Cpu) => 0,
+        OperandFormat::Plain => BLOCK_BYTES,
+        OperandFormat::Grid => GRID_BLOCK_BYTES,
     }
 }
 

@@ -1,6 +1,6 @@
 //! The whole model on one device.
 
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::{Kernels, Profile};
 use neuroshard_kernels::tensor::Tensor;
 
 use super::activations::ActivationMode;
@@ -33,7 +33,7 @@ impl NeuroLlm {
     pub fn new(
         kernels: &dyn Kernels,
         dims: Dims,
-        precision: Precision,
+        precision: Profile,
         params: Params<Tensor>,
         positions: usize,
     ) -> Result<Self, ModelError> {
@@ -50,7 +50,7 @@ impl NeuroLlm {
     }
 
     /// The profile of matmuls.
-    pub fn precision(&self) -> Precision {
+    pub fn precision(&self) -> Profile {
         self.context.precision()
     }
 

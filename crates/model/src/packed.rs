@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use neuroshard_kernels::ops::packing::{
     MatrixSource, MatrixSpec, MatrixUsage, PackedWeight, WeightPacker,
 };
-use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
+use neuroshard_kernels::ops::{Kernels, Profile, elementwise};
 use neuroshard_kernels::tensor::{Tensor, ViewMut};
 
 use super::decoding_buffers::DecodingBuffers;
@@ -89,7 +89,7 @@ impl PackedModel {
     pub fn load<E: From<ModelError> + Send>(
         kernels: &dyn Kernels,
         dims: Dims,
-        precision: Precision,
+        precision: Profile,
         positions: usize,
         open: WeightOpener<'_, '_, E>,
     ) -> Result<Self, E> {
@@ -149,7 +149,7 @@ impl PackedModel {
 /// as a whole, that copy is then gone before most of the model is in memory.
 pub(super) fn pack<E: From<ModelError> + Send>(
     kernels: &dyn Kernels,
-    precision: Precision,
+    precision: Profile,
     weights: &[(String, Vec<usize>)],
     table_usage: MatrixUsage,
     open: WeightOpener<'_, '_, E>,

@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::ops::Range;
 
 use neuroshard_base::rng;
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
+use neuroshard_kernels::ops::{Kernels, OpError, Profile, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::config::Dims;
@@ -354,14 +354,14 @@ pub fn fill_initial_weight(
 }
 
 /// The type of the weight `name` in passes of `precision`.
-pub fn compute_dtype(precision: Precision, name: &str) -> DType {
+pub fn compute_dtype(precision: Profile, name: &str) -> DType {
     if is_norm(name) { DType::F32 } else { precision.activation_dtype() }
 }
 
 /// Converts the f32 weight `name` to the type for passes of `precision`.
 pub fn to_compute_dtype(
     kernels: &dyn Kernels,
-    precision: Precision,
+    precision: Profile,
     name: &str,
     weight: Tensor,
 ) -> Result<Tensor, OpError> {

@@ -10,7 +10,7 @@ use std::ops::Range;
 use neuroshard_data::{DOCUMENT_START, document_lengths};
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
 use neuroshard_kernels::ops::{
-    Kernels, OpError, Precision, attention, cut, elementwise, embedding, rope,
+    Kernels, OpError, Profile, attention, cut, elementwise, embedding, rope,
 };
 use neuroshard_kernels::tensor::{Tensor, View};
 
@@ -27,7 +27,7 @@ use super::{ModelError, WithContext};
 #[derive(Debug)]
 pub struct ModelContext {
     dims: Dims,
-    precision: Precision,
+    precision: Profile,
     program: ModelProgram,
     buffers: TrainingBuffers,
     cos: Tensor,
@@ -42,7 +42,7 @@ pub struct Pass<'a> {
     /// The sizes of the model.
     pub dims: &'a Dims,
     /// The profile of matmuls.
-    pub precision: Precision,
+    pub precision: Profile,
     /// `(P, D/2)`: cosines by position.
     pub cos: &'a Tensor,
     /// `(P, D/2)`: sines by position.
@@ -65,7 +65,7 @@ impl ModelContext {
     pub fn new(
         kernels: &dyn Kernels,
         dims: Dims,
-        precision: Precision,
+        precision: Profile,
         positions: usize,
     ) -> Result<Self, ModelError> {
         let (cos, sin) = rotary_tables(&dims, 0..positions);
@@ -83,7 +83,7 @@ impl ModelContext {
     }
 
     /// The profile of matmuls.
-    pub fn precision(&self) -> Precision {
+    pub fn precision(&self) -> Profile {
         self.precision
     }
 

@@ -7,9 +7,7 @@
 use std::ops::Range;
 
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
-use neuroshard_kernels::ops::{
-    Kernels, OpError, Precision, elementwise, embedding, matmul, rmsnorm,
-};
+use neuroshard_kernels::ops::{Kernels, OpError, Profile, elementwise, embedding, matmul, rmsnorm};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use super::config::Dims;
@@ -32,7 +30,7 @@ pub(super) struct QkvScratch {
 
 #[derive(Debug)]
 pub(super) struct BiasScratch {
-    precision: Precision,
+    precision: Profile,
     /// `(N, (H + 2K)·D)`: the bias in every row.
     rows: Tensor,
     /// `(N)` of `u32`: the indices that repeat one row.
@@ -59,7 +57,7 @@ impl QkvScratch {
     pub fn new(
         kernels: &dyn Kernels,
         dims: &Dims,
-        precision: Precision,
+        precision: Profile,
         n: usize,
     ) -> Result<Self, OpError> {
         let dtype = precision.activation_dtype();

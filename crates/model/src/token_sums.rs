@@ -6,19 +6,24 @@
 
 use std::ops::Range;
 
-use neuroshard_kernels::ops::matmul::{AccumulatorInit, GRID_GROUP};
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, matmul, rmsnorm};
+use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::{Kernels, OpError, Profile, matmul, rmsnorm};
 
 /// Divides the rows of a micro-batch among the calls of a kernel.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TokenSums {
     calls: usize,
+    /// The rows that are rounded together.
+    group_len: usize,
 }
 
 impl TokenSums {
     /// For a micro-batch of `sequences`.
-    pub fn new(precision: Precision, sequences: usize) -> Self {
-        Self { calls: if precision == Precision::Grid { sequences } else { 1 } }
+    pub fn new(precision: Profile, sequences: usize) -> Self {
+        match precision.group_len() {
+            Some(group_len) => Self { calls: sequences, group_len },
+            None => Self { calls: 1, group_len: 1 },
+        }
     }
 
     /// The rows of each call of a matmul, of `rows` in all. Sequences of whole groups give the same
@@ -30,7 +35,7 @@ impl TokenSums {
 
     /// Whether one matmul gives the weight gradient of all `rows`.
     pub fn is_one_call(self, rows: usize) -> bool {
-        self.calls == 1 || rows.is_multiple_of(self.calls * GRID_GROUP)
+        self.calls == 1 || rows.is_multiple_of(self.calls * self.group_len)
     }
 
     /// [`matmul::backward_weight`] of the micro-batch.

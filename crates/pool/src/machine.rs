@@ -11,7 +11,7 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::TrainerRole;
 use neuroshard_federation::MemberRun;
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::{Kernels, Precision, matmul};
+use neuroshard_kernels::ops::{Kernels, Profile, matmul};
 use neuroshard_node::invitation::PoolInvitation;
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{Error, FederationError, JobOptions, PoolSeat, Rank};
@@ -68,7 +68,7 @@ impl LocalMachine {
             Some(_) => MemoryBudget { bytes, host_bytes: Some(for_stage(host)) },
             None => for_stage(bytes).into(),
         };
-        let flops_per_s = matmul_flops(kernels.as_ref(), Precision::Grid);
+        let flops_per_s = matmul_flops(kernels.as_ref(), Profile::Grid);
         let offer = Offer {
             name: options.name.clone().unwrap_or_else(collective::host_name),
             identity: options.identity(),
@@ -174,7 +174,7 @@ fn work(
 /// The FLOP/s of the fastest of a few square matmuls.
 fn matmul_flops(
     kernels: &dyn Kernels,
-    precision: Precision,
+    precision: Profile,
 ) -> Result<f64, neuroshard_kernels::ops::OpError> {
     let size = if kernels.is_gpu() { 4096 } else { 384 };
     let matrix = || kernels.zeros(precision.activation_dtype(), &[size, size]);

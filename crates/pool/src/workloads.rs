@@ -14,7 +14,6 @@ use neuroshard_diloco::spool::Spool;
 use neuroshard_federation::{FederatedJob, MemberEvent, MemberRun, leader_budget_warning};
 use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::{Retention, SavedCheckpoint, TensorGroup};
-use neuroshard_kernels::ops::Precision;
 use neuroshard_node::node::SPOOL;
 use neuroshard_run::config::{Devices, Hardware, RunConfig};
 use neuroshard_run::job::{
@@ -209,7 +208,7 @@ pub(super) fn open_job(job: ResolvedJob, options: JobOptions) -> Result<Job, Err
     let rank = &options.rank;
     let device = rank.select_device(&job.config)?;
     let head_dim = job.config.model.dims()?.head_dim;
-    let check_heads = || check_gpu_heads(Precision::Grid, head_dim);
+    let check_heads = || check_gpu_heads(job.config.numerics.profile, head_dim);
     rank.agree(device.kernels.is_gpu().then(check_heads).transpose())?;
     // Its checkpoints cross the internet.
     let policy = FaultPolicy { can_replace_machines: true, saves_twice: true };

@@ -20,7 +20,7 @@ pub fn to_served(
     let tokenizer = model.read_tokenizer()?;
     let weights = model.weights().hash()?;
     let identity = ModelIdentity {
-        precision: model.config.numerics.precision(),
+        precision: model.config.numerics.profile,
         dims: &model.loader().dims(),
         weights,
         text: tokenizer.hash(),

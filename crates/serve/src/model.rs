@@ -8,7 +8,7 @@ use neuroshard_data::{
 };
 use neuroshard_formats::checkpoint::ARITHMETIC;
 use neuroshard_formats::generation::GenerationConfig;
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::{Kernels, Profile};
 use neuroshard_model::{Dims, PackedModel};
 
 use super::output_options::OutputOptions;
@@ -90,7 +90,7 @@ impl ServedModel {
 #[derive(Clone, Copy, Debug)]
 pub struct ModelIdentity<'a> {
     /// The profile. In the hash it follows the version of docs/internals/arithmetic.md.
-    pub precision: Precision,
+    pub precision: Profile,
     pub dims: &'a Dims,
     /// The Merkle root of the weights, as in a run's segment receipts.
     pub weights: Hash,

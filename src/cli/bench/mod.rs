@@ -20,7 +20,7 @@ use neuroshard_kernels::backend::Unavailable;
 use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::cases::equal::further_cases;
 use neuroshard_kernels::cases::{Case, Selection};
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::{Kernels, Profile};
 use neuroshard_train::bench::{Effort, Report, model_shapes};
 use neuroshard_train::parallel;
 use neuroshard_train::train::Plan;
@@ -294,9 +294,11 @@ fn cases(args: &Args, subject: &Subject) -> Result<Vec<Case>, Failure> {
         return Err(problem.with_remedy("`neuroshard bench --ranks 2` times all collectives"));
     }
     let Plan { dims, train, precision, .. } = &subject.plan;
-    let own = if subject.kernels.is_gpu() { Precision::Bf16 } else { Precision::F32 };
-    let precisions =
-        if subject.has_profile { vec![*precision] } else { vec![own, Precision::Grid] };
+    let mut precisions = vec![*precision];
+    if !subject.has_profile {
+        precisions = Profile::all_on(subject.kernels.device_type()).collect();
+        precisions.reverse();
+    }
     let mut selection = Selection { ops: args.op.clone(), ..Selection::ragged(precisions) };
     if args.check.is_none() || !args.shape.is_empty() {
         selection.models = vec![model_shapes("", dims)];

@@ -7,7 +7,7 @@ use neuroshard_collective::{format_list, numa_nodes};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cpu::SimdLevel;
 use neuroshard_kernels::cases::Bound;
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_train::bench::{Ceilings, Effort, processor_name};
 use neuroshard_train::parallel;
 
@@ -74,7 +74,7 @@ fn speed() -> Option<String> {
     let kernels = backend::select(&backend::Config::cpu()).ok()?;
     let mut ceilings = Ceilings::new(kernels.as_ref(), &Effort::BRIEF).ok()?;
     let copy = ceilings.rate(kernels.as_ref(), Bound::Copy).ok()?;
-    let peak = ceilings.rate(kernels.as_ref(), Bound::Matmul(Precision::F32)).ok()?;
+    let peak = ceilings.rate(kernels.as_ref(), Bound::Matmul(Profile::F32)).ok()?;
     Some(format!(
         "{} memory bandwidth (reads and writes), {} peak in f32, measured now",
         format_si(copy, "B/s"),

@@ -75,7 +75,7 @@ pub fn print_privacy(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure>
 
 /// Prints the arithmetic and the devices that it admits, because no amendment can change it.
 fn show_numerics(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
-    let precision = genesis.numerics.precision();
+    let precision = genesis.numerics.profile;
     let devices = match check_gpu_heads(precision, genesis.model.dims()?.head_dim) {
         Err(why) => format!("CPUs ONLY ({why})"),
         Ok(()) => "CPUs and all supported GPUs".to_owned(),

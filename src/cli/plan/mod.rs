@@ -8,7 +8,7 @@ mod report;
 mod scaling;
 
 use hardware::{MachineArgs, PlannedMachine};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::{DeviceType, Profile};
 use neuroshard_run::config::Layer;
 use neuroshard_run::job::{PreparationLevel, RunPreview, check_gpu_heads};
 use neuroshard_train::parallel::{
@@ -73,7 +73,7 @@ struct PlannedRun {
     /// Why more GPUs would not help, if they would not.
     scaling_limit: Option<String>,
     /// The predicted seconds in each profile, if it fits. Empty unless the run has that choice.
-    profiles: Vec<(Precision, Option<f64>)>,
+    profiles: Vec<(Profile, Option<f64>)>,
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -197,8 +197,8 @@ impl PlannedRun {
         };
         let has_choice = is_new
             && machine.hardware().devices.has_gpus()
-            && check_gpu_heads(Precision::Bf16, usual.job.dims.head_dim).is_ok();
-        let profiles = [Precision::Grid, Precision::Bf16].into_iter().filter(|_| has_choice);
+            && check_gpu_heads(Profile::Bf16, usual.job.dims.head_dim).is_ok();
+        let profiles = Profile::all_on(DeviceType::Gpu).filter(|_| has_choice);
         let profiles = profiles.map(in_profile).collect();
         let record = machine.describe_record();
         let machine = machine.describe();

@@ -3,7 +3,6 @@
 use neuroshard_base::units::{
     format_bytes, format_duration, format_number, format_quantity, format_si,
 };
-use neuroshard_kernels::ops::Precision;
 use neuroshard_model::ActivationMode;
 use neuroshard_run::config::preset_name;
 use neuroshard_run::job::{DataUse, PrivacyBudget, RunPreview};
@@ -129,7 +128,7 @@ fn print_profiles(planned: &PlannedRun, out: &mut Stdout) -> Result<(), Failure>
         };
         let auditors = match precision {
             _ if planned.preview.plan.privacy.is_on() => "nobody else",
-            Precision::Grid => "any machine",
+            _ if precision.is_exact() => "any machine",
             _ => "only the same kind of GPU",
         };
         let outcome = match seconds {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use neuroshard_data::DOCUMENT_START;
 use neuroshard_kernels::backend::cuda::Cuda;
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::{
     ActivationMode, Activations, Config, Dims, KvCache, MicroBatch, NeuroLlm, NewTokens,
     PackedModel, Params,
@@ -16,7 +16,7 @@ use crate::gradients::Backward;
 
 #[test]
 fn packed_chats_take_the_launches_of_plain_text() {
-    for precision in [Precision::Grid, Precision::Bf16] {
+    for precision in [Profile::Grid, Profile::Bf16] {
         let (gpu, log) = open();
         let model = model(&gpu, precision);
         let shape = (2, SEQ_LEN);
@@ -45,7 +45,7 @@ fn packed_chats_take_the_launches_of_plain_text() {
 
 #[test]
 fn decoding_allocates_nothing_and_launches_the_same_for_any_batch() {
-    for precision in [Precision::Grid, Precision::Bf16] {
+    for precision in [Profile::Grid, Profile::Bf16] {
         let (gpu, log) = open();
         let model = PackedModel::new(&gpu, model(&gpu, precision)).unwrap();
         let [one, many] = [1, 32].map(|sequences| {
@@ -79,7 +79,7 @@ fn open() -> (Cuda, Arc<CallLog>) {
 }
 
 /// A model with a bias and QK-norm, which need buffers of their own.
-fn model(gpu: &Cuda, precision: Precision) -> NeuroLlm {
+fn model(gpu: &Cuda, precision: Profile) -> NeuroLlm {
     let [width, layers, heads, kv_heads, ffn, vocab] = [256, 3, 4, 2, 512, 512].map(Some);
     let config = Config { width, layers, heads, kv_heads, ffn, vocab, ..Config::default() };
     let dims = Dims { qkv_bias: true, qk_norm: true, ..config.dims().unwrap() };

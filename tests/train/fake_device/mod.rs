@@ -15,8 +15,8 @@ use neuroshard_kernels::backend::cpu::Cpu;
 use neuroshard_kernels::backend::row_major::{TensorPacker, upload_embeddings};
 use neuroshard_kernels::ops::packing::{MatrixSpec, PackingBackend};
 use neuroshard_kernels::ops::{
-    Kernels, OpError, Precision, adamw, attention, blas, cross_entropy, cut, digest, elementwise,
-    embedding, matmul, norm, quantize, rmsnorm, rope, swiglu,
+    DeviceType, Kernels, OpError, Profile, adamw, attention, blas, cross_entropy, cut, digest,
+    elementwise, embedding, matmul, norm, quantize, rmsnorm, rope, swiglu,
 };
 use neuroshard_kernels::tensor::{
     DType, DeviceBuffer, HostBuffer, Mem, MemMut, Tensor, View, ViewMut,
@@ -90,12 +90,16 @@ impl Kernels for FakeDevice {
     fn describe(&self) -> String {
         "a fake device".into()
     }
+    fn device_type(&self) -> DeviceType {
+        DeviceType::Gpu
+    }
+
     fn zeros(&self, dtype: DType, shape: &[usize]) -> Result<Tensor, OpError> {
         let size_bytes = shape.iter().product::<usize>() * dtype.size_bytes();
         self.1.fetch_add(size_bytes as u64, Ordering::Relaxed);
         Ok(Tensor::from_device(Box::new(Hidden(HostBuffer::zeroed(size_bytes))), dtype, shape))
     }
-    fn peak_flops(&self, precision: Precision) -> f64 {
+    fn peak_flops(&self, precision: Profile) -> f64 {
         self.0.peak_flops(precision)
     }
     fn run_in_pool(&self, work: &mut (dyn FnMut() + Send)) {
@@ -333,7 +337,7 @@ impl matmul::Kernel for FakeDevice {
     fn matmul_packer<'a>(
         &'a self,
         specs: &'a [MatrixSpec],
-        precision: Precision,
+        precision: Profile,
     ) -> Result<Box<dyn PackingBackend + 'a>, OpError> {
         Ok(Box::new(TensorPacker::new(self, specs, precision, Ok)))
     }

@@ -23,7 +23,6 @@ use neuroshard_formats::export;
 use neuroshard_formats::export::{DEFAULT_FILE_BYTES, StoredTensor};
 use neuroshard_run::job::{ConvertedRun, Error, Model, ModelOptions, PathKind, Rank};
 use neuroshard_run::progress;
-use neuroshard_train::train::Profile;
 use neuroshard_train::train::provenance::{
     ExportFormat, ExportLocation, ExportManifest, ExportedWeights, Lineage, ModelOrigin, RunOrigin,
 };
@@ -416,8 +415,8 @@ fn describe_format(manifest: &ExportManifest) -> String {
         ExportFormat::Gguf(weights) => format!("GGUF, {}", describe(weights)),
         ExportFormat::Adapter => "an adapter for PEFT".to_owned(),
     };
-    if manifest.profile != Profile::Grid {
-        text += &format!(", rounded as in the profile {:?}", manifest.profile).to_lowercase();
+    if !manifest.profile.is_portable() {
+        text += &format!(", rounded as in the profile {}", manifest.profile.name());
     }
     text
 }

@@ -3,7 +3,6 @@
 
 use std::ops::Range;
 
-use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::attention::{self, Extents};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_train::train::Plan;
@@ -76,7 +75,7 @@ impl<'a> Subproblem<'a> {
                 lse: own_lse.view_mut(),
                 qkv: qkv.view().rows(rows.clone()),
                 extents: e.single(rows.len()),
-                precision: Precision::Grid,
+                precision: self.plan.precision,
             };
             attention::forward(&*io.kernels(), args)?;
             let [whole, part] = self.lse_windows(&rows);
@@ -106,7 +105,7 @@ impl<'a> Subproblem<'a> {
                 lse: own_lse.view().reshape(&[1, e.heads, rows.len()]),
                 qkv: qkv.view().rows(rows.clone()),
                 extents: e.single(rows.len()),
-                precision: Precision::Grid,
+                precision: self.plan.precision,
             };
             attention::backward(&*io.kernels(), args)?;
         }

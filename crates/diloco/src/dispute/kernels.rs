@@ -3,7 +3,7 @@
 
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
 use neuroshard_kernels::ops::{
-    Precision, cross_entropy, cut, elementwise, embedding, matmul, norm, rmsnorm, rope, swiglu,
+    cross_entropy, cut, elementwise, embedding, matmul, norm, rmsnorm, rope, swiglu,
 };
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::rotary_tables;
@@ -86,7 +86,7 @@ impl Cell<'_> {
         existing: Option<Value>,
     ) -> Value {
         let start = existing.map_or(AccumulatorInit::Zero, |_| AccumulatorInit::Existing);
-        let precision = Precision::Grid;
+        let precision = self.program.plan.precision;
         let dtype = inp.format.dtype;
         let format = Format::matrix(dtype, inp.format.rows, weight.format.rows);
         self.add(format!("the {name} matmul"), format, move |io, window| {
@@ -107,7 +107,7 @@ impl Cell<'_> {
         dout: Value,
         weight: Value,
     ) -> Value {
-        let precision = Precision::Grid;
+        let precision = self.program.plan.precision;
         let dtype = dout.format.dtype;
         let format = Format::matrix(dtype, dout.format.rows, weight.format.columns);
         self.add(format!("the input gradient of the {name} matmul"), format, move |io, window| {
@@ -129,7 +129,7 @@ impl Cell<'_> {
         inp: Value,
         existing: Option<Value>,
     ) -> Value {
-        let precision = Precision::Grid;
+        let precision = self.program.plan.precision;
         let format = Format::matrix(DType::F32, dout.format.columns, inp.format.columns);
         let start = existing.map_or(AccumulatorInit::Zero, |_| AccumulatorInit::Existing);
         self.add(format!("the weight gradient of the {name} matmul"), format, move |io, window| {

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use neuroshard_kernels::ops::{Precision, blas};
+use neuroshard_kernels::ops::blas;
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::{AdaptedMatrix, LORA_FACTORS, StackedFactors, compute_dtype};
 
@@ -25,7 +25,7 @@ impl Cell<'_> {
                 let rows = Tensor::from_slice(&io.frozen_weights(name, elements)?, &held.shape());
                 Ok(if held == *window { rows } else { crop(&rows, &held, window) })
             });
-        let value = self.cast(copy, compute_dtype(Precision::Grid, name));
+        let value = self.cast(copy, compute_dtype(program.plan.precision, name));
         let gradient = program.find_tensor(name);
         let value = gradient.map_or(value, |deltas| self.add_token_rows(copy, value, deltas));
         Weight { value, gradient }

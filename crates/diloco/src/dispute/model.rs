@@ -3,7 +3,6 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_data::{Batch, token_id};
-use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
 use neuroshard_kernels::ops::rope::Direction;
 use neuroshard_kernels::tensor::{DType, Tensor};
@@ -428,7 +427,8 @@ impl MicroBatchCell<'_> {
     }
 
     fn trained_weight(&mut self, tensor: usize) -> Weight {
-        let dtype = compute_dtype(Precision::Grid, &self.cell.program.tensors[tensor].0);
+        let program = self.cell.program;
+        let dtype = compute_dtype(program.plan.precision, &program.tensors[tensor].0);
         let value = self.cell.cast(self.cell.load(Slot::Weight(tensor)), dtype);
         Weight { value, gradient: Some(tensor) }
     }

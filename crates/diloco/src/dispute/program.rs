@@ -4,7 +4,6 @@
 //! any ranks and devices. Cells are built on demand: a step can have billions.
 
 use neuroshard_base::crypto::{Hash, ResumableHasher};
-use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
 use neuroshard_model::{ModelProgram, Params};
 use neuroshard_protocol::{ClaimedRound, MAX_BATCHES, MAX_SPAN_ROUNDS, SpanId, Transcript};
@@ -141,7 +140,7 @@ impl TraceProgram {
         });
         let trainable = plan.dims.trainable_shapes().into_iter();
         let tensors = trainable.map(|(name, shape)| (name, weight_format(&shape))).collect();
-        let model = ModelProgram::new(&plan.dims, Precision::Grid);
+        let model = ModelProgram::new(&plan.dims, plan.precision);
         Ok(Self { model, plan, span, tensors, model_tensors, weights, max_losses })
     }
 

@@ -57,7 +57,7 @@ impl RoundTimes {
         let assumed_s = (step_flop / CORE_FLOPS).clamp(ASSUMED_STEP_S.0, ASSUMED_STEP_S.1);
         let step_s = slowest.tokens_per_s.map_or(assumed_s, |speed| tokens / speed);
         let flops = step_flop / step_s;
-        let gpu_flops = GPU_FLOPS / gpu_slowdown(genesis.numerics.precision(), dims.width);
+        let gpu_flops = GPU_FLOPS / gpu_slowdown(genesis.numerics.profile, dims.width);
         let ranks = (flops / gpu_flops).max(1.0);
         let billions = dims.trainable_parameters() as f64 / 1e9;
         let members = traffic.members as f64;

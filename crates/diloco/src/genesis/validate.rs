@@ -3,7 +3,6 @@
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_protocol::MAX_SPAN_ROUNDS;
-use neuroshard_train::train::Profile;
 
 use super::{Genesis, is_plain_name};
 use crate::aggregate::{Clip, MAX_PEERS};
@@ -15,7 +14,7 @@ impl Genesis {
         errors.merge(self.plan(Hash([0; 32])));
         let reason = "a federation computes in \"grid\", the only profile that all its devices can \
             audit; leave this key out";
-        errors.require(self.numerics.profile == Profile::Grid, "numerics.profile", reason);
+        errors.require(self.numerics.profile.is_portable(), "numerics.profile", reason);
         let reason = "a member's shares say how many batches it accumulates; leave this key out";
         errors.require(self.train.accumulation_steps == 1, "train.accumulation_steps", reason);
         errors.merge(self.outer_settings());

@@ -157,7 +157,7 @@ mod tests {
     use std::path::PathBuf;
 
     use neuroshard_data::Options;
-    use neuroshard_train::train::Profile;
+    use neuroshard_kernels::ops::Profile;
 
     use super::*;
 

@@ -2,7 +2,6 @@
 
 use neuroshard_base::naming::named;
 use neuroshard_base::units::format_bytes;
-use neuroshard_kernels::ops::Precision;
 use neuroshard_train::train::Plan;
 
 /// The memory of a disputed step, if nothing spills to disk.
@@ -58,12 +57,10 @@ fn frozen_dispute_bytes(plan: &Plan) -> u64 {
     if dims.lora.is_none() {
         return 0;
     }
-    let is_grid = plan.precision == Precision::Grid;
-    let sequences = if is_grid { 1 } else { plan.train.micro_batch_sequences };
     let product = |all: &[usize]| all.iter().fold(1_u64, |a, b| a.saturating_mul(*b as u64));
     let logit_bytes = plan.precision.activation_dtype().size_bytes();
-    // The logits, their gradients, and a copy.
-    let logits = product(&[3 * logit_bytes, sequences, plan.train.seq_len, dims.vocab]);
+    // The logits of one sequence, their gradients, and a copy.
+    let logits = product(&[3 * logit_bytes, plan.train.seq_len, dims.vocab]);
     let head = product(&[DISPUTE_BYTES_PER_HEAD_WEIGHT, dims.vocab, dims.width]);
     let block_rows = dims.qkv_width() + dims.heads_width() + 3 * dims.ffn;
     let block = product(&[DISPUTE_BYTES_PER_BLOCK_WEIGHT, block_rows, dims.width]);

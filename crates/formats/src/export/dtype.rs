@@ -4,7 +4,7 @@ use std::path::Path;
 
 use half::{bf16, f16};
 use neuroshard_base::naming::named;
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::tensor::DType;
 use neuroshard_model::{Dims, compute_dtype, is_block_matrix, is_embedding, is_vector};
 
@@ -53,13 +53,13 @@ impl ExportDtype {
 ///
 /// A short fine-tune moves most weights by less than one step of bf16. The master weights have
 /// those changes, so they are another model than the one that was evaluated.
-pub fn round_as_computed(precision: Precision, dims: &Dims, name: &str, values: &mut [f32]) {
+pub fn round_as_computed(precision: Profile, dims: &Dims, name: &str, values: &mut [f32]) {
     // The forward pass never rounds the sum of a matrix and its adapter.
     if dims.lora.is_some() && is_block_matrix(name) {
         return;
     }
     let is_multiplied = !is_vector(name) && (dims.tied || !is_embedding(name));
-    let matmul_rounds = is_multiplied && precision != Precision::F32;
+    let matmul_rounds = is_multiplied && precision.is_mixed_precision();
     if matmul_rounds || compute_dtype(precision, name) == DType::Bf16 {
         for value in values {
             *value = bf16::from_f32(*value).to_f32();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::{Dims, Lora, MergeLoss, TokenSet, is_lora_factor, merge_adapter};
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
@@ -94,7 +94,7 @@ impl MergedAdapter {
         let lora = self.dims.lora.map(|lora| Lora { alpha: -lora.alpha, ..lora });
         let read = |name: &str, to: &mut [f32]| self.read_factor(name, to);
         let loss = &mut MergeLoss::default();
-        merge_adapter(&Dims { lora, ..self.dims }, Precision::F32, name, values, loss, read)
+        merge_adapter(&Dims { lora, ..self.dims }, Profile::F32, name, values, loss, read)
     }
 }
 

@@ -10,14 +10,14 @@ use half::slice::HalfFloatSliceExt;
 
 use crate::ops::embedding::ForwardPacked;
 use crate::ops::packing::{MatrixSource, MatrixSpec, MatrixUsage, PackedElements, PackingBackend};
-use crate::ops::{Kernels, OpError, Precision, elementwise, expect_tokens, host_slice};
+use crate::ops::{Kernels, OpError, Profile, elementwise, expect_tokens, host_slice};
 use crate::tensor::{DType, Element, Tensor, View};
 
 /// The [`PackingBackend`] of a device that keeps each matrix in a row-major tensor of its own.
 pub struct TensorPacker<'a, F> {
     kernels: &'a dyn Kernels,
     specs: &'a [MatrixSpec],
-    precision: Precision,
+    precision: Profile,
     prepare: F,
     packed: Vec<Option<PackedElements>>,
 }
@@ -27,7 +27,7 @@ impl<'a, F: Fn(Arc<Tensor>) -> Result<Arc<Tensor>, OpError>> TensorPacker<'a, F>
     pub fn new(
         kernels: &'a dyn Kernels,
         specs: &'a [MatrixSpec],
-        precision: Precision,
+        precision: Profile,
         prepare: F,
     ) -> Self {
         Self { kernels, specs, precision, prepare, packed: vec![None; specs.len()] }

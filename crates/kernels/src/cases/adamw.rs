@@ -1,7 +1,7 @@
 //! AdamW over all tensors of a model. It reads four arrays and writes three, and also writes the
 //! bf16 copy that matmuls read.
 
-use crate::ops::Precision;
+use crate::ops::Profile;
 use crate::ops::adamw::{Scalars, Tensors, update};
 use crate::tensor::DType;
 
@@ -47,8 +47,8 @@ pub(super) fn tensors(selection: &Selection) -> Vec<(String, Vec<usize>)> {
 }
 
 /// One update of tensors with these `counts` of elements.
-pub fn case(pass: &'static str, precision: Precision, counts: &[usize]) -> Case {
-    let copies = precision != Precision::F32;
+pub fn case(pass: &'static str, precision: Profile, counts: &[usize]) -> Case {
+    let copies = precision.is_mixed_precision();
     let each = if copies { 5 } else { 4 };
     let mut tensors = Vec::new();
     for &n in counts {

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use crate::ops::attention::*;
-use crate::ops::{Kernels, OpError, Precision, blas};
+use crate::ops::{Kernels, OpError, Profile, blas};
 use crate::tensor::{DType, Tensor};
 
 use super::case::{read, written};
@@ -20,7 +20,7 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
             let forward = forward_case(shape, precision).with_reference(|| reference_case(shape));
             cases.push(forward.with_place(&place));
             let backward = backward_case(shape, precision);
-            let backward = backward.with_reference(|| backward_case(shape, Precision::F32));
+            let backward = backward.with_reference(|| backward_case(shape, Profile::F32));
             cases.push(backward.with_place(&place));
         }
     }
@@ -35,7 +35,7 @@ fn forward_flops([b, t, h, _, d]: [usize; 5]) -> usize {
     2 * b * h * t * t * d
 }
 
-fn forward_tensors(e: Extents, precision: Precision) -> [CaseTensor; 3] {
+fn forward_tensors(e: Extents, precision: Profile) -> [CaseTensor; 3] {
     let x = precision.activation_dtype();
     [
         written(x, &[e.rows(), e.heads * e.head_dim]),
@@ -45,7 +45,7 @@ fn forward_tensors(e: Extents, precision: Precision) -> [CaseTensor; 3] {
 }
 
 /// The forward pass, at the shape `B, T, H, K, D`.
-pub fn forward_case(shape: [usize; 5], precision: Precision) -> Case {
+pub fn forward_case(shape: [usize; 5], precision: Profile) -> Case {
     let e = extents(shape);
     let tensors = forward_tensors(e, precision);
     let case = Case::new("attention", "forward", precision, &shape, tensors, move |k, t| {
@@ -60,7 +60,7 @@ pub fn forward_case(shape: [usize; 5], precision: Precision) -> Case {
 
 /// The forward pass in f32, with `lse` in the units of the other profiles.
 fn reference_case(shape: [usize; 5]) -> Case {
-    let precision = Precision::F32;
+    let precision = Profile::F32;
     let tensors = forward_tensors(extents(shape), precision);
     Case::new("attention", "forward", precision, &shape, tensors, move |k, [out, lse, qkv]| {
         let out = out.view_mut();
@@ -74,7 +74,7 @@ fn to_base_two(kernels: &dyn Kernels, lse: &mut Tensor) -> Result<(), OpError> {
     blas::scale(kernels, lse.view_mut(), std::f32::consts::LOG2_E)
 }
 
-fn backward_case(shape: [usize; 5], precision: Precision) -> Case {
+fn backward_case(shape: [usize; 5], precision: Profile) -> Case {
     let e = extents(shape);
     let x = precision.activation_dtype();
     let qkv = [e.rows(), e.qkv_width()];
@@ -102,7 +102,7 @@ fn backward_case(shape: [usize; 5], precision: Precision) -> Case {
 }
 
 /// Both passes, on rows that are documents of these `lengths`.
-pub fn documents_case(e: Extents, precision: Precision, lengths: &[usize]) -> Case {
+pub fn documents_case(e: Extents, precision: Profile, lengths: &[usize]) -> Case {
     let shape = [e.sequences, e.seq_len, e.heads, e.kv_heads, e.head_dim];
     let [out, lse, qkv] = forward_tensors(e, precision);
     let dqkv = written(qkv.dtype, &qkv.shape);
@@ -119,9 +119,9 @@ pub fn documents_case(e: Extents, precision: Precision, lengths: &[usize]) -> Ca
         let out = out.view();
         let args = Backward { dqkv, dout, out, lse: lse.view(), qkv, extents: e, precision };
         backward_varlen(k, args, &owned)?;
-        if precision == Precision::F32 { to_base_two(k, lse) } else { Ok(()) }
+        if precision.is_mixed_precision() { Ok(()) } else { to_base_two(k, lse) }
     });
-    case.with_reference(|| documents_case(e, Precision::F32, lengths))
+    case.with_reference(|| documents_case(e, Profile::F32, lengths))
 }
 
 /// Decodes `S` sequences together, with the caches of the second of two layers. Each of the `steps`
@@ -129,7 +129,7 @@ pub fn documents_case(e: Extents, precision: Precision, lengths: &[usize]) -> Ca
 /// are not compared, because their layout depends on the device.
 pub fn decode_case<const S: usize>(
     e: Extents,
-    precision: Precision,
+    precision: Profile,
     steps: &[[Range<usize>; S]],
 ) -> Case {
     let Extents { seq_len, heads, kv_heads, head_dim, .. } = e;
@@ -160,5 +160,5 @@ pub fn decode_case<const S: usize>(
             }
             Ok(())
         });
-    case.with_reference(|| decode_case(e, Precision::F32, steps))
+    case.with_reference(|| decode_case(e, Profile::F32, steps))
 }

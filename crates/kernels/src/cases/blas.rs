@@ -1,6 +1,6 @@
 //! Scaling, scaled addition and strided copies.
 
-use crate::ops::Precision;
+use crate::ops::Profile;
 use crate::ops::blas::*;
 use crate::tensor::DType;
 
@@ -13,12 +13,12 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
         let len = shape[0] * shape[1];
         // Master weights and gradients are f32 in every profile.
         let tensors = [read_written(DType::F32, &shape)];
-        let case = Case::new("blas", "scale", Precision::F32, &shape, tensors, |k, [out]| {
+        let case = Case::new("blas", "scale", Profile::F32, &shape, tensors, |k, [out]| {
             scale(k, out.view_mut(), -0.9999)
         });
         cases.push(case.flops(len).with_place(&place));
         let tensors = [read_written(DType::F32, &shape), read(DType::F32, &shape)];
-        let case = Case::new("blas", "add_scaled", Precision::F32, &shape, tensors, |k, [x, y]| {
+        let case = Case::new("blas", "add_scaled", Profile::F32, &shape, tensors, |k, [x, y]| {
             add_scaled(k, x.view_mut(), y.view(), 0.3)
         });
         cases.push(case.flops(2 * len).with_place(&place));
@@ -30,7 +30,7 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
 }
 
 /// Copies the left half of a matrix.
-fn copy_case(shape: [usize; 2], precision: Precision) -> Case {
+fn copy_case(shape: [usize; 2], precision: Profile) -> Case {
     let [rows, columns] = shape;
     let dtype = precision.activation_dtype();
     let bytes = rows * columns * dtype.size_bytes();

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::ops::{Kernels, OpError, Precision, elementwise};
+use crate::ops::{Kernels, OpError, Profile, elementwise};
 use crate::tensor::{DType, HostBuffer, Shape, Tensor};
 use half::bf16;
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
@@ -17,7 +17,7 @@ pub struct Case {
     /// `forward`, `backward`, or another of its functions.
     pub pass: &'static str,
     /// The profile.
-    pub precision: Precision,
+    pub precision: Profile,
     /// The shape, in the format of `--shape`.
     pub shape: String,
     /// Which part of a model has this shape, such as `125m qkv`. Empty for shapes given by the
@@ -41,7 +41,7 @@ pub enum Bound {
     /// Memory. The speed is compared with a copy.
     Copy,
     /// Arithmetic. The speed is compared with multiply-adds of this precision.
-    Matmul(Precision),
+    Matmul(Profile),
 }
 
 /// A tensor of a case.
@@ -171,7 +171,7 @@ impl Case {
     pub fn new<const N: usize>(
         op: &'static str,
         pass: &'static str,
-        precision: Precision,
+        precision: Profile,
         shape: &[usize],
         tensors: [CaseTensor; N],
         call: impl Fn(&dyn Kernels, [&mut Tensor; N]) -> Result<(), OpError> + 'static,
@@ -187,7 +187,7 @@ impl Case {
     pub(super) fn with_host_result(
         op: &'static str,
         pass: &'static str,
-        precision: Precision,
+        precision: Profile,
         shape: &[usize],
         tensors: Vec<CaseTensor>,
         call: impl Fn(&dyn Kernels, &mut [Tensor]) -> Result<Vec<u8>, OpError> + 'static,
@@ -237,7 +237,7 @@ impl Case {
     /// Gives a matmul or attention in `bf16` the case that its results are compared with: `in_f32`
     /// must have the same tensors, all in f32. Other profiles need none.
     pub fn with_reference(self, in_f32: impl FnOnce() -> Self) -> Self {
-        let reference = (self.precision == Precision::Bf16).then(|| Box::new(in_f32()));
+        let reference = (!self.precision.is_exact()).then(|| Box::new(in_f32()));
         Self { reference, ..self }
     }
 

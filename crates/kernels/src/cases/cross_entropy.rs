@@ -1,6 +1,6 @@
 //! Cross-entropy: losses, and gradients that overwrite the logits.
 
-use crate::ops::Precision;
+use crate::ops::Profile;
 use crate::ops::cross_entropy::*;
 use crate::tensor::DType;
 
@@ -20,7 +20,7 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
 }
 
 /// Only the losses, at the shape `N, V`.
-pub fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
+pub fn forward_case(shape: [usize; 2], precision: Profile) -> Case {
     let [n, v] = shape;
     let targets = read(DType::U32, &[n]).with_fill(Fill::Tokens(v));
     let tensors = [written(DType::F32, &[n]), read(precision.activation_dtype(), &shape), targets];
@@ -41,7 +41,7 @@ pub fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
 }
 
 /// The losses and the gradients, at the shape `N, V`.
-pub fn forward_backward_case(shape: [usize; 2], precision: Precision) -> Case {
+pub fn forward_backward_case(shape: [usize; 2], precision: Profile) -> Case {
     let [n, v] = shape;
     let targets = read(DType::U32, &[n]).with_fill(Fill::Tokens(v));
     let tensors =

@@ -1,6 +1,6 @@
 //! BLAKE3 subtrees and checksums. These only read memory.
 
-use crate::ops::Precision;
+use crate::ops::Profile;
 use crate::ops::digest::*;
 use crate::tensor::DType;
 
@@ -24,7 +24,7 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
 
 fn checksum_case(name: &'static str, dtype: DType, as_bf16: bool, n: usize) -> Case {
     let tensors = [read_written(DType::U32, &[2]), read(dtype, &[n])];
-    Case::new("digest", name, Precision::F32, &[n], tensors, move |k, [sum, inp]| {
+    Case::new("digest", name, Profile::F32, &[n], tensors, move |k, [sum, inp]| {
         add_checksum(k, Checksum { sum: sum.view_mut(), inp: inp.view(), as_bf16 })
     })
 }
@@ -34,7 +34,7 @@ pub fn subtrees_case(n: usize) -> Case {
     let count = (n * size_of::<f32>()).div_ceil(SUBTREE_BYTES);
     let shape = [count * SUBTREE_BYTES / size_of::<f32>()];
     let tensors = vec![read(DType::F32, &shape)];
-    Case::with_host_result("digest", "subtrees", Precision::F32, &shape, tensors, move |k, t| {
+    Case::with_host_result("digest", "subtrees", Profile::F32, &shape, tensors, move |k, t| {
         let mut values = vec![[0; 32]; count];
         let key = std::array::from_fn(|i| i as u8 * 7);
         let offset = 5 * SUBTREE_BYTES as u64;

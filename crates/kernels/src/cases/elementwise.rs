@@ -3,7 +3,7 @@
 use crate::backend::cuda::device::CudaError;
 use crate::backend::cuda::{CommStream, Cuda, InPlaceAdd};
 use crate::ops::elementwise::*;
-use crate::ops::{OpError, Precision};
+use crate::ops::{OpError, Profile};
 use crate::tensor::DType;
 
 use super::case::{read, read_written, written};
@@ -15,7 +15,7 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     for (place, [n]) in selection.extents(|dims| model_extents(dims.width)) {
         for precision in selection.row_op_precisions() {
             cases.extend(of_type(n, precision).map(|case| case.with_place(&place)));
-            if precision != Precision::F32 {
+            if precision.is_mixed_precision() {
                 cases.extend(conversions(n, precision).map(|case| case.with_place(&place)));
             }
         }
@@ -23,7 +23,7 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     cases
 }
 
-fn of_type(n: usize, precision: Precision) -> [Case; 4] {
+fn of_type(n: usize, precision: Profile) -> [Case; 4] {
     let x = precision.activation_dtype();
     let shape = &[n];
     let tensors = [written(x, shape), read(x, shape)];
@@ -38,13 +38,13 @@ fn of_type(n: usize, precision: Precision) -> [Case; 4] {
 }
 
 /// Sets `n` elements to `value`.
-pub fn fill_case(n: usize, precision: Precision, value: f32) -> Case {
+pub fn fill_case(n: usize, precision: Profile, value: f32) -> Case {
     let tensors = [written(precision.activation_dtype(), &[n])];
     Case::new(OP, "fill", precision, &[n], tensors, move |k, [out]| fill(k, out.view_mut(), value))
 }
 
 /// Searches `n` elements.
-pub fn first_non_finite_case(n: usize, precision: Precision) -> Case {
+pub fn first_non_finite_case(n: usize, precision: Profile) -> Case {
     let tensors = vec![read(precision.activation_dtype(), &[n])];
     Case::with_host_result(OP, "first_non_finite", precision, &[n], tensors, |k, tensors| {
         let place = first_non_finite(k, tensors[0].view())?;
@@ -53,7 +53,7 @@ pub fn first_non_finite_case(n: usize, precision: Precision) -> Case {
 }
 
 /// Adds all but the first of `n` elements, which are then not aligned to 16 bytes.
-pub fn add_unaligned_case(n: usize, precision: Precision) -> Case {
+pub fn add_unaligned_case(n: usize, precision: Profile) -> Case {
     let x = precision.activation_dtype();
     let tensors = [read_written(x, &[n]), read(x, &[n])];
     Case::new(OP, "add_unaligned", precision, &[n], tensors, move |k, [out, inp]| {
@@ -65,7 +65,7 @@ pub fn add_unaligned_case(n: usize, precision: Precision) -> Case {
 /// the second is not aligned.
 pub fn add_between_ranks_case(n: usize) -> Case {
     let tensors = [read_written(DType::F32, &[n]), read(DType::F32, &[n])];
-    Case::new(OP, "add_between_ranks", Precision::F32, &[n], tensors, move |k, [out, inp]| {
+    Case::new(OP, "add_between_ranks", Profile::F32, &[n], tensors, move |k, [out, inp]| {
         let Some(gpu) = Cuda::from_kernels(k) else { return add(k, out.view_mut(), inp.view()) };
         let failed =
             |e: CudaError| OpError::Launch { op: "elementwise::add", cause: e.to_string() };
@@ -84,7 +84,7 @@ pub fn add_between_ranks_case(n: usize) -> Case {
     })
 }
 
-fn conversions(n: usize, precision: Precision) -> [Case; 2] {
+fn conversions(n: usize, precision: Profile) -> [Case; 2] {
     let tensors = [written(DType::Bf16, &[n]), read(DType::F32, &[n])];
     let rounded = Case::new(OP, "round", precision, &[n], tensors, |k, [out, inp]| {
         round(k, out.view_mut(), inp.view())

@@ -1,7 +1,7 @@
 //! Rows of the embedding, and their gradients. Each row of the table counts only once, however many
 //! tokens use it.
 
-use crate::ops::Precision;
+use crate::ops::Profile;
 use crate::ops::embedding::*;
 use crate::tensor::DType;
 
@@ -28,7 +28,7 @@ fn distinct(n: usize, v: usize) -> usize {
     tokens.len()
 }
 
-fn forward_case(shape: [usize; 3], precision: Precision) -> Case {
+fn forward_case(shape: [usize; 3], precision: Profile) -> Case {
     let [n, c, v] = shape;
     let x = precision.activation_dtype();
     let table = read(x, &[v, c]).with_traffic_bytes(distinct(n, v) * c * x.size_bytes());
@@ -42,7 +42,7 @@ fn forward_case(shape: [usize; 3], precision: Precision) -> Case {
     })
 }
 
-fn backward_case(shape: [usize; 3], precision: Precision) -> Case {
+fn backward_case(shape: [usize; 3], precision: Profile) -> Case {
     let [n, c, v] = shape;
     let dtable =
         read(DType::F32, &[v, c]).with_traffic_bytes(2 * distinct(n, v) * c * size_of::<f32>());

@@ -8,7 +8,7 @@ use neuroshard_base::crypto::Hash;
 use super::{Case, attention, matmul};
 use crate::ops::attention::Extents;
 use crate::ops::matmul::SavedInput;
-use crate::ops::{Kernels, OpError, Precision};
+use crate::ops::{Kernels, OpError, Profile};
 
 /// The result for one case.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,8 +33,8 @@ pub fn further_cases() -> Vec<Case> {
         matmul::linear_case([264, 264, 72], SavedInput::ForBackward, false),
         matmul::packed_case([1, 270, 149]),
         matmul::packed_case([19, 270, 149]),
-        attention::documents_case(extents, Precision::Grid, &[5, 135]),
-        attention::decode_case(extents, Precision::Grid, &steps),
+        attention::documents_case(extents, Profile::Grid, &[5, 135]),
+        attention::decode_case(extents, Profile::Grid, &steps),
     ]
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::ops::matmul::*;
 use crate::ops::packing::{MatrixSource, MatrixSpec, MatrixUsage, WeightPacker};
-use crate::ops::{Precision, elementwise};
+use crate::ops::{Profile, elementwise};
 use crate::tensor::DType;
 
 use super::case::{read, read_written, written};
@@ -27,7 +27,7 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
             let from_zero = |shape, it| backward_weight_case(shape, it, AccumulatorInit::Zero);
             let layouts = [forward_case, backward_input_case, from_zero];
             for case in layouts {
-                let case = case(shape, precision).with_reference(|| case(shape, Precision::F32));
+                let case = case(shape, precision).with_reference(|| case(shape, Profile::F32));
                 cases.push(case.with_place(&place));
             }
         }
@@ -40,7 +40,7 @@ fn flops([n, i, o]: [usize; 3]) -> usize {
 }
 
 /// The output, at the shape `N, I, O`.
-pub fn forward_case(shape: [usize; 3], precision: Precision) -> Case {
+pub fn forward_case(shape: [usize; 3], precision: Profile) -> Case {
     let [n, i, o] = shape;
     let x = precision.activation_dtype();
     let tensors = [written(x, &[n, o]), read(x, &[n, i]), read(x, &[o, i])];
@@ -57,7 +57,7 @@ pub fn forward_case(shape: [usize; 3], precision: Precision) -> Case {
 /// The same in `grid` with a packed weight, as in decoding.
 pub(super) fn packed_case(shape: [usize; 3]) -> Case {
     let [n, i, o] = shape;
-    let (x, precision) = (DType::Bf16, Precision::Grid);
+    let (x, precision) = (DType::Bf16, Profile::Grid);
     let tensors = [written(x, &[n, o]), read(x, &[n, i]), read(x, &[o, i])];
     Case::new("matmul", "forward_packed", precision, &shape, tensors, move |k, t| {
         let [out, inp, weight] = t;
@@ -72,7 +72,7 @@ pub(super) fn packed_case(shape: [usize; 3]) -> Case {
 }
 
 /// The gradient of the input, at the shape `N, I, O`.
-pub fn backward_input_case(shape: [usize; 3], precision: Precision) -> Case {
+pub fn backward_input_case(shape: [usize; 3], precision: Profile) -> Case {
     let [n, i, o] = shape;
     let x = precision.activation_dtype();
     let tensors = [written(x, &[n, i]), read(x, &[n, o]), read(x, &[o, i])];
@@ -87,11 +87,7 @@ pub fn backward_input_case(shape: [usize; 3], precision: Precision) -> Case {
 }
 
 /// The gradient of the weight, at the shape `N, I, O`.
-pub fn backward_weight_case(
-    shape: [usize; 3],
-    precision: Precision,
-    start: AccumulatorInit,
-) -> Case {
+pub fn backward_weight_case(shape: [usize; 3], precision: Profile, start: AccumulatorInit) -> Case {
     let [n, i, o] = shape;
     let x = precision.activation_dtype();
     let sums = if start == AccumulatorInit::Zero { written } else { read_written };
@@ -110,7 +106,7 @@ pub fn backward_weight_case(
 /// backward with and without the weight gradient. If it `is_cached`, a GPU rounds the weight first.
 pub fn linear_case(shape: [usize; 3], saved: SavedInput, is_cached: bool) -> Case {
     let [n, i, o] = shape;
-    let precision = Precision::Grid;
+    let precision = Profile::Grid;
     let [out, dinp, dinp_alone] = [[n, o], [n, i], [n, i]].map(|it| written(DType::Bf16, &it));
     let [values, dout] = [[o, i], [n, o]].map(|it| read(DType::Bf16, &it));
     let [original, added] = [[n, i], [n, o]].map(|it| read_written(DType::Bf16, &it));

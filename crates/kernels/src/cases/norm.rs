@@ -1,7 +1,7 @@
 //! The sum of squares of all tensors of a model. This only reads memory.
 
 use crate::ops::norm::{block_count, block_sums};
-use crate::ops::{Kernels, Precision};
+use crate::ops::{Kernels, Profile};
 use crate::tensor::{DType, Tensor};
 
 use super::case::read;
@@ -23,6 +23,5 @@ pub fn case(counts: &[usize]) -> Case {
         block_sums(k, &mut sums, &views)?;
         Ok(bytemuck::cast_slice(&sums).to_vec())
     };
-    Case::with_host_result("norm", "block_sums", Precision::F32, &[all], tensors, call)
-        .flops(2 * all)
+    Case::with_host_result("norm", "block_sums", Profile::F32, &[all], tensors, call).flops(2 * all)
 }

@@ -1,6 +1,6 @@
 //! Both passes of a codec, with their transfers to and from the host.
 
-use crate::ops::Precision;
+use crate::ops::Profile;
 use crate::ops::quantize::*;
 use crate::tensor::DType;
 
@@ -22,7 +22,7 @@ pub fn case(n: usize, quantizer: Quantizer, steps: &'static [f32]) -> Case {
     // Updates are f32 in every profile. They are read twice, and written once.
     let tensors = vec![read_written(DType::F32, &[n]).with_traffic_bytes(12 * n)];
     let case =
-        Case::with_host_result("quantize", pass, Precision::F32, &[n], tensors, move |k, t| {
+        Case::with_host_result("quantize", pass, Profile::F32, &[n], tensors, move |k, t| {
             let sums = group_sums(k, t[0].view(), quantizer)?;
             let steps = &Vec::from_iter(steps.iter().copied().cycle().take(sums.len()));
             let mut codes = pack(k, PackCodes { values: t[0].view_mut(), steps, quantizer })?;

@@ -1,6 +1,6 @@
 //! RMSNorm: plain, fused with the residual, and backward.
 
-use crate::ops::Precision;
+use crate::ops::Profile;
 use crate::ops::rmsnorm::*;
 use crate::tensor::DType;
 
@@ -19,7 +19,7 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     cases
 }
 
-fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
+fn forward_case(shape: [usize; 2], precision: Profile) -> Case {
     let [n, c] = shape;
     let x = precision.activation_dtype();
     let stream = precision.stream_dtype();
@@ -38,7 +38,7 @@ fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
     case.flops(4 * n * c)
 }
 
-fn forward_residual_case(shape: [usize; 2], precision: Precision) -> Case {
+fn forward_residual_case(shape: [usize; 2], precision: Profile) -> Case {
     let [n, c] = shape;
     let x = precision.activation_dtype();
     let stream = precision.stream_dtype();
@@ -64,7 +64,7 @@ fn forward_residual_case(shape: [usize; 2], precision: Precision) -> Case {
 }
 
 /// The backward pass of `parts` sequences in one launch, at the shape `N, C`.
-pub fn backward_case(shape: [usize; 2], precision: Precision, parts: usize) -> Case {
+pub fn backward_case(shape: [usize; 2], precision: Profile, parts: usize) -> Case {
     let [n, c] = shape;
     let x = precision.activation_dtype();
     let stream = precision.stream_dtype();

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::ops::Precision;
+use crate::ops::Profile;
 use crate::ops::rope::*;
 use crate::tensor::DType;
 
@@ -28,7 +28,7 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
 /// Rotates rows of the shape `B, T, H, K, D`, which are runs of tokens at these `positions`.
 pub fn case(
     shape: [usize; 5],
-    precision: Precision,
+    precision: Profile,
     direction: Direction,
     positions: Vec<Range<usize>>,
 ) -> Case {

@@ -2,7 +2,7 @@
 
 use neuroshard_base::diagnostic::Diagnose;
 
-use crate::ops::Precision;
+use crate::ops::Profile;
 use crate::tensor::DType;
 
 use super::{
@@ -15,7 +15,7 @@ pub struct Selection {
     /// Names of operations. Empty: all.
     pub ops: Vec<String>,
     /// Profiles. Where two of them have the same kernels, only the first is used.
-    pub precisions: Vec<Precision>,
+    pub precisions: Vec<Profile>,
     /// The models whose shapes are used.
     pub models: Vec<ModelShapes>,
     /// Tokens in a call (N).
@@ -80,7 +80,7 @@ fn operation_names() -> String {
 
 impl Selection {
     /// Small irregular shapes. No size is a multiple of a tile or a warp, or equal to another size.
-    pub fn ragged(precisions: Vec<Precision>) -> Self {
+    pub fn ragged(precisions: Vec<Profile>) -> Self {
         let shapes: [&[usize]; 14] = [
             &[1],
             &[4097],
@@ -142,17 +142,17 @@ impl Selection {
     }
 
     /// The profiles for row operations, without those that give the same results.
-    pub(super) fn row_op_precisions(&self) -> Vec<Precision> {
+    pub(super) fn row_op_precisions(&self) -> Vec<Profile> {
         self.distinct_precisions(|it| [it.activation_dtype(); 2])
     }
 
     /// The same for operations on the residual stream, in whose type `grid` differs from `bf16`.
-    pub(super) fn stream_op_precisions(&self) -> Vec<Precision> {
+    pub(super) fn stream_op_precisions(&self) -> Vec<Profile> {
         self.distinct_precisions(|it| [it.stream_dtype(), it.activation_dtype()])
     }
 
-    fn distinct_precisions(&self, dtypes: fn(Precision) -> [DType; 2]) -> Vec<Precision> {
-        let mut found: Vec<Precision> = Vec::new();
+    fn distinct_precisions(&self, dtypes: fn(Profile) -> [DType; 2]) -> Vec<Profile> {
+        let mut found: Vec<Profile> = Vec::new();
         for &precision in &self.precisions {
             if !found.iter().any(|&earlier| dtypes(earlier) == dtypes(precision)) {
                 found.push(precision);

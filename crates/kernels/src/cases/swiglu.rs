@@ -1,6 +1,6 @@
 //! SwiGLU.
 
-use crate::ops::Precision;
+use crate::ops::Profile;
 use crate::ops::swiglu::*;
 
 use super::case::{read, written};
@@ -18,7 +18,7 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
 }
 
 /// The forward pass, at the shape `N, F`.
-pub fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
+pub fn forward_case(shape: [usize; 2], precision: Profile) -> Case {
     let [n, f] = shape;
     let x = precision.activation_dtype();
     let tensors = [written(x, &shape), read(x, &[n, 2 * f])];
@@ -29,7 +29,7 @@ pub fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
 }
 
 /// The backward pass, at the shape `N, F`.
-pub fn backward_case(shape: [usize; 2], precision: Precision) -> Case {
+pub fn backward_case(shape: [usize; 2], precision: Profile) -> Case {
     let [n, f] = shape;
     let x = precision.activation_dtype();
     let tensors = [written(x, &[n, 2 * f]), read(x, &shape), read(x, &[n, 2 * f])];

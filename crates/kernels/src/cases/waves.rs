@@ -5,40 +5,40 @@
 //! A CPU must repeat them, so each case is large only in what gives its kernels blocks.
 
 use super::{Case, Selection, matmul};
-use crate::ops::Precision;
+use crate::ops::Profile;
 use crate::ops::matmul::{AccumulatorInit, GRID_GROUP, SavedInput};
 
 /// How often the blocks of a launch fill the GPU, at least.
 pub const WAVES: usize = 3;
 
 /// The cases of `op` in `precision`, for a GPU with this many multiprocessors.
-pub fn cases(op: &str, precision: Precision, multiprocessors: usize) -> Vec<Case> {
+pub fn cases(op: &str, precision: Profile, multiprocessors: usize) -> Vec<Case> {
     let slots = WAVES * multiprocessors;
-    match (op, precision) {
-        ("matmul", Precision::Grid) => {
+    match op {
+        "matmul" if precision.rounds_operands() => {
             products(precision, slots).into_iter().chain(roundings(slots)).collect()
         }
-        ("matmul", _) => products(precision, slots),
-        ("attention", _) => attention(precision, slots),
+        "matmul" => products(precision, slots),
+        "attention" => attention(precision, slots),
         _ => Vec::new(),
     }
 }
 
 /// A multiprocessor holds tiles of at most 128 by 256 outputs together.
-fn products(precision: Precision, slots: usize) -> Vec<Case> {
+fn products(precision: Profile, slots: usize) -> Vec<Case> {
     let rows = 128 * slots.div_ceil(COLUMNS.div_ceil(256)) + 8;
-    type Layout = fn([usize; 3], Precision) -> Case;
+    type Layout = fn([usize; 3], Profile) -> Case;
     let layouts: [(Layout, _); 3] = [
         (matmul::forward_case, [rows, DEPTH, COLUMNS]),
         (matmul::backward_input_case, [rows, COLUMNS, DEPTH]),
         (weight_gradient, [DEPTH, COLUMNS, rows]),
     ];
     let with_reference = layouts
-        .map(|(case, shape)| case(shape, precision).with_reference(|| case(shape, Precision::F32)));
+        .map(|(case, shape)| case(shape, precision).with_reference(|| case(shape, Profile::F32)));
     with_reference.into()
 }
 
-fn weight_gradient(shape: [usize; 3], precision: Precision) -> Case {
+fn weight_gradient(shape: [usize; 3], precision: Profile) -> Case {
     matmul::backward_weight_case(shape, precision, AccumulatorInit::Zero)
 }
 
@@ -48,12 +48,12 @@ fn roundings(slots: usize) -> Vec<Case> {
     vec![
         matmul::linear_case([rows, COLUMNS, 8], SavedInput::ForBackward, false),
         matmul::linear_case([rows, 8, COLUMNS], SavedInput::ForBackward, false),
-        weight_gradient([rows, COLUMNS, 8], Precision::Grid),
+        weight_gradient([rows, COLUMNS, 8], Profile::Grid),
     ]
 }
 
 /// Each sequence has three tiles. A multiprocessor holds the keys of one, or the queries of two.
-fn attention(precision: Precision, slots: usize) -> Vec<Case> {
+fn attention(precision: Profile, slots: usize) -> Vec<Case> {
     let shapes = [64, 128].map(|head_dim| vec![slots.div_ceil(3), 266, 2, 1, head_dim]).into();
     super::attention::cases(&Selection { shapes, ..Selection::ragged(vec![precision]) })
 }

@@ -5,7 +5,7 @@
 //! elements. Groups of `G = H / K` consecutive query heads share one key/value head.
 //!
 //! For the query at position `t` of one head, the keys `0..=t` are used in tiles of [`KEY_TILE`],
-//! ascending. `dot` and `acc` are matmuls as in [`Precision`]. Other sums are chains of additions.
+//! ascending. `dot` and `acc` are matmuls as in [`Profile`]. Other sums are chains of additions.
 //!
 //! ```text
 //! s[j]  = dot_d(q[d], k[j][d]) * scale
@@ -19,20 +19,20 @@
 //! Keys after `t` are ignored. A kernel may also include them with `p = 0`. Adding these exact
 //! zeros can only change the sign of a zero, and the final `+ 0` removes that.
 //!
-//! In [`Precision::Bf16`], `qkv`, `out`, their gradients and the cache are bf16, `lse` is f32 in
-//! units of log2, and docs/internals/arithmetic.md, 16.7 has the formulas. [`Precision::Grid`] has
+//! In [`Profile::Bf16`], `qkv`, `out`, their gradients and the cache are bf16, `lse` is f32 in
+//! units of log2, and docs/internals/arithmetic.md, 16.7 has the formulas. [`Profile::Grid`] has
 //! the same types, and the formulas of 21.5.
 
 use std::ops::Range;
 
-use super::{Kernels, OpError, Precision, expect_dtype, expect_shape};
+use super::{Kernels, OpError, OperandFormat, Profile, expect_dtype, expect_shape};
 use crate::tensor::{Tensor, View, ViewMut};
 
 /// Keys in a tile of the online softmax. Results depend on it.
 pub const KEY_TILE: usize = 128;
 
-/// Queries in a tile of the backward pass in [`Precision::Bf16`], and both queries and keys in
-/// [`Precision::Grid`]. Results depend on it.
+/// Queries in a tile of the backward pass in [`Profile::Bf16`], and both queries and keys in
+/// [`Profile::Grid`]. Results depend on it.
 pub const QUERY_TILE: usize = 64;
 
 /// Interleaved partial sums of a tile's probabilities in mixed precision. Results depend on it.
@@ -94,7 +94,7 @@ pub struct Forward<'a> {
     pub qkv: View<'a>,
     pub extents: Extents,
     /// Rounding and summation order of the matmuls.
-    pub precision: Precision,
+    pub precision: Profile,
 }
 
 /// Arguments of [`backward`].
@@ -112,7 +112,7 @@ pub struct Backward<'a> {
     pub qkv: View<'a>,
     pub extents: Extents,
     /// Rounding and summation order of the matmuls.
-    pub precision: Precision,
+    pub precision: Profile,
 }
 
 /// Arguments of [`decode`]: new tokens of several sequences, and their KV caches.
@@ -133,7 +133,7 @@ pub struct Decode<'a> {
     /// Head width (D), even.
     pub head_dim: usize,
     /// Rounding and summation order of the matmuls.
-    pub precision: Precision,
+    pub precision: Profile,
 }
 
 /// One sequence of [`Decode`].
@@ -149,18 +149,18 @@ pub struct CachedSequence<'a> {
 /// The shape of one layer's KV cache with room for `positions` tokens. Its elements have the type
 /// of activations, and may start with any value.
 ///
-/// A row has the keys and then the values of one position, except in [`Precision::Grid`]. There
+/// A row has the keys and then the values of one position, except in [`Profile::Grid`]. There
 /// they are stored rounded, with their steps, and each backend has its own layout within a block of
 /// [`CACHE_BLOCK`] rows. So a prefix of a cache is copied in whole blocks, on the same device.
 pub fn cache_shape(
     positions: usize,
     kv_heads: usize,
     head_dim: usize,
-    precision: Precision,
+    precision: Profile,
 ) -> [usize; 2] {
-    let width = match precision {
-        Precision::F32 | Precision::Bf16 => 2 * kv_heads * head_dim,
-        Precision::Grid => {
+    let width = match precision.operand_format() {
+        OperandFormat::Plain => 2 * kv_heads * head_dim,
+        OperandFormat::Grid => {
             // A step is an f32, and takes the room of two elements.
             let head = head_dim.next_multiple_of(CACHE_BLOCK) + 2;
             (2 * kv_heads * head).next_multiple_of(CACHE_BLOCK)

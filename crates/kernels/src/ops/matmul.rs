@@ -1,18 +1,18 @@
 //! Matmuls in the three layouts of forward and backward.
 //!
-//! Each output is one chain over ascending k, from 0 or from the old value (see [`Precision`]).
-//! Threads and tiles divide the outputs, never k. So in [`Precision::F32`], a weight gradient that
+//! Each output is one chain over ascending k, from 0 or from the old value (see [`Profile`]).
+//! Threads and tiles divide the outputs, never k. So in [`Profile::F32`], a weight gradient that
 //! is summed over several micro-batches is bitwise identical to that of the whole batch.
 //!
-//! In [`Precision::Grid`], the chain adds the exact sums of groups of [`GRID_GROUP`] products. An
+//! In [`Profile::Grid`], the chain adds the exact sums of groups of [`GRID_GROUP`] products. An
 //! operand's groups run along its rows in one matmul of a linear layer, and along its columns in
 //! another. [`linear_forward`] and [`linear_backward`] let a GPU round both ways in one pass.
 
 use super::packing::{MatrixSpec, MatrixUsage, PackedWeight, PackingBackend};
-use super::{Kernels, OpError, Precision, expect_matrix, expect_shape};
+use super::{Kernels, OpError, Profile, expect_matrix, expect_shape};
 use crate::tensor::{View, ViewMut};
 
-/// Elements of k that share a step in [`Precision::Grid`], counted from the start of a call. It is
+/// Elements of k that share a step in [`Profile::Grid`], counted from the start of a call. It is
 /// also the widest attention head in that profile. Results depend on it.
 pub const GRID_GROUP: usize = 256;
 
@@ -26,7 +26,7 @@ pub struct Forward<'a> {
     /// `(O, I)`.
     pub weight: View<'a>,
     /// Rounding and summation order.
-    pub precision: Precision,
+    pub precision: Profile,
 }
 
 /// Arguments of [`forward_packed`].
@@ -50,7 +50,7 @@ pub struct BackwardInput<'a> {
     /// `(O, I)`.
     pub weight: View<'a>,
     /// Rounding and summation order.
-    pub precision: Precision,
+    pub precision: Profile,
 }
 
 /// Arguments of [`backward_weight`].
@@ -63,7 +63,7 @@ pub struct BackwardWeight<'a> {
     /// `(N, I)`.
     pub inp: View<'a>,
     /// Rounding and summation order.
-    pub precision: Precision,
+    pub precision: Profile,
     /// The start value of the chains.
     pub start: AccumulatorInit,
 }
@@ -168,7 +168,7 @@ pub struct LinearForward<'a> {
     pub saved: SavedInput,
     pub weight: LinearWeight<'a>,
     /// Rounding and summation order.
-    pub precision: Precision,
+    pub precision: Profile,
 }
 
 /// Arguments of [`linear_backward`].
@@ -182,7 +182,7 @@ pub struct LinearBackward<'a> {
     /// `None` computes only `dinp`.
     pub gradient: Option<LinearGradient<'a>>,
     /// Rounding and summation order.
-    pub precision: Precision,
+    pub precision: Profile,
 }
 
 /// The weight gradient of [`linear_backward`].
@@ -287,7 +287,7 @@ pub trait Kernel {
     fn matmul_packer<'a>(
         &'a self,
         specs: &'a [MatrixSpec],
-        precision: Precision,
+        precision: Profile,
     ) -> Result<Box<dyn PackingBackend + 'a>, OpError>;
     fn matmul_forward_packed(
         &self,
@@ -302,7 +302,7 @@ pub trait Kernel {
     fn matmul_backward_input(&self, args: BackwardInput<'_>) -> Result<(), OpError>;
     fn matmul_backward_weight(&self, args: BackwardWeight<'_>) -> Result<(), OpError>;
     fn matmul_round_weight(&self, _out: ViewMut<'_>, _weight: View<'_>) -> Result<(), OpError> {
-        Err(OpError::Unsupported { what: "matmul::round_weight", precision: Precision::Grid })
+        Err(OpError::Unsupported { what: "matmul::round_weight", precision: Profile::Grid })
     }
     fn matmul_linear_forward(&self, args: LinearForward<'_>) -> Result<(), OpError> {
         args.run_unfused(self)

@@ -18,6 +18,7 @@ pub mod embedding;
 pub mod matmul;
 pub mod norm;
 pub mod packing;
+mod profile;
 pub mod quantize;
 pub mod rmsnorm;
 pub mod rope;
@@ -29,7 +30,8 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic, Section};
 
-use crate::tensor::{DType, Element, Mem, Tensor, View, ViewMut};
+pub use self::profile::{OperandFormat, Profile};
+use crate::tensor::{DType, Element, Tensor, View, ViewMut};
 
 /// All operations of the model, on one device.
 ///
@@ -55,11 +57,12 @@ pub trait Kernels:
 {
     /// The device, for logs: `cpu avx512, 2 threads`.
     fn describe(&self) -> String;
+    fn device_type(&self) -> DeviceType;
     /// A tensor of zeros in the memory of the device.
     fn zeros(&self, dtype: DType, shape: &[usize]) -> Result<Tensor, OpError>;
     /// The peak FLOP/s of matmuls of `precision`, for model FLOP utilization (PaLM, Chowdhery et
     /// al. 2022, appendix B). It is the manufacturer's number, or measured.
-    fn peak_flops(&self, precision: Precision) -> f64;
+    fn peak_flops(&self, precision: Profile) -> f64;
     /// The concrete type, for collectives in device memory. `None` if tensors are in host memory.
     fn as_any_device(&self) -> Option<&dyn Any> {
         None
@@ -67,10 +70,6 @@ pub trait Kernels:
     /// The memory of the device. `None` if this is host memory.
     fn memory(&self) -> Option<DeviceMemory> {
         None
-    }
-    /// Whether its tensors are outside of host memory, even if [`Self::memory`] is unknown.
-    fn is_gpu(&self) -> bool {
-        self.zeros(DType::F32, &[1]).is_ok_and(|it| matches!(it.view().mem(), Mem::Device { .. }))
     }
     /// Implements [`run_in_pool`].
     fn run_in_pool(&self, work: &mut (dyn FnMut() + Send)) {
@@ -105,8 +104,15 @@ pub trait Kernels:
         Ok(bytes as f64 / self.time(copy)?.as_secs_f64())
     }
     /// In-register multiply-add FLOP/s for `precision`: the roof for matmuls.
-    fn measure_flops(&self, precision: Precision) -> Result<f64, OpError> {
+    fn measure_flops(&self, precision: Profile) -> Result<f64, OpError> {
         Ok(self.peak_flops(precision))
+    }
+}
+
+impl dyn Kernels + '_ {
+    /// Whether its tensors are outside of host memory.
+    pub fn is_gpu(&self) -> bool {
+        self.device_type() == DeviceType::Gpu
     }
 }
 
@@ -137,46 +143,11 @@ pub struct DeviceMemory {
     pub free_bytes: u64,
 }
 
-/// The numerics profile of matmuls: how inputs are rounded, and the summation order. All but
-/// `F32` are mixed precision: master weights and accumulators stay f32.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Precision {
-    /// f32 inputs. Each output is one chain of FMAs over ascending k. GPUs compute neither its
-    /// matmuls nor its attention.
-    F32,
-    /// Inputs, activations and outputs are bf16, and the GPU's tensor cores decide how the sums are
-    /// rounded (docs/internals/arithmetic.md, section 16). CPUs do not compute it.
-    Bf16,
-    /// The types of `Bf16`, but an f32 residual stream. Each group of inputs is rounded to a grid
-    /// on which its products sum exactly (docs/internals/arithmetic.md, section 21).
-    Grid,
-}
-
-impl Precision {
-    /// The name of the profile, for logs.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::F32 => "f32",
-            Self::Bf16 => "bf16",
-            Self::Grid => "grid",
-        }
-    }
-
-    /// Type of the residual stream and of its gradient.
-    pub fn stream_dtype(self) -> DType {
-        match self {
-            Self::F32 | Self::Grid => DType::F32,
-            Self::Bf16 => DType::Bf16,
-        }
-    }
-
-    /// Type of the other activations, of their gradients, and of weights in matmuls.
-    pub fn activation_dtype(self) -> DType {
-        match self {
-            Self::F32 => DType::F32,
-            Self::Bf16 | Self::Grid => DType::Bf16,
-        }
-    }
+/// Where a backend computes, and keeps its tensors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeviceType {
+    Cpu,
+    Gpu,
 }
 
 /// Errors of operations.
@@ -211,7 +182,7 @@ pub enum OpError {
     Unsupported {
         /// The operation.
         what: &'static str,
-        precision: Precision,
+        precision: Profile,
     },
     /// A token is not in the vocabulary.
     #[error("{what}: token {token} at position {index} is outside the vocabulary of {vocab}")]

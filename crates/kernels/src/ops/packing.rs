@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::{Kernels, OpError, Precision, expect_dtype, expect_shape};
+use super::{Kernels, OpError, Profile, expect_dtype, expect_shape};
 use crate::tensor::{Tensor, View, ViewMut};
 
 /// What a device must know about a matrix to reserve its memory.
@@ -43,7 +43,7 @@ pub enum MatrixSource<'a> {
 pub struct WeightPacker<'a> {
     backend: Box<dyn PackingBackend + 'a>,
     specs: &'a [MatrixSpec],
-    precision: Precision,
+    precision: Profile,
 }
 
 impl<'a> WeightPacker<'a> {
@@ -54,7 +54,7 @@ impl<'a> WeightPacker<'a> {
     pub fn new(
         kernels: &'a dyn Kernels,
         specs: &'a [MatrixSpec],
-        precision: Precision,
+        precision: Profile,
     ) -> Result<Self, OpError> {
         Ok(Self { backend: kernels.matmul_packer(specs, precision)?, specs, precision })
     }
@@ -84,7 +84,7 @@ impl<'a> WeightPacker<'a> {
 pub struct PackedWeight {
     elements: PackedElements,
     spec: MatrixSpec,
-    precision: Precision,
+    precision: Profile,
 }
 
 impl PackedWeight {
@@ -99,7 +99,7 @@ impl PackedWeight {
     }
 
     /// Rounding and order of its matmuls.
-    pub fn precision(&self) -> Precision {
+    pub fn precision(&self) -> Profile {
         self.precision
     }
 

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use neuroshard_kernels::cases::attention::{decode_case, documents_case, forward_case};
 use neuroshard_kernels::ops::attention::Extents;
-use neuroshard_kernels::ops::{Precision, attention};
+use neuroshard_kernels::ops::{Profile, attention};
 
 use crate::case::{Bits, Device, assert_same, same, smooth};
 use crate::{each_device, reference, warp_groups};
@@ -25,7 +25,7 @@ fn tensor_core_attention_repeats_and_is_close_to_f64() {
             let extents = Extents { sequences, seq_len, heads, kv_heads, head_dim };
             let what = format!("{name}: attention {extents:?}");
             let qkv = inputs(extents);
-            let run = || run_attention(&Device(cuda), Precision::Bf16, extents, &qkv);
+            let run = || run_attention(&Device(cuda), Profile::Bf16, extents, &qkv);
             let got = run();
             reference::assert_attention(&what, extents, &qkv, &got);
             assert_same(&what, &got, &run());
@@ -41,7 +41,7 @@ pub fn inputs(extents: Extents) -> Vec<f32> {
 /// The forward pass, and the backward pass from `smooth(count, 613)`.
 pub fn run_attention(
     device: &Device<'_>,
-    precision: Precision,
+    precision: Profile,
     extents: Extents,
     qkv: &[f32],
 ) -> Bits {
@@ -61,7 +61,7 @@ fn bf16_documents_match_separate_sequences_bitwise() {
     let qkv = inputs(e);
     let dout = smooth(e.rows() * widths[1], 613);
     let together = |device: &Device<'_>| {
-        device.run(&documents_case(e, Precision::Bf16, &DOCUMENTS), &[&qkv, &dout])
+        device.run(&documents_case(e, Profile::Bf16, &DOCUMENTS), &[&qkv, &dout])
     };
     let separately = |device: &Device<'_>| {
         let mut all: Bits = vec![("out", vec![]), ("lse", vec![]), ("dqkv", vec![])];
@@ -70,7 +70,7 @@ fn bf16_documents_match_separate_sequences_bitwise() {
                 .map(|(all, width)| &all[rows.start * width..rows.end * width]);
             let length = rows.len();
             let bits =
-                device.run(&documents_case(e.single(length), Precision::Bf16, &[length]), &own);
+                device.run(&documents_case(e.single(length), Profile::Bf16, &[length]), &own);
             all.iter_mut().zip(bits).for_each(|((_, all), (_, bits))| all.extend(bits));
         }
         all
@@ -88,7 +88,7 @@ fn bf16_documents_match_separate_sequences_bitwise() {
 fn grid_decoding_matches_cpu() {
     for (heads, kv_heads, head_dim) in [(4, 2, 20), (1, 1, 128), (1, 1, 72)] {
         let e = Extents { sequences: 1, seq_len: 133, heads, kv_heads, head_dim };
-        same(&format!("decoding {e:?}"), |device| decode(device, Precision::Grid, e));
+        same(&format!("decoding {e:?}"), |device| decode(device, Profile::Grid, e));
     }
 }
 
@@ -98,10 +98,10 @@ fn bf16_decoding_matches_forward_bitwise() {
         let device = Device(cuda);
         for (heads, kv_heads, head_dim) in [(4, 2, 32), (1, 1, 64), (1, 1, 128)] {
             let e = Extents { sequences: 1, seq_len: 133, heads, kv_heads, head_dim };
-            let forward = forward_case([1, e.seq_len, heads, kv_heads, head_dim], Precision::Bf16);
+            let forward = forward_case([1, e.seq_len, heads, kv_heads, head_dim], Profile::Bf16);
             let (_, out) = &device.run(&forward, &[&inputs(e)])[0];
             let want = rows_at(out, heads * head_dim, STEPS.as_flattened());
-            let got = decode(&device, Precision::Bf16, e);
+            let got = decode(&device, Profile::Bf16, e);
             assert_same(&format!("{name}: decoding {e:?}"), &vec![("out", want)], &got);
         }
     });
@@ -112,7 +112,7 @@ fn bf16_decoding_matches_forward_bitwise() {
 const STEPS: [[Range<usize>; 2]; 2] = [[0..126, 0..7], [126..133, 4..5]];
 
 /// Decodes [`inputs`] in [`STEPS`].
-fn decode(device: &Device<'_>, precision: Precision, e: Extents) -> Bits {
+fn decode(device: &Device<'_>, precision: Profile, e: Extents) -> Bits {
     let qkv = rows_at(&inputs(e), e.qkv_width(), STEPS.as_flattened());
     device.run(&decode_case(e, precision, &STEPS), &[&qkv])
 }

@@ -1,6 +1,6 @@
 //! Scaling, scaled addition and strided copies.
 
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::ops::blas::*;
 use neuroshard_kernels::tensor::DType;
 
@@ -8,7 +8,7 @@ use crate::case::{cases, paint, same, same_case};
 
 #[test]
 fn scaling_and_scaled_addition_match_cpu() {
-    for case in cases("blas", &[Precision::F32], &[0, 1, 257, 1024, 2051].map(|n| [1, n])) {
+    for case in cases("blas", &[Profile::F32], &[0, 1, 257, 1024, 2051].map(|n| [1, n])) {
         same_case(&case, &[]);
     }
 }

@@ -3,7 +3,7 @@
 use half::bf16;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::cases::{Case, CaseTensor, Fill, Selection, Traffic};
-use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
+use neuroshard_kernels::ops::{Kernels, Profile, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use crate::each_device;
@@ -96,11 +96,7 @@ fn numbers(spec: &CaseTensor, period: usize) -> Vec<f32> {
 }
 
 /// All cases of `op` in the table at these `shapes`.
-pub fn cases<const N: usize>(
-    op: &str,
-    precisions: &[Precision],
-    shapes: &[[usize; N]],
-) -> Vec<Case> {
+pub fn cases<const N: usize>(op: &str, precisions: &[Profile], shapes: &[[usize; N]]) -> Vec<Case> {
     let ops = vec![op.to_owned()];
     let shapes = shapes.iter().map(Vec::from).collect();
     Selection { ops, shapes, ..Selection::ragged(precisions.to_vec()) }.cases().unwrap()

@@ -3,7 +3,7 @@
 
 use half::bf16;
 use neuroshard_kernels::ops::matmul::{self, AccumulatorInit, BackwardWeight};
-use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
+use neuroshard_kernels::ops::{Kernels, Profile, elementwise};
 use neuroshard_kernels::tensor::{DType, View, ViewMut};
 
 use crate::emulator::Architecture;
@@ -56,7 +56,7 @@ pub fn check_matmuls(kernels: &dyn Kernels, core: Architecture, batch: usize) {
         let b = operand(|sum| &sum.b);
         let mut out = kernels.zeros(DType::F32, &[n, n]).unwrap();
         elementwise::fill(kernels, out.view_mut(), 1.0).unwrap();
-        let precision = Precision::Bf16;
+        let precision = Profile::Bf16;
         let start = AccumulatorInit::Zero;
         let dweight = out.view_mut();
         let dout = a.view();

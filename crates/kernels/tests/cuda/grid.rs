@@ -10,7 +10,7 @@ use neuroshard_kernels::cases::rmsnorm;
 use neuroshard_kernels::ops::attention::Extents;
 use neuroshard_kernels::ops::matmul::SavedInput;
 use neuroshard_kernels::ops::packing::{MatrixSource, MatrixSpec, MatrixUsage, WeightPacker};
-use neuroshard_kernels::ops::{Precision, embedding, matmul};
+use neuroshard_kernels::ops::{Profile, embedding, matmul};
 use neuroshard_kernels::tensor::DType;
 
 use crate::attention::{DOCUMENTS, run_attention};
@@ -53,12 +53,10 @@ fn grid_matmuls_match_cpu() {
         [261, 35, 264], // two groups in both gradients; several tiles of outputs
     ];
     for shape in shapes {
-        same_everywhere(&format!("{shape:?}"), |it| {
-            run_matmuls(it, Precision::Grid, shape, varied)
-        });
+        same_everywhere(&format!("{shape:?}"), |it| run_matmuls(it, Profile::Grid, shape, varied));
     }
     for shape in [[0, 3, 4], [3, 0, 4], [3, 4, 0]] {
-        same(&format!("{shape:?}"), |it| run_matmuls(it, Precision::Grid, shape, varied));
+        same(&format!("{shape:?}"), |it| run_matmuls(it, Profile::Grid, shape, varied));
     }
 }
 
@@ -89,16 +87,14 @@ fn extreme_groups_match_cpu() {
         smooth(n, period).iter().enumerate().map(scaled).collect()
     };
     for rows in [3, 8] {
-        same_everywhere("extremes", |it| {
-            run_matmuls(it, Precision::Grid, [rows, 40, rows], numbers)
-        });
+        same_everywhere("extremes", |it| run_matmuls(it, Profile::Grid, [rows, 40, rows], numbers));
     }
 }
 
 #[test]
 fn packed_and_symmetric_products_match_cpu() {
     same_everywhere("x times its transpose", |device| {
-        let precision = Precision::Grid;
+        let precision = Profile::Grid;
         let x = Arc::new(device.put(DType::Bf16, &[5, 259], &varied(5 * 259, 1009)));
         let inp = x.view();
         let [mut plain, mut packed] = [(); 2].map(|()| device.nans(DType::Bf16, &[5, 5]));
@@ -132,7 +128,7 @@ fn grid_attention_matches_cpu() {
     for [sequences, seq_len, heads, kv_heads, head_dim] in shapes {
         let e = Extents { sequences, seq_len, heads, kv_heads, head_dim };
         let qkv = varied(e.rows() * e.qkv_width(), 1009);
-        same_everywhere(&format!("{e:?}"), |it| run_attention(it, Precision::Grid, e, &qkv));
+        same_everywhere(&format!("{e:?}"), |it| run_attention(it, Profile::Grid, e, &qkv));
     }
 }
 
@@ -142,7 +138,7 @@ fn grid_documents_match_cpu() {
     let qkv = varied(e.rows() * e.qkv_width(), 1009);
     let dout = varied(e.rows() * e.heads * e.head_dim, 613);
     same_everywhere("documents", |device| {
-        device.run(&documents_case(e, Precision::Grid, &DOCUMENTS), &[&qkv, &dout])
+        device.run(&documents_case(e, Profile::Grid, &DOCUMENTS), &[&qkv, &dout])
     });
 }
 
@@ -153,7 +149,7 @@ fn an_extreme_query_key_or_value_spreads_as_on_the_cpu() {
     for (head, extreme) in [(0, f32::NAN), (1, 1e30), (2, f32::INFINITY), (2, 3e38)] {
         let mut qkv = varied(e.rows() * e.qkv_width(), 1009);
         qkv[66 * e.qkv_width() + head * e.head_dim] = extreme;
-        same_everywhere(&format!("{extreme}"), |it| run_attention(it, Precision::Grid, e, &qkv));
+        same_everywhere(&format!("{extreme}"), |it| run_attention(it, Profile::Grid, e, &qkv));
     }
 }
 
@@ -163,7 +159,7 @@ fn rmsnorm_gradients_by_sequence_match_cpu() {
         let n = 3 * seq_len;
         let [dinp, dout, inp] = [401, 613, 1009].map(|period| varied(n * 24, period));
         let [weight, rstd] = [24, n].map(|len| smooth(len, 101));
-        let case = rmsnorm::backward_case([n, 24], Precision::Grid, 3);
+        let case = rmsnorm::backward_case([n, 24], Profile::Grid, 3);
         same_case(&case, &[&dinp, &weight, &dout, &inp, &weight, &rstd]);
     }
 }

@@ -4,7 +4,7 @@ use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::backend::tuning::Launches;
 use neuroshard_kernels::cases::matmul::{backward_input_case, backward_weight_case, forward_case};
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
-use neuroshard_kernels::ops::{Precision, matmul};
+use neuroshard_kernels::ops::{Profile, matmul};
 use neuroshard_kernels::tensor::DType;
 
 use crate::case::{Bits, Device, assert_same, paint};
@@ -30,7 +30,7 @@ fn bf16_matmuls_repeat_and_are_close_to_f64() {
         for &(n, i, o) in SHAPES {
             for numbers in [wide, paint] {
                 let what = format!("{name}: matmul {n} x {i} x {o}");
-                let run = || run_matmuls(&Device(cuda), Precision::Bf16, [n, i, o], numbers);
+                let run = || run_matmuls(&Device(cuda), Profile::Bf16, [n, i, o], numbers);
                 let got = run();
                 reference::assert_matmuls(&what, [n, i, o], numbers, &got);
                 assert_same(&what, &got, &run());
@@ -51,7 +51,7 @@ fn every_tile_and_depth_of_the_pipeline_gives_the_same_bits() {
     // Each extent in turn has more tiles than any pipeline has stages, two groups of `grid`, and
     // two of the largest tiles of outputs.
     for shape in [[456, 8, 16], [16, 456, 8], [8, 16, 456]] {
-        for precision in [Precision::Bf16, Precision::Grid] {
+        for precision in [Profile::Bf16, Profile::Grid] {
             each_device(|cuda, name| {
                 let run = |launches| {
                     run_matmuls(&Device(&cuda.with_launches(launches)), precision, shape, paint)
@@ -70,7 +70,7 @@ fn every_tile_and_depth_of_the_pipeline_gives_the_same_bits() {
 fn forward_matmuls_add_to_their_output_before_rounding() {
     let check = |cuda: &Cuda, name: &str| {
         let device = Device(cuda);
-        for precision in [Precision::Bf16, Precision::Grid] {
+        for precision in [Profile::Bf16, Profile::Grid] {
             // Whole tiles of a warp, and ragged ones.
             let [n, o] = [17, 136];
             let inp = device.put(DType::Bf16, &[n, 8], &vec![1.0; n * 8]);
@@ -126,7 +126,7 @@ fn wide(n: usize, period: usize) -> Vec<f32> {
 /// starts from zero, and then from `paint(count, 101)`.
 pub fn run_matmuls(
     device: &Device<'_>,
-    precision: Precision,
+    precision: Profile,
     shape @ [n, i, o]: [usize; 3],
     numbers: fn(usize, usize) -> Vec<f32>,
 ) -> Bits {

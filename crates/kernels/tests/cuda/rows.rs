@@ -3,13 +3,13 @@
 use neuroshard_kernels::cases::{cross_entropy, rope, swiglu};
 use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
 use neuroshard_kernels::ops::rope::Direction;
-use neuroshard_kernels::ops::{Precision, embedding};
+use neuroshard_kernels::ops::{Profile, embedding};
 use neuroshard_kernels::tensor::DType;
 
 use crate::case::{Device, SHAPES, cases, paint, same_case};
 
 /// Their residual streams are bf16 and f32.
-const ON_GPUS: [Precision; 2] = [Precision::Bf16, Precision::Grid];
+const ON_GPUS: [Profile; 2] = [Profile::Bf16, Profile::Grid];
 
 #[test]
 fn rmsnorm_forward_matches_cpu() {
@@ -33,10 +33,10 @@ fn rope_matches_cpu() {
     for shape @ [b, t, ..] in
         [[1, 1, 1, 0, 2], [2, 5, 2, 2, 6], [3, 7, 1, 1, 32], [1, 3, 4, 1, 128]]
     {
-        let mut all = cases("rope", &[Precision::Bf16], &[shape]);
+        let mut all = cases("rope", &[Profile::Bf16], &[shape]);
         // Positions that do not start at zero come from a table.
         let shifted = Vec::from_iter((1..=b).map(|first| first..first + t));
-        all.push(rope::case(shape, Precision::Bf16, Direction::Forward, shifted));
+        all.push(rope::case(shape, Profile::Bf16, Direction::Forward, shifted));
         all.iter().for_each(|case| same_case(case, &[]));
     }
 }
@@ -45,8 +45,8 @@ fn rope_matches_cpu() {
 fn swiglu_matches_cpu() {
     for shape @ [n, f] in SHAPES.iter().copied() {
         let large: Vec<_> = paint(n * 2 * f, 1009).iter().map(|x| x * 90.0).collect();
-        same_case(&swiglu::forward_case(shape, Precision::Bf16), &[&large]);
-        same_case(&swiglu::backward_case(shape, Precision::Bf16), &[&paint(n * f, 613), &large]);
+        same_case(&swiglu::forward_case(shape, Profile::Bf16), &[&large]);
+        same_case(&swiglu::backward_case(shape, Profile::Bf16), &[&paint(n * f, 613), &large]);
     }
 }
 
@@ -70,7 +70,7 @@ fn embedding_matches_cpu() {
     // Tokens, columns, vocabulary. Some cases have more tokens than a block collects at once.
     let shapes = [[1, 1, 1], [40, 5, 7], [300, 3, 400], [1500, 4, 3], [64, 300, 11]];
     // A private step also looks rows up in an f32 gradient.
-    for case in cases("embedding", &[Precision::Bf16, Precision::Grid, Precision::F32], &shapes) {
+    for case in cases("embedding", &[Profile::Bf16, Profile::Grid, Profile::F32], &shapes) {
         same_case(&case, &[]);
     }
 }
@@ -103,7 +103,7 @@ fn cross_entropy_matches_cpu() {
         let mut targets: Vec<f32> = (0..n).map(|i| ((i * 7 + v - 1) % v) as f32).collect();
         targets[n - 1] = IGNORE_INDEX as f32;
         for case in [cross_entropy::forward_case, cross_entropy::forward_backward_case] {
-            same_case(&case([n, v], Precision::Bf16), &[&logits, &targets]);
+            same_case(&case([n, v], Profile::Bf16), &[&logits, &targets]);
         }
     }
 }

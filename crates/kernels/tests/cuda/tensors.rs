@@ -2,14 +2,14 @@
 //! NaN.
 
 use neuroshard_kernels::cases;
-use neuroshard_kernels::ops::{Precision, adamw, digest, elementwise};
+use neuroshard_kernels::ops::{Profile, adamw, digest, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
 use crate::case::{cases, paint, same, same_case};
 
 /// One, less than a block, a block, one more, none, several blocks.
 const LENGTHS: [usize; 6] = [1, 4095, 4096, 4097, 0, 9001];
-const PRECISIONS: [Precision; 2] = [Precision::F32, Precision::Bf16];
+const PRECISIONS: [Profile; 2] = [Profile::F32, Profile::Bf16];
 
 const SCALARS: adamw::Scalars = adamw::Scalars {
     grad_scale: 0.7,

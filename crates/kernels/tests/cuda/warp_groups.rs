@@ -6,7 +6,7 @@ use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::backend::cuda::device::{
     CudaDevice, CudaError, DeviceAddress, Launch, Memory,
 };
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::ops::attention::Extents;
 
 use crate::attention::{inputs, run_attention};
@@ -28,7 +28,7 @@ fn emulated_wgmma_attention_is_close_to_f64_and_matches_mma() {
         let extents = Extents { sequences, seq_len, heads, kv_heads, head_dim };
         let what = format!("{extents:?}");
         let qkv = inputs(extents);
-        let got = run_attention(&Device(&cuda), Precision::Bf16, extents, &qkv);
+        let got = run_attention(&Device(&cuda), Profile::Bf16, extents, &qkv);
         reference::assert_attention(&what, extents, &qkv, &got);
         let names: Vec<_> = launched.lock().unwrap().drain(..).collect();
         let delta = format!("attention_delta_tc_{head_dim}");
@@ -36,7 +36,7 @@ fn emulated_wgmma_attention_is_close_to_f64_and_matches_mma() {
             .map(|pass| format!("attention_{pass}_wgmma_{head_dim}"));
         assert_eq!(names, [forward, delta, keys, queries]);
         let mma = cuda.with_launches(cuda.launches().with_simplest_kernels("attention"));
-        assert_same(&what, &run_attention(&Device(&mma), Precision::Bf16, extents, &qkv), &got);
+        assert_same(&what, &run_attention(&Device(&mma), Profile::Bf16, extents, &qkv), &got);
         launched.lock().unwrap().clear();
     }
 }
@@ -46,13 +46,13 @@ fn emulated_wgmma_matmuls_are_close_to_f64_and_match_mma() {
     let Some((cuda, launched)) = open() else { return };
     // Each output has whole tiles, which are stored in pairs, and partial ones.
     let shape = [136, 136, 264];
-    let got = run_matmuls(&Device(&cuda), Precision::Bf16, shape, smooth);
+    let got = run_matmuls(&Device(&cuda), Profile::Bf16, shape, smooth);
     reference::assert_matmuls("wgmma", shape, smooth, &got);
     let names: Vec<_> = launched.lock().unwrap().drain(..).collect();
     let passes = ["forward", "backward_input", "backward_weight", "backward_weight"];
     assert_eq!(names, passes.map(|pass| format!("matmul_{pass}_wgmma")));
     let mma = cuda.with_launches(cuda.launches().with_simplest_kernels("matmul"));
-    assert_same("wgmma", &run_matmuls(&Device(&mma), Precision::Bf16, shape, smooth), &got);
+    assert_same("wgmma", &run_matmuls(&Device(&mma), Profile::Bf16, shape, smooth), &got);
 }
 
 /// The names of the kernels that were launched.

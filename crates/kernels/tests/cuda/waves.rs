@@ -10,7 +10,7 @@ use neuroshard_kernels::backend::cuda::device::{
 };
 use neuroshard_kernels::backend::cuda::{Cuda, embedded};
 use neuroshard_kernels::cases::waves::{self, WAVES};
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::{Kernels, Profile};
 
 const MULTIPROCESSORS: usize = 132;
 
@@ -23,7 +23,7 @@ fn matmuls_attention_and_rounding_fill_an_h200_several_times() {
     let fastest = Cuda::new(device.clone());
     for op in ["matmul", "attention"] {
         let simplest = fastest.with_launches(fastest.launches().with_simplest_kernels(op));
-        for precision in [Precision::Grid, Precision::Bf16] {
+        for precision in [Profile::Grid, Profile::Bf16] {
             for case in waves::cases(op, precision, MULTIPROCESSORS) {
                 for cuda in [&fastest, &simplest] {
                     let tensors = case.tensors.iter().map(|it| cuda.zeros(it.dtype, &it.shape));

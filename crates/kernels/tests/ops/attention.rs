@@ -1,6 +1,6 @@
 //! Causal attention with grouped queries: forward, backward, decoding and the cache.
 
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::ops::attention::*;
 use neuroshard_kernels::tensor::{DType, Element, Tensor, View, ViewMut};
 
@@ -165,7 +165,7 @@ impl Inputs {
     }
 
     fn run(&self, cpu: &Cpu) -> Results {
-        let precision = Precision::F32;
+        let precision = Profile::F32;
         let e = self.extents;
         let mut r = Results {
             out: nans(self.dout.len()),
@@ -297,7 +297,7 @@ fn reference_gradient_matches_finite_differences() {
 }
 
 /// A KV cache that is full of `garbage`, with room for a few more tokens than `e` has.
-pub fn new_cache<E: Element>(e: Extents, precision: Precision, garbage: E) -> Tensor {
+pub fn new_cache<E: Element>(e: Extents, precision: Profile, garbage: E) -> Tensor {
     let shape = cache_shape(e.seq_len + 3, e.kv_heads, e.head_dim, precision);
     Tensor::from_slice(&vec![garbage; shape[0] * shape[1]], &shape)
 }
@@ -306,7 +306,7 @@ pub fn new_cache<E: Element>(e: Extents, precision: Precision, garbage: E) -> Te
 pub fn decode_positions<E: Element>(
     cpu: &Cpu,
     e: Extents,
-    precision: Precision,
+    precision: Profile,
     qkv: &[E],
     parts: Vec<(&mut Tensor, std::ops::Range<usize>)>,
 ) -> Vec<E> {
@@ -347,10 +347,10 @@ fn decoding_matches_forward_bitwise() {
         let width = e.heads * e.head_dim;
         let want = inputs.run(&Cpu::new(SimdLevel::PORTABLE, 1).unwrap()).out;
         each_cpu(|cpu, name| {
-            let mut caches = [(); 2].map(|()| new_cache(e, Precision::F32, f32::NAN));
+            let mut caches = [(); 2].map(|()| new_cache(e, Profile::F32, f32::NAN));
             for step in decoding_steps(e.seq_len) {
                 let parts = caches.iter_mut().zip(step.clone()).collect();
-                let got = decode_positions(cpu, e, Precision::F32, &inputs.qkv, parts);
+                let got = decode_positions(cpu, e, Profile::F32, &inputs.qkv, parts);
                 let want = step.clone().map(|at| &want[at.start * width..at.end * width]);
                 assert_bits(&format!("{step:?}, {e:?}, {name}"), &got, &want.concat());
             }
@@ -396,7 +396,7 @@ fn nans_propagate() {
 #[test]
 fn wrong_extents_and_shapes_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let precision = Precision::F32;
+    let precision = Profile::F32;
     let run = |e: Extents, out: &[usize], lse: &[usize]| {
         let qkv = vec![0.0; e.rows() * e.qkv_width()];
         let mut o = nans(out.iter().product());

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use neuroshard_kernels::ops::attention::*;
-use neuroshard_kernels::ops::{OpError, Precision};
+use neuroshard_kernels::ops::{OpError, Profile};
 use neuroshard_kernels::tensor::{DType, View, ViewMut};
 
 use crate::attention::{Inputs, decode_positions, decoding_steps, extents, new_cache};
@@ -54,7 +54,7 @@ fn exp2(x: f32) -> f32 {
 }
 
 fn run(x: &Inputs, cpu: &Cpu) -> Results {
-    let precision = Precision::Grid;
+    let precision = Profile::Grid;
     let e = x.extents;
     let qkv = narrow(&x.qkv);
     let dout = narrow(&x.dout);
@@ -245,9 +245,9 @@ fn single_tokens_match_forward_bitwise() {
         let qkv = narrow(&inputs.qkv);
         let tokens = [261, 260, 130, 129, 128, 127, 16, 3, 2, 1, 0];
         each_grid_cpu(e.seq_len * e.seq_len * width, |cpu, name| {
-            let mut cache = new_cache(e, Precision::Grid, bf16::NAN);
+            let mut cache = new_cache(e, Profile::Grid, bf16::NAN);
             let mut decode = |positions| {
-                decode_positions(cpu, e, Precision::Grid, &qkv, vec![(&mut cache, positions)])
+                decode_positions(cpu, e, Profile::Grid, &qkv, vec![(&mut cache, positions)])
             };
             assert_bits(&format!("{sizes:?}, {name}"), &widened(&decode(0..e.seq_len)), &want);
             for t in tokens.into_iter().filter(|&t| t < e.seq_len) {
@@ -263,13 +263,12 @@ fn single_tokens_match_forward_bitwise() {
 fn one_long_sequence_decodes_alike_on_any_number_of_threads() {
     let e = extents([1, 700, 3, 1, 32]);
     let qkv = narrow(&inputs(e, 8.0).qkv);
-    let mut cache = new_cache(e, Precision::Grid, bf16::NAN);
-    let want = decode_positions(&best(), e, Precision::Grid, &qkv, vec![(&mut cache, 0..700)]);
+    let mut cache = new_cache(e, Profile::Grid, bf16::NAN);
+    let want = decode_positions(&best(), e, Profile::Grid, &qkv, vec![(&mut cache, 0..700)]);
     for threads in [1, 2, 7] {
         let cpu = Cpu::new(SimdLevel::best(), threads).unwrap();
         for t in [699, 640, 639, 300] {
-            let got =
-                decode_positions(&cpu, e, Precision::Grid, &qkv, vec![(&mut cache, t..t + 1)]);
+            let got = decode_positions(&cpu, e, Profile::Grid, &qkv, vec![(&mut cache, t..t + 1)]);
             assert_eq!(got, want[t * 96..][..96], "token {t}, {threads} threads");
         }
     }
@@ -302,10 +301,10 @@ fn decoding_matches_forward_bitwise() {
         let qkv = narrow(&inputs.qkv);
         let want = run(&inputs, &Cpu::new(SimdLevel::PORTABLE, 1).unwrap()).out;
         each_cpu(|cpu, name| {
-            let mut caches = [(); 2].map(|()| new_cache(e, Precision::Grid, bf16::NAN));
+            let mut caches = [(); 2].map(|()| new_cache(e, Profile::Grid, bf16::NAN));
             for step in decoding_steps(e.seq_len) {
                 let parts = caches.iter_mut().zip(step.clone()).collect();
-                let got = widened(&decode_positions(cpu, e, Precision::Grid, &qkv, parts));
+                let got = widened(&decode_positions(cpu, e, Profile::Grid, &qkv, parts));
                 let want = step.clone().map(|at| &want[at.start * width..at.end * width]);
                 assert_bits(&format!("{step:?}, {e:?}, {name}"), &got, &want.concat());
             }
@@ -321,9 +320,9 @@ fn stale_integers_in_the_cache_change_nothing() {
         let inputs = inputs(e, 1.0);
         let want = run(&inputs, &best()).out;
         each_cpu(|cpu, name| {
-            let cache = &mut new_cache(e, Precision::Grid, bf16::from_bits(0x7fff));
+            let cache = &mut new_cache(e, Profile::Grid, bf16::from_bits(0x7fff));
             let parts = vec![(cache, 0..seq_len)];
-            let got = decode_positions(cpu, e, Precision::Grid, &narrow(&inputs.qkv), parts);
+            let got = decode_positions(cpu, e, Profile::Grid, &narrow(&inputs.qkv), parts);
             assert_bits(&format!("{seq_len}, {name}"), &widened(&got), &want);
         });
     }
@@ -357,7 +356,7 @@ fn other_types_are_rejected() {
         lse: ViewMut::from_slice(&mut lse, &[1, 1, 2]),
         qkv: View::from_slice(&qkv, &[2, 12]),
         extents,
-        precision: Precision::Grid,
+        precision: Profile::Grid,
     };
     let what = "attention::forward qkv";
     let want = DType::Bf16;

@@ -1,6 +1,6 @@
 //! Matmuls in the `grid` profile, against docs/internals/arithmetic.md, section 21, in plain code.
 
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::ops::matmul::*;
 use neuroshard_kernels::ops::packing::{MatrixSpec, MatrixUsage};
 use neuroshard_kernels::tensor::{View, ViewMut};
@@ -84,7 +84,7 @@ fn naive(inputs: &Inputs<bf16>, matmul: usize, at: usize, start: AccumulatorInit
 
 /// Compares some outputs of large matmuls with the contract, and all between the levels.
 fn assert_contract(inputs: &Inputs<bf16>, start: AccumulatorInit) {
-    let first = inputs.run(&best(), Precision::Grid, start);
+    let first = inputs.run(&best(), Profile::Grid, start);
     for (matmul, got) in first.iter().enumerate() {
         let some = (0..got.len()).rev().step_by(if got.len() > 2000 { 53 } else { 1 });
         let (got, want): (Vec<_>, Vec<_>) =
@@ -92,7 +92,7 @@ fn assert_contract(inputs: &Inputs<bf16>, start: AccumulatorInit) {
         assert_bits(&format!("{} of {:?}", NAMES[matmul], inputs.extents), &got, &want);
     }
     each_grid_cpu(3 * inputs.extents.iter().product::<usize>(), |cpu, name| {
-        let got = inputs.run(cpu, Precision::Grid, start).concat();
+        let got = inputs.run(cpu, Profile::Grid, start).concat();
         assert_bits(&format!("{:?}, {name}", inputs.extents), &got, &first.concat());
         for usage in [MatrixUsage::Matmul, MatrixUsage::Tied] {
             let what = format!("packed for {usage:?}, {:?}, {name}", inputs.extents);
@@ -164,7 +164,7 @@ fn the_largest_integers_match_the_contract() {
 fn a_line_that_is_not_finite_changes_no_other() {
     for extents @ [_, i, o] in [[17, 130, 33], [64, 256, 64]] {
         let clean = Inputs::<bf16>::new(extents, 1.0);
-        let [want, ..] = clean.run(&best(), Precision::Grid, AccumulatorInit::Zero);
+        let [want, ..] = clean.run(&best(), Profile::Grid, AccumulatorInit::Zero);
         for bad in [bf16::NAN, bf16::from_bits(0xffff), bf16::NEG_INFINITY, bf16::MAX] {
             let mut inputs = Inputs::<bf16>::new(extents, 1.0);
             inputs.inp[5 * i + 1] = bad;
@@ -174,7 +174,7 @@ fn a_line_that_is_not_finite_changes_no_other() {
             want[7..].iter_mut().step_by(o).for_each(|x| *x = f32::NAN);
             each_grid_cpu(3 * extents.iter().product::<usize>(), |cpu, name| {
                 let what = format!("{bad} in {extents:?}, {name}");
-                let [got, ..] = inputs.run(cpu, Precision::Grid, AccumulatorInit::Zero);
+                let [got, ..] = inputs.run(cpu, Profile::Grid, AccumulatorInit::Zero);
                 assert_bits(&what, &got, &want);
                 assert_bits(&what, &run_packed(&inputs, cpu, MatrixUsage::Tied), &want);
             });
@@ -188,7 +188,7 @@ fn symmetric_products_match_full_ones() {
     for [n, k] in [[5, 3], [64, 9], [99, 258], [1061, 2]] {
         let x = narrow(&paint(n * k, 251));
         let run = |cpu: &Cpu, other: &[bf16]| {
-            let precision = Precision::Grid;
+            let precision = Profile::Grid;
             let mut rounded = bf16_nans(n * n);
             let out = ViewMut::from_slice(&mut rounded, &[n, n]);
             let [inp, weight] = [&x, other].map(|x| View::from_slice(x, &[n, k]));
@@ -221,11 +221,7 @@ fn amx_and_vnni_compute_every_product() {
     for level in levels {
         let cpu = Cpu::new(level, 1).unwrap();
         let products = neuroshard_kernels::ops::run_in_pool(&cpu, || {
-            Inputs::<bf16>::new([64, 32, 32], 1.0).run(
-                &cpu,
-                Precision::Grid,
-                AccumulatorInit::Zero,
-            );
+            Inputs::<bf16>::new([64, 32, 32], 1.0).run(&cpu, Profile::Grid, AccumulatorInit::Zero);
             x86_emulator::products()
         });
         assert_eq!(products, 3 * 64 * 32 * 32, "{level}");
@@ -255,7 +251,7 @@ fn winograd_saves_a_third_of_the_multiplications() {
 #[test]
 fn matmuls_are_close_to_f64() {
     let inputs = Inputs::<bf16>::new([19, 300, 270], 30.0);
-    let outputs = inputs.run(&best(), Precision::Grid, AccumulatorInit::Zero);
+    let outputs = inputs.run(&best(), Profile::Grid, AccumulatorInit::Zero);
     for (matmul, got) in outputs.iter().enumerate() {
         for at in (0..got.len()).step_by(7) {
             let (a, b) = inputs.factors(matmul, at);
@@ -277,6 +273,6 @@ fn input_gradients_keep_the_sum_of_many_small_elements() {
     inputs.dout.fill(bf16::from_f32(1e-4));
     inputs.dout[9] = bf16::NEG_ONE;
     assert_eq!(dot(&widened(&inputs.dout), &widened(&inputs.weight)), 0.0, "to nearest");
-    let [_, dinp, _] = inputs.run(&best(), Precision::Grid, AccumulatorInit::Zero);
+    let [_, dinp, _] = inputs.run(&best(), Profile::Grid, AccumulatorInit::Zero);
     assert_close("with dither", &dinp, &[255e-4], 0.05, 0.0);
 }

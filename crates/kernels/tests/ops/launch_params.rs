@@ -3,7 +3,7 @@
 use neuroshard_kernels::backend::tuning::{LAUNCH_PARAMS, Launches};
 use neuroshard_kernels::cases::attention::{decode_case, documents_case};
 use neuroshard_kernels::cases::matmul::{backward_input_case, backward_weight_case, forward_case};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::ops::attention::Extents;
 use neuroshard_kernels::ops::matmul::{self, AccumulatorInit};
 use neuroshard_kernels::ops::packing::{MatrixSpec, MatrixUsage};
@@ -39,8 +39,8 @@ fn any_shape() -> impl Strategy<Value = [usize; 3]> {
         .prop_map(|shape| [shape[0], shape[1], shape[2]])
 }
 
-fn any_precision() -> impl Strategy<Value = Precision> {
-    select(&[Precision::Grid, Precision::Grid, Precision::F32][..])
+fn any_precision() -> impl Strategy<Value = Profile> {
+    select(&[Profile::Grid, Profile::Grid, Profile::F32][..])
 }
 
 fn assert_same_bits(cpus: &[Cpu; 2], case: &neuroshard_kernels::cases::Case) {
@@ -75,7 +75,7 @@ proptest! {
             let mut sums = bf16_nans(n * n);
             let out = ViewMut::from_slice(&mut sums, &[n, n]);
             let inp = View::from_slice(&x, &[n, i]);
-            let args = matmul::Forward { out, inp, weight: inp, precision: Precision::Grid };
+            let args = matmul::Forward { out, inp, weight: inp, precision: Profile::Grid };
             matmul::forward(&cpu, args).unwrap();
             bits_of(&sums)
         });

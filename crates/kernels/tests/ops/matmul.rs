@@ -1,7 +1,7 @@
 //! Matmuls in three layouts and two precisions.
 
 use neuroshard_kernels::ops::matmul::*;
-use neuroshard_kernels::ops::{OpError, Precision};
+use neuroshard_kernels::ops::{OpError, Profile};
 use neuroshard_kernels::tensor::{DType, View, ViewMut};
 
 use crate::*;
@@ -49,7 +49,7 @@ impl<E: Number> Inputs<E> {
     }
 
     /// Runs all three matmuls. `start` is the start value of the weight gradient.
-    pub fn run(&self, cpu: &Cpu, precision: Precision, start: AccumulatorInit) -> Outputs {
+    pub fn run(&self, cpu: &Cpu, precision: Profile, start: AccumulatorInit) -> Outputs {
         let [n, i, o] = self.extents;
         let mut out = vec![E::NAN; n * o];
         let mut dinp = vec![E::NAN; n * i];
@@ -161,7 +161,7 @@ fn symmetric_matmul_matches_general_matmul_bitwise() {
             }
             outs
         };
-        let precision = Precision::F32;
+        let precision = Profile::F32;
         each_cpu(|cpu, name| {
             let [got, want] = [&x, &x.clone()].map(|other| matmuls(cpu, precision, other).concat());
             assert_bits(&format!("{n} x {k}, {name}"), &got, &want);
@@ -173,7 +173,7 @@ fn symmetric_matmul_matches_general_matmul_bitwise() {
 fn matmuls_match_the_contract() {
     for &extents in EXTENTS {
         let inputs = Inputs::<f32>::new(extents, 1e3);
-        let precision = Precision::F32;
+        let precision = Profile::F32;
         let want = inputs.all_naive();
         each_cpu(|cpu, name| {
             let got = inputs.run(cpu, precision, AccumulatorInit::Existing);
@@ -189,7 +189,7 @@ fn matmuls_match_the_contract() {
 
 #[test]
 fn matmuls_larger_than_any_block_match_the_contract() {
-    let precision = Precision::F32;
+    let precision = Profile::F32;
     for &extents in LARGE {
         let inputs = Inputs::<f32>::new(extents, 10.0);
         let mut first: Option<Outputs> = None;
@@ -235,7 +235,7 @@ fn special_values_match_the_contract() {
             x[20 + 31 * i] = special;
         }
         inputs.dweight[77] = special;
-        let precision = Precision::F32;
+        let precision = Profile::F32;
         let want = inputs.all_naive();
         each_cpu(|cpu, name| {
             let got = inputs.run(cpu, precision, AccumulatorInit::Existing);
@@ -252,7 +252,7 @@ fn weight_gradient_accumulates_across_halves() {
     let i = 67;
     let o = 35;
     let inputs = Inputs::<f32>::new([n, i, o], 1e3);
-    let precision = Precision::F32;
+    let precision = Profile::F32;
     let whole =
         inputs.run(&Cpu::new(SimdLevel::best(), 2).unwrap(), precision, AccumulatorInit::Existing);
     each_cpu(|cpu, name| {
@@ -292,7 +292,7 @@ fn wrong_shapes_and_types_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let mut out = nans(12);
     let x = paint(12, 7);
-    let precision = Precision::F32;
+    let precision = Profile::F32;
     let view = |shape: &[usize]| View::from_slice(&x[..shape.iter().product()], shape);
     let mut forward = |out_shape: &[usize], inp, weight| {
         let out = ViewMut::from_slice(&mut out[..out_shape.iter().product()], out_shape);
@@ -334,7 +334,7 @@ fn wrong_shapes_and_types_are_rejected() {
 #[test]
 fn a_cpu_refuses_the_bf16_profile() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let precision = Precision::Bf16;
+    let precision = Profile::Bf16;
     let one = View::from_slice(&[bf16::ONE], &[1, 1]);
     let mut out = bf16_nans(1);
     let out = ViewMut::from_slice(&mut out, &[1, 1]);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use half::bf16;
 use neuroshard_kernels::ops::matmul::*;
 use neuroshard_kernels::ops::packing::*;
-use neuroshard_kernels::ops::{OpError, Precision, embedding};
+use neuroshard_kernels::ops::{OpError, Profile, embedding};
 use neuroshard_kernels::tensor::{DType, Element, Tensor, View, ViewMut};
 
 use crate::*;
@@ -29,7 +29,7 @@ const ROWS: &[usize] = &[0, 1, 2, 3, 4, 5, 6, 7, 8, 12, 13, 40];
 /// Packs `x` for the profile of its type, between two other matrices that share its memory. A tied
 /// matrix is read by rows, and any other from a tensor.
 pub fn pack_slice<E: Element>(cpu: &Cpu, x: &[E], spec: MatrixSpec) -> PackedWeight {
-    let precision = if E::DTYPE == DType::F32 { Precision::F32 } else { Precision::Grid };
+    let precision = if E::DTYPE == DType::F32 { Profile::F32 } else { Profile::Grid };
     let other = MatrixSpec { shape: [70, 5], usage: MatrixUsage::Matmul };
     let specs = [other, spec, other];
     let mut packer = WeightPacker::new(cpu, &specs, precision).unwrap();
@@ -52,7 +52,7 @@ pub fn pack_slice<E: Element>(cpu: &Cpu, x: &[E], spec: MatrixSpec) -> PackedWei
 }
 
 fn assert_same(cpu: &Cpu, name: &str, [i, o]: [usize; 2], (inp, weight): (&[f32], &[f32])) {
-    let precision = Precision::F32;
+    let precision = Profile::F32;
     let packed = pack_slice(cpu, weight, MatrixSpec { shape: [o, i], usage: MatrixUsage::Matmul });
     assert_eq!((packed.shape(), packed.precision()), ([o, i], precision));
     for &n in ROWS {
@@ -120,7 +120,7 @@ fn grid_weights_match_unpacked_with_any_number_of_blocks() {
                 let inp = View::from_slice(&inp[..n * i], &[n, i]);
                 let [mut want, mut got] = [(); 2].map(|()| Tensor::zeros(DType::Bf16, &[n, o]));
                 let weight = View::from_slice(&weight, &[o, i]);
-                let precision = Precision::Grid;
+                let precision = Profile::Grid;
                 forward(&cpu, Forward { out: want.view_mut(), inp, weight, precision }).unwrap();
                 let args = ForwardPacked { out: got.view_mut(), inp, weight: &packed };
                 forward_packed(&cpu, args).unwrap();
@@ -171,7 +171,7 @@ fn wrong_shapes_and_types_are_rejected() {
     assert_eq!(multiply(&[3, 2], &[3, 3]), wrong);
     assert!(matches!(multiply(&[3, 2], &[12]), Err(OpError::Shape { .. })));
 
-    let mut packer = WeightPacker::new(&cpu, &specs, Precision::F32).unwrap();
+    let mut packer = WeightPacker::new(&cpu, &specs, Profile::F32).unwrap();
     let mut pack = |dtype, shape: &[usize]| {
         packer.pack(0, MatrixSource::Tensor(Arc::new(Tensor::zeros(dtype, shape))))
     };

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use half::bf16;
 use neuroshard_kernels::ops::{
-    Precision, adamw, attention, cross_entropy, embedding, matmul, norm, rmsnorm, rope, swiglu,
+    Profile, adamw, attention, cross_entropy, embedding, matmul, norm, rmsnorm, rope, swiglu,
 };
 use neuroshard_kernels::tensor::{View, ViewMut};
 
@@ -68,7 +68,7 @@ fn machines() -> [Cpu; 2] {
 const ROWS: Range<usize> = 11..30;
 const COLUMNS: Range<usize> = 3..40;
 
-fn matmuls<E: Number>(precision: Precision) {
+fn matmuls<E: Number>(precision: Profile) {
     let [whole, judge] = machines();
     let n = 61;
     let inner = 70;
@@ -120,7 +120,7 @@ fn matmuls<E: Number>(precision: Precision) {
 }
 
 /// One sequence, and the query heads that share a key head.
-fn attention_of_a_group<E: Number>(precision: Precision) {
+fn attention_of_a_group<E: Number>(precision: Profile) {
     let [whole, judge] = machines();
     let all = attention::Extents { sequences: 2, seq_len: 34, heads: 6, kv_heads: 2, head_dim: 16 };
     let one = attention::Extents { sequences: 1, heads: 3, kv_heads: 1, ..all };
@@ -292,10 +292,10 @@ fn rows<E: Number>() {
 
 #[test]
 fn slices_of_matmuls_and_attention_are_bitwise_identical() {
-    matmuls::<f32>(Precision::F32);
-    attention_of_a_group::<f32>(Precision::F32);
-    matmuls::<bf16>(Precision::Grid);
-    attention_of_a_group::<bf16>(Precision::Grid);
+    matmuls::<f32>(Profile::F32);
+    attention_of_a_group::<f32>(Profile::F32);
+    matmuls::<bf16>(Profile::Grid);
+    attention_of_a_group::<bf16>(Profile::Grid);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use neuroshard_kernels::ops::attention::{self, Extents, document_rows};
 use neuroshard_kernels::ops::matmul::{self, AccumulatorInit};
-use neuroshard_kernels::ops::{Precision, elementwise};
+use neuroshard_kernels::ops::{Profile, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View};
 use tracing::field::Field;
 use tracing::span::{Attributes, Id, Record};
@@ -13,7 +13,7 @@ use tracing::{Event, Metadata, Subscriber};
 use crate::attention::extents;
 use crate::*;
 
-const PROFILES: [Precision; 2] = [Precision::Grid, Precision::F32];
+const PROFILES: [Profile; 2] = [Profile::Grid, Profile::F32];
 
 /// The number of tasks in each parallel loop of `work`, if it is split for `threads` threads.
 fn task_counts(threads: usize, work: impl FnOnce(&Cpu)) -> Vec<usize> {
@@ -58,7 +58,7 @@ impl Subscriber for TaskCounter {
 }
 
 /// A matrix of activations.
-fn matrix(cpu: &Cpu, precision: Precision, shape: [usize; 2]) -> Tensor {
+fn matrix(cpu: &Cpu, precision: Profile, shape: [usize; 2]) -> Tensor {
     let mut matrix = Tensor::zeros(precision.activation_dtype(), &shape);
     let values = paint(shape[0] * shape[1], 1009);
     elementwise::convert(cpu, matrix.view_mut(), View::from_slice(&values, &shape)).unwrap();
@@ -68,7 +68,7 @@ fn matrix(cpu: &Cpu, precision: Precision, shape: [usize; 2]) -> Tensor {
 /// `out`, `lse` and `dqkv` of the documents with these `lengths`.
 fn attend(
     cpu: &Cpu,
-    precision: Precision,
+    precision: Profile,
     extents: Extents,
     lengths: &[usize],
     [qkv, dout]: [View<'_>; 2],
@@ -93,13 +93,13 @@ fn attend(
 }
 
 /// `qkv` and `dout`.
-fn attention_inputs(cpu: &Cpu, precision: Precision, e: Extents) -> [Tensor; 2] {
+fn attention_inputs(cpu: &Cpu, precision: Profile, e: Extents) -> [Tensor; 2] {
     [e.qkv_width(), e.heads * e.head_dim].map(|width| matrix(cpu, precision, [e.rows(), width]))
 }
 
 fn attention_tasks(
     threads: usize,
-    precision: Precision,
+    precision: Profile,
     e: Extents,
     lengths: &[usize],
 ) -> Vec<usize> {
@@ -128,7 +128,7 @@ fn attention_of_one_sequence_has_a_task_for_each_of_64_threads() {
 #[test]
 fn attention_is_not_split_further_if_its_groups_keep_all_threads_busy() {
     for threads in [1, 2, 4] {
-        let tasks = attention_tasks(threads, Precision::Grid, extents([1, 200, 12, 4, 4]), &[200]);
+        let tasks = attention_tasks(threads, Profile::Grid, extents([1, 200, 12, 4, 4]), &[200]);
         assert_eq!(tasks, [4, 4], "{threads} threads");
     }
 }
@@ -184,7 +184,7 @@ fn matmuls_have_a_task_for_nearly_every_thread() {
 /// packed by all threads together. No extent is a multiple of a panel or of a group.
 #[test]
 fn operands_that_are_packed_together_give_the_same_bits() {
-    let precision = Precision::Grid;
+    let precision = Profile::Grid;
     let [n, i, o] = [301, 275, 290];
     let products = |cpu: &Cpu| {
         let tensors = [[n, i], [o, i], [n, o]].map(|shape| matrix(cpu, precision, shape));

@@ -1,7 +1,7 @@
 //! Merges an adapter into the weights, for exports and for training that starts from the result.
 
 use half::{bf16, f16};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use rayon::prelude::*;
 
 use super::tokens::{add_token_deltas, round_weight};
@@ -54,7 +54,7 @@ impl MergeLoss {
 /// Those of `read`.
 pub fn merge_adapter<E>(
     dims: &Dims,
-    precision: Precision,
+    precision: Profile,
     name: &str,
     values: &mut [f32],
     loss: &mut MergeLoss,

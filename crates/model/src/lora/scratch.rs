@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, blas, elementwise, matmul};
+use neuroshard_kernels::ops::{Kernels, OpError, Profile, blas, elementwise, matmul};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use super::{AdaptedMatrix, Lora};
@@ -17,7 +17,7 @@ use crate::token_sums::TokenSums;
 pub(crate) struct LoraScratch {
     matrices: Vec<AdaptedMatrix>,
     scale: f32,
-    precision: Precision,
+    precision: Profile,
     /// `(N, M·R)` of f32.
     widened: Tensor,
     /// `(N, R)`: the input of one factor B, or its gradient.
@@ -31,7 +31,7 @@ impl LoraScratch {
     pub fn new(
         kernels: &dyn Kernels,
         dims: &Dims,
-        precision: Precision,
+        precision: Profile,
         n: usize,
     ) -> Result<Option<Self>, OpError> {
         let Some(lora) = dims.lora else { return Ok(None) };
@@ -48,7 +48,7 @@ impl LoraScratch {
     }
 
     /// What [`Self::new`] allocates, in bytes.
-    pub fn predict_bytes(dims: &Dims, precision: Precision, n: u128) -> u128 {
+    pub fn predict_bytes(dims: &Dims, precision: Profile, n: u128) -> u128 {
         let bytes = |(dtype, columns): (DType, usize)| n * (dtype.size_bytes() * columns) as u128;
         dims.lora.map_or(0, |lora| buffers(dims, lora, precision).map(bytes).iter().sum())
     }
@@ -119,7 +119,7 @@ impl LoraScratch {
 }
 
 /// The types and columns of the tensors of a [`LoraScratch`], in order.
-fn buffers(dims: &Dims, lora: Lora, precision: Precision) -> [(DType, usize); 3] {
+fn buffers(dims: &Dims, lora: Lora, precision: Profile) -> [(DType, usize); 3] {
     let dtype = precision.activation_dtype();
     [(DType::F32, 3 * lora.rank), (dtype, lora.rank), (dtype, dims.heads_width().max(dims.ffn))]
 }

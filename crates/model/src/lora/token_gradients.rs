@@ -1,6 +1,6 @@
 //! The gradients of an adapter's S token rows, without those of the whole tables.
 
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise, matmul};
+use neuroshard_kernels::ops::{Kernels, OpError, Profile, elementwise, matmul};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::TokenSet;
@@ -22,7 +22,7 @@ impl TokenGradients {
     pub fn new(
         kernels: &dyn Kernels,
         dims: &Dims,
-        precision: Precision,
+        precision: Profile,
         n: usize,
     ) -> Result<Option<Self>, OpError> {
         let Some(tokens) = dims.lora_tokens() else { return Ok(None) };
@@ -32,7 +32,7 @@ impl TokenGradients {
     }
 
     /// What [`Self::new`] allocates, in bytes.
-    pub fn predict_bytes(dims: &Dims, precision: Precision, n: u128) -> u128 {
+    pub fn predict_bytes(dims: &Dims, precision: Profile, n: u128) -> u128 {
         let Some(tokens) = dims.lora_tokens() else { return 0 };
         let s = tokens.len() as u128;
         4 * (s + 1) * dims.width as u128 + precision.activation_dtype().size_bytes() as u128 * n * s

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use half::bf16;
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use serde::{Deserialize, Serialize};
 
 use crate::{Dims, is_table};
@@ -103,7 +103,7 @@ impl From<TokenSet> for Vec<[u32; 2]> {
 /// Those of `read`.
 pub fn add_token_deltas<E>(
     dims: &Dims,
-    precision: Precision,
+    precision: Profile,
     name: &str,
     values: &mut [f32],
     read: impl Fn(&str, &mut [f32]) -> Result<(), E>,
@@ -131,8 +131,8 @@ pub fn select_rows(
 }
 
 /// An element of a matrix, as the passes of `precision` read it.
-pub(super) fn round_weight(precision: Precision, value: f32) -> f32 {
-    if precision == Precision::F32 { value } else { bf16::from_f32(value).to_f32() }
+pub(super) fn round_weight(precision: Profile, value: f32) -> f32 {
+    if precision.is_mixed_precision() { bf16::from_f32(value).to_f32() } else { value }
 }
 
 /// Special tokens lie together, at either end of a vocabulary.

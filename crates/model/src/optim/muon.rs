@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, adamw, elementwise, matmul, norm};
+use neuroshard_kernels::ops::{Kernels, OpError, Profile, adamw, elementwise, matmul, norm};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use super::{Config, NewtonSchulz, NewtonSchulzOp};
@@ -92,7 +92,7 @@ impl MuonStep {
 #[derive(Debug)]
 pub struct Orthogonalizer {
     iteration: NewtonSchulz,
-    precision: Precision,
+    precision: Profile,
     /// The current and the next iterate, in the matmul input type.
     iterates: [Tensor; 2],
     /// One for each distinct shorter side.
@@ -122,7 +122,7 @@ impl Orthogonalizer {
     pub fn new(
         kernels: &dyn Kernels,
         iteration: NewtonSchulz,
-        precision: Precision,
+        precision: Profile,
         shapes: &[[usize; 2]],
     ) -> Result<Self, OpError> {
         let largest = shapes.iter().map(|[rows, columns]| rows * columns).max().unwrap_or(0);
@@ -138,7 +138,7 @@ impl Orthogonalizer {
     }
 
     /// Bytes of its memory.
-    pub fn bytes(precision: Precision, shapes: &[[usize; 2]]) -> u128 {
+    pub fn bytes(precision: Profile, shapes: &[[usize; 2]]) -> u128 {
         let each = precision.activation_dtype().size_bytes() as u128;
         let of_factor = if each == 4 { 4 * 4 } else { 4 * 4 + 2 * each };
         let largest = shapes.iter().map(|[rows, columns]| *rows as u128 * *columns as u128).max();
@@ -232,7 +232,7 @@ pub fn norms(kernels: &dyn Kernels, matrices: &[View<'_>]) -> Result<Vec<f64>, O
 }
 
 impl Factor {
-    fn new(kernels: &dyn Kernels, precision: Precision, extent: usize) -> Result<Self, OpError> {
+    fn new(kernels: &dyn Kernels, precision: Profile, extent: usize) -> Result<Self, OpError> {
         let shape = [extent, extent];
         let mut host = Tensor::zeros(DType::F32, &shape);
         host.host_mut().iter_mut().step_by(extent + 1).for_each(|x| *x = 1.0f32);
@@ -279,7 +279,7 @@ impl Factor {
     fn multiply_left(
         &self,
         kernels: &dyn Kernels,
-        precision: Precision,
+        precision: Profile,
         out: ViewMut<'_>,
         x: View<'_>,
     ) -> Result<(), OpError> {
@@ -292,7 +292,7 @@ impl Factor {
     fn multiply_right(
         &self,
         kernels: &dyn Kernels,
-        precision: Precision,
+        precision: Profile,
         out: ViewMut<'_>,
         x: View<'_>,
     ) -> Result<(), OpError> {
@@ -302,7 +302,7 @@ impl Factor {
 }
 
 impl Square {
-    fn new(kernels: &dyn Kernels, precision: Precision, extent: usize) -> Result<Self, OpError> {
+    fn new(kernels: &dyn Kernels, precision: Profile, extent: usize) -> Result<Self, OpError> {
         let zeros = |dtype| kernels.zeros(dtype, &[extent, extent]);
         let rounded = match precision.activation_dtype() {
             DType::F32 => None,
@@ -320,7 +320,7 @@ impl Square {
     fn set_to_gram_of_rows(
         &mut self,
         kernels: &dyn Kernels,
-        precision: Precision,
+        precision: Profile,
         x: View<'_>,
     ) -> Result<(), OpError> {
         let out = self.rounded.as_mut().unwrap_or(&mut self.f32).view_mut();
@@ -335,7 +335,7 @@ impl Square {
     fn set_to_gram_of_columns(
         &mut self,
         kernels: &dyn Kernels,
-        precision: Precision,
+        precision: Profile,
         x: View<'_>,
     ) -> Result<(), OpError> {
         let dweight = self.f32.view_mut();

@@ -10,7 +10,7 @@ mod stage;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 
-use neuroshard_kernels::ops::{Kernels, Precision, run_in_pool};
+use neuroshard_kernels::ops::{Kernels, Profile, run_in_pool};
 use neuroshard_kernels::tensor::Tensor;
 pub use stage::{DecodingStage, StageBatch};
 use stage::{StagePiece, download, upload};
@@ -83,7 +83,7 @@ impl PackedModel {
     pub fn with_pipeline<E: From<ModelError> + Send>(
         kernels: &dyn Kernels,
         dims: Dims,
-        precision: Precision,
+        precision: Profile,
         positions: usize,
         read: WeightReader<'_, E>,
     ) -> Result<Self, E> {

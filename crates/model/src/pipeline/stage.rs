@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use half::bf16;
 use neuroshard_kernels::ops::packing::MatrixUsage;
-use neuroshard_kernels::ops::{Kernels, Precision, elementwise, run_in_pool};
+use neuroshard_kernels::ops::{Kernels, Profile, elementwise, run_in_pool};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use serde::{Deserialize, Serialize};
 
@@ -53,7 +53,7 @@ impl DecodingStage {
     pub fn new(
         kernels: &dyn Kernels,
         dims: Dims,
-        precision: Precision,
+        precision: Profile,
         positions: usize,
     ) -> Result<Self, ModelError> {
         let model =

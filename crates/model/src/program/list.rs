@@ -1,6 +1,6 @@
 //! A list of operations, and the backward pass that follows from it.
 
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 
 use super::op::{Op, OpKind, ValueId, ValueShape};
 
@@ -70,7 +70,7 @@ impl OpList {
     /// # Panics
     /// If the result of an operation does not contribute to the output.
     pub(crate) fn build(
-        precision: Precision,
+        precision: Profile,
         describe: impl FnOnce(&mut Builder, ValueId) -> ValueId,
     ) -> Self {
         let mut builder =
@@ -101,7 +101,7 @@ impl OpList {
 
 /// Collects the operations of a forward pass.
 pub(crate) struct Builder {
-    precision: Precision,
+    precision: Profile,
     shapes: Vec<ValueShape>,
     forward: Vec<Op>,
 }

@@ -35,7 +35,7 @@ use OpKind::{
 };
 use list::Builder;
 pub use list::{BackwardOp, OpGradient, OpList};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 pub use op::{Op, OpKind, StackedFactors, ValueId, ValueShape, WeightId};
 
 use super::config::Dims;
@@ -105,7 +105,7 @@ pub struct ModelProgram {
 
 impl ModelProgram {
     /// The program of the architecture that `dims` selects, with the types of `precision`.
-    pub fn new(dims: &Dims, precision: Precision) -> Self {
+    pub fn new(dims: &Dims, precision: Profile) -> Self {
         let block_weights = number_block_weights(dims);
         let head_weights = HeadParams {
             final_norm: WeightId { index: 0, name: "final_norm" },

@@ -1,6 +1,6 @@
 //! The operations that a model is made of, and the values between them.
 
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::tensor::DType;
 
 use crate::config::Dims;
@@ -215,7 +215,7 @@ impl ValueShape {
     pub fn resolve(
         self,
         dims: &Dims,
-        precision: Precision,
+        precision: Profile,
         b: usize,
         t: usize,
     ) -> (DType, Vec<usize>) {

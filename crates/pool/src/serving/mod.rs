@@ -16,6 +16,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::ops::attention::CACHE_BLOCK;
 use neuroshard_model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
 use neuroshard_run::job::{Error, Model};
@@ -43,6 +44,7 @@ pub(super) struct ServingTask {
     /// The model's hash. A machine keeps its layers while this and the context stay the same.
     model: Hash,
     context: usize,
+    profile: Profile,
     /// By rank.
     layers: Vec<Range<usize>>,
 }
@@ -88,8 +90,8 @@ impl<'a> ServingPool<'a> {
         let access = FileAccess { readable, checkpoints: None };
         access.check_links()?;
         pool.leader.set_access(access);
-        let task =
-            ServingTask { checkpoint, base, model: served.hash, context, layers: Vec::new() };
+        let (profile, layers) = (precision, Vec::new());
+        let task = ServingTask { checkpoint, base, model: served.hash, context, profile, layers };
         let own = Arc::new(Mutex::new(HeldStage::new(model.kernels.clone())));
         Ok((Self { pool, model, task, costs, pipeline, own, cache_bytes }, served))
     }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::naming::named;
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::{BlockParams, Dims, KvCache};
 use neuroshard_run::job::Error;
 
@@ -26,7 +26,7 @@ pub(super) struct ServingCosts {
 
 impl ServingCosts {
     /// With a KV cache for `tokens` tokens.
-    pub fn new(dims: &Dims, precision: Precision, tokens: usize) -> Self {
+    pub fn new(dims: &Dims, precision: Profile, tokens: usize) -> Self {
         let shapes = BlockParams::shapes(dims).into_vec();
         let weights: usize = shapes.iter().map(|shape| shape.iter().product::<usize>()).sum();
         let element = precision.activation_dtype().size_bytes();

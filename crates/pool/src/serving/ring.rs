@@ -11,7 +11,7 @@ use std::time::Duration;
 use neuroshard_base::crypto::Hash;
 use neuroshard_collective::Communicator;
 use neuroshard_formats::checkpoint::{SavedCheckpoint, TensorGroup};
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::Kernels;
 use neuroshard_model as model;
 use neuroshard_model::{DecodingPipeline, DecodingStage, StageBatch, StageRing};
 use neuroshard_run::job::{Error, ModelError, WeightLoader};
@@ -58,7 +58,7 @@ impl HeldStage {
         let weights = CheckpointWeights::with_base_in(saved, &storage, &task.base)?;
         let kernels = self.kernels.as_ref();
         let dims = *weights.dims();
-        let precision = Precision::Grid;
+        let precision = task.profile;
         let id = (task.model, task.context);
         let stage = match self.stage.take().filter(|(held, _)| *held == id) {
             Some((_, stage)) => stage,

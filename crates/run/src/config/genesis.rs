@@ -79,7 +79,10 @@ mod tests {
     fn a_federation_computes_only_in_grid() {
         let text = format!("[[members]]\nkey = '{}'\n", PeerId::from_index(1));
         let file = GenesisFile::from_text("g.toml", &text);
-        assert_eq!(load_genesis(&file, &[]).unwrap().numerics.profile, train::Profile::Grid);
+        assert_eq!(
+            load_genesis(&file, &[]).unwrap().numerics.profile,
+            neuroshard_kernels::ops::Profile::Grid
+        );
         for profile in ["bf16", "f32"] {
             let error = load_genesis(&file, &[format!("numerics.profile={profile}")]).unwrap_err();
             assert!(error.to_string().contains("a federation computes in \"grid\""), "{error}");

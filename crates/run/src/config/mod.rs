@@ -113,7 +113,7 @@ impl RunConfig {
     /// affect results there, so it follows the device, and is not saved.
     pub fn with_gpu_micro_batch(&self) -> Self {
         let mut config = self.clone();
-        if self.numerics.profile == train::Profile::Grid && self.train.micro_batch_sequences == 0 {
+        if self.numerics.profile.is_portable() && self.train.micro_batch_sequences == 0 {
             config.train.micro_batch_sequences = train::gpu_micro_batch(self.train.seq_len);
         }
         config

@@ -3,7 +3,7 @@
 //! `grid` runs everywhere, `bf16` on GPUs of one kind, and `f32` on CPUs.
 
 use neuroshard_kernels::backend::cuda::{BF16_HEAD_DIMS, Cuda, MAX_GRID_HEAD};
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::{DeviceType, Kernels, Profile};
 use neuroshard_train::parallel::{Forecast, LayoutSearch, MachineSpeeds, PlacementInput};
 use neuroshard_train::train;
 use neuroshard_train::train::Plan;
@@ -33,17 +33,17 @@ impl Job {
     pub fn bf16_saving(&self) -> Option<f64> {
         let Self { resolved, plan, placement, .. } = self;
         let hardware = resolved.hardware;
-        if !resolved.is_new() || hardware.is_pool || plan.precision != Precision::Grid {
+        if !resolved.is_new() || hardware.is_pool || !plan.precision.is_portable() {
             return None;
         }
-        check_devices(Precision::Bf16, plan.dims.head_dim, hardware.devices, SET_GRID).ok()?;
+        check_devices(Profile::Bf16, plan.dims.head_dim, hardware.devices, SET_GRID).ok()?;
         let budgets = placement.available.iter().flat_map(|it| vec![*it; placement.dp_size]);
         let stages = placement.stages.len();
         let usual = PlacementInput::new(plan.job_shape(), stages, budgets.collect()).ok()?;
         let machine = MachineSpeeds::gpu_cluster(&usual.job, plan.parallel.device_link);
         let is_free = |key: &str| !resolved.config.given.contains(key);
         let search = LayoutSearch { usual: &usual, is_free: &is_free, machine: &machine };
-        let bf16_s = search.best_in(Precision::Bf16)?.forecast.step_s;
+        let bf16_s = search.best_in(Profile::Bf16)?.forecast.step_s;
         let grid_s = Forecast::new(&usual, placement, &machine).step_s;
         Some((1.0 - bf16_s / grid_s).max(0.0))
     }
@@ -56,40 +56,41 @@ pub fn check_plan(plan: &Plan, devices: Devices, remedy: &str) -> Result<(), Err
 
 /// As [`check_plan`], for the settings of a run that has not started.
 pub fn check_new_run(config: &RunConfig, devices: Devices) -> Result<(), Error> {
-    let precision = config.numerics.precision();
+    let precision = config.numerics.profile;
     check_devices(precision, config.model.dims()?.head_dim, devices, SET_GRID)
 }
 
 /// Checks that `devices` have the kernels of `precision` for heads of `head_dim` elements. `remedy`
 /// says how to train in `grid` instead.
 fn check_devices(
-    precision: Precision,
+    precision: Profile,
     head_dim: usize,
     devices: Devices,
     remedy: &str,
 ) -> Result<(), Error> {
-    let obstacle = match (precision, devices) {
-        (Precision::Bf16, Devices::Cpus) => "bf16 needs GPUs, and these ranks have none; use GPUs",
-        (Precision::Bf16, Devices::Mixed) => {
-            "bf16 needs GPUs of one kind, but these ranks have several; use one kind"
+    let obstacle = match devices {
+        Devices::Cpus if precision.runs_on(DeviceType::Cpu) => return Ok(()),
+        Devices::Cpus => "needs GPUs, and these ranks have none; use GPUs",
+        _ if !precision.runs_on(DeviceType::Gpu) => {
+            "is the reference, and runs only on CPUs; set device.kind=cpu"
         }
-        (Precision::F32, Devices::GpusOfOneKind | Devices::Mixed) => {
-            "f32 is the reference, and runs only on CPUs; set device.kind=cpu"
+        Devices::Mixed if !precision.is_exact() => {
+            "needs GPUs of one kind, but these ranks have several; use one kind"
         }
-        (_, Devices::Cpus) => return Ok(()),
         _ => return check_gpu_heads(precision, head_dim),
     };
-    Err(Error::invalid("numerics.profile", format!("{obstacle}, or {remedy}")))
+    let name = precision.name();
+    Err(Error::invalid("numerics.profile", format!("{name} {obstacle}, or {remedy}")))
 }
 
 /// Checks that GPUs have attention kernels for heads of this size in `grid` or `bf16`.
-pub fn check_gpu_heads(precision: Precision, head_dim: usize) -> Result<(), Error> {
+pub fn check_gpu_heads(precision: Profile, head_dim: usize) -> Result<(), Error> {
     let reason = if head_dim > MAX_GRID_HEAD {
         format!(
             "{head_dim}, but GPUs support at most {MAX_GRID_HEAD}; use more heads, or \
              device.kind=cpu"
         )
-    } else if precision == Precision::Bf16 && !BF16_HEAD_DIMS.contains(&head_dim) {
+    } else if !precision.rounds_operands() && !BF16_HEAD_DIMS.contains(&head_dim) {
         format!(
             "{head_dim}, but the bf16 profile supports only 32, 64 and 128; use one of these, or \
              numerics.profile=grid"
@@ -113,8 +114,8 @@ mod tests {
             [Devices::Cpus, Devices::GpusOfOneKind, Devices::Mixed]
                 .map(|devices| check_devices(precision, 64, devices, SET_GRID).is_ok())
         };
-        assert_eq!(runs(Precision::Grid), [true, true, true]);
-        assert_eq!(runs(Precision::Bf16), [false, true, false]);
-        assert_eq!(runs(Precision::F32), [true, false, false]);
+        assert_eq!(runs(Profile::Grid), [true, true, true]);
+        assert_eq!(runs(Profile::Bf16), [false, true, false]);
+        assert_eq!(runs(Profile::F32), [true, false, false]);
     }
 }

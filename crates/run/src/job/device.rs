@@ -6,8 +6,8 @@ use neuroshard_base::limits;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::Unavailable;
 use neuroshard_kernels::backend::cuda::modules;
-use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::train::Profile;
+use neuroshard_kernels::ops::Profile;
+use neuroshard_kernels::ops::{DeviceType, Kernels};
 
 use super::self_test;
 
@@ -36,7 +36,7 @@ pub fn verify_device(
     // Nothing else has tested a tuner's kernels.
     let is_waived = config.self_test == Some(false) && modules::folder().is_none();
     // GPUs do not compute f32, and the check of the plan says so.
-    if is_waived || profile == Profile::F32 {
+    if is_waived || !profile.runs_on(DeviceType::Gpu) {
         return Ok(kernels);
     }
     self_test::verified_kernels(kernels, config, profile)

@@ -10,7 +10,6 @@ use neuroshard_base::shell::quote;
 use neuroshard_data::Dataset;
 use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::{Manifest, SavedCheckpoint};
-use neuroshard_kernels::ops::Precision;
 use neuroshard_model::Dims;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::parallel::{MeshError, data_parallel_size};
@@ -230,7 +229,7 @@ impl JobInputs {
         let remedy = self.how_to_train_in_grid();
         if hardware.is_pool {
             self.config = for_pool(&self.config)?;
-            if self.config.numerics.precision() == Precision::Grid {
+            if self.config.numerics.profile.is_portable() {
                 return Ok(());
             }
             let reason =

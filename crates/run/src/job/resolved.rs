@@ -8,7 +8,7 @@ use neuroshard_base::files::Readers;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::{Dataset, ReadPositions};
 use neuroshard_kernels::backend::tuning::device_model;
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::train::{Parent, Plan, StartMode};
 use serde::{Deserialize, Serialize};
@@ -135,7 +135,7 @@ impl ResolvedJob {
     /// differently.
     pub(super) fn warn_of_other_gpu(&self, kernels: &dyn Kernels) {
         let now = kernels.describe();
-        if self.config.numerics.precision() == Precision::Bf16
+        if !self.config.numerics.profile.is_exact()
             && matches!(self.start, JobStart::Resume { step: Some(_) })
             && let Some(then) = RunDir::new(&self.config.run.dir).read_device()
             && device_model(&then.device) != device_model(&now)

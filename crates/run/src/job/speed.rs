@@ -56,8 +56,8 @@ pub fn ranks_on_a_device(kernels: &dyn Kernels, ranks: usize) -> usize {
 /// FLOP/s of training steps. The FLOPs are counted as in the forecast.
 fn measure_steps(kernels: &Arc<dyn Kernels>, numerics: &Numerics) -> Result<f64, Error> {
     // Most GPUs have no known peak.
-    let peak = Some(kernels.peak_flops(numerics.precision())).filter(|peak| peak.is_finite());
-    let peak = peak.map_or_else(|| kernels.measure_flops(numerics.precision()), Ok);
+    let peak = Some(kernels.peak_flops(numerics.profile)).filter(|peak| peak.is_finite());
+    let peak = peak.map_or_else(|| kernels.measure_flops(numerics.profile), Ok);
     let most = STEP_S * peak.map_err(train::Error::from)?;
     let mut chosen = None;
     for (preset, batch_sequences) in SHAPES {

@@ -7,7 +7,7 @@ use std::fmt;
 use half::bf16;
 use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_kernels::ops::matmul::{self, AccumulatorInit, BackwardWeight, GRID_GROUP};
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
+use neuroshard_kernels::ops::{Kernels, OpError, Profile, elementwise};
 use neuroshard_kernels::tensor::{DType, View, ViewMut};
 
 /// How many dot products of worst-case and typical groups were not exact. It displays as one line.
@@ -32,7 +32,7 @@ impl ExactSums {
             dweight: product.view_mut(),
             dout: operand.view(),
             inp: operand.view(),
-            precision: Precision::Grid,
+            precision: Profile::Grid,
             start: AccumulatorInit::Zero,
         };
         matmul::backward_weight(kernels, args)?;

@@ -12,8 +12,8 @@ use neuroshard_kernels::ops::matmul::AccumulatorInit;
 use neuroshard_kernels::ops::packing::{MatrixSpec, PackingBackend};
 use neuroshard_kernels::ops::quantize::Quantizer;
 use neuroshard_kernels::ops::{
-    DeviceMemory, Kernels, OpError, Precision, adamw, attention, blas, cross_entropy, cut, digest,
-    elementwise, embedding, matmul, norm, quantize, rmsnorm, rope, swiglu,
+    DeviceMemory, DeviceType, Kernels, OpError, Profile, adamw, attention, blas, cross_entropy,
+    cut, digest, elementwise, embedding, matmul, norm, quantize, rmsnorm, rope, swiglu,
 };
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
@@ -208,7 +208,7 @@ impl matmul::Kernel for Profiler {
     fn matmul_packer<'a>(
         &'a self,
         specs: &'a [MatrixSpec],
-        precision: Precision,
+        precision: Profile,
     ) -> Result<Box<dyn PackingBackend + 'a>, OpError> {
         self.device.matmul_packer(specs, precision)
     }
@@ -377,16 +377,16 @@ impl Kernels for Profiler {
     delegate! {
         describe() -> String;
         zeros(dtype: DType, shape: &[usize]) -> Result<Tensor, OpError>;
-        peak_flops(precision: Precision) -> f64;
+        peak_flops(precision: Profile) -> f64;
         as_any_device() -> Option<&dyn Any>;
         memory() -> Option<DeviceMemory>;
-        is_gpu() -> bool;
+        device_type() -> DeviceType;
         run_in_pool(work: &mut (dyn FnMut() + Send)) -> ();
         flush() -> Result<(), OpError>;
         synchronize() -> Result<(), OpError>;
         time(work: &mut dyn FnMut() -> Result<(), OpError>) -> Result<Duration, OpError>;
         cache_bytes() -> usize;
         measure_copy_bandwidth(out: ViewMut<'_>, inp: View<'_>) -> Result<f64, OpError>;
-        measure_flops(precision: Precision) -> Result<f64, OpError>;
+        measure_flops(precision: Profile) -> Result<f64, OpError>;
     }
 }

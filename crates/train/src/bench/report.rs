@@ -6,7 +6,7 @@ use std::sync::Arc;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::format::{Fields, Format};
 use neuroshard_kernels::cases::{Bound, Case};
-use neuroshard_kernels::ops::{Kernels, OpError, Precision};
+use neuroshard_kernels::ops::{Kernels, OpError, Profile};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -274,7 +274,7 @@ impl Comparison {
 }
 
 struct Roofline {
-    precision: Precision,
+    precision: Profile,
     bytes_per_s: f64,
     flops_per_s: f64,
 }
@@ -283,7 +283,7 @@ impl Roofline {
     fn measure(
         kernels: &dyn Kernels,
         ceilings: &mut Ceilings,
-        precision: Precision,
+        precision: Profile,
     ) -> Result<Self, OpError> {
         let bytes_per_s = ceilings.rate(kernels, Bound::Copy)?;
         let flops_per_s = ceilings.rate(kernels, Bound::Matmul(precision))?;

@@ -6,7 +6,7 @@ use half::bf16;
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_data::Batch;
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::{Kernels, Profile};
 use neuroshard_kernels::tensor::{DType, ViewMut};
 use neuroshard_model::{Dims, KvCache, ModelError, NewTokens, PackedModel, UnpackedWeight};
 
@@ -19,7 +19,7 @@ pub trait Workload {
     /// What a step is, in words. The times of two workloads are comparable only if it is the same.
     fn describe(&self) -> String;
 
-    fn precision(&self) -> Precision;
+    fn precision(&self) -> Profile;
 
     /// The tokens that a step computes.
     fn tokens(&self) -> usize;
@@ -83,7 +83,7 @@ impl Workload for Training {
         )
     }
 
-    fn precision(&self) -> Precision {
+    fn precision(&self) -> Profile {
         self.trainer.plan().precision
     }
 
@@ -149,8 +149,8 @@ impl Workload for Decoding {
         )
     }
 
-    fn precision(&self) -> Precision {
-        Precision::Grid
+    fn precision(&self) -> Profile {
+        Profile::Grid
     }
 
     fn tokens(&self) -> usize {
@@ -201,7 +201,7 @@ fn arbitrary_model(
     };
     let positions = prompt_tokens + DECODED_TOKENS;
     let open = &mut |_: &str, _: &[usize]| Ok(UnpackedWeight::Rows(Box::new(read)));
-    PackedModel::load(kernels, dims, Precision::Grid, positions, open)
+    PackedModel::load(kernels, dims, Profile::Grid, positions, open)
 }
 
 /// Fills `values` with repetitions of `table`, from element `first` of these on.

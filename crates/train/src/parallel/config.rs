@@ -2,7 +2,7 @@
 
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_collective::DeviceTransport;
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::tensor::DType;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -86,7 +86,7 @@ impl Zero {
 
     /// Whether ranks partition the f32 master weights. If the passes read a rounded copy, a rank
     /// needs only the masters that it updates.
-    pub fn partitions_masters(self, precision: Precision) -> bool {
+    pub fn partitions_masters(self, precision: Profile) -> bool {
         let has_rounded_copy = precision.activation_dtype() != DType::F32;
         self >= if has_rounded_copy { Self::Moments } else { Self::Weights }
     }

@@ -5,7 +5,6 @@
 //! else costs time.
 
 use neuroshard_collective::{DeviceTransport, RECEIVE_BUFFER_BYTES, host_group_size};
-use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::tensor::DType;
 use neuroshard_model::{ActivationMode, BlockMatrix, BlockOrder, CachedLayers};
 use serde::Serialize;
@@ -207,7 +206,7 @@ impl Route {
 /// [`Stage::uncached`]. Two passes each read and write a copy, where the cache would hold two.
 fn uncached_traffic(input: &PlacementInput, placement: &Placement, stage: usize) -> f64 {
     let job = &input.job;
-    if job.precision != Precision::Grid || !placement.has_gpus() {
+    if !job.precision.rounds_operands() || !placement.has_gpus() {
         return 0.0;
     }
     let layers = &placement.stages[stage];

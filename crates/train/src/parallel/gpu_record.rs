@@ -5,15 +5,15 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use serde::Deserialize;
 
 /// FLOP/s of whole steps on the assumed GPU, for a model of this `width` whose weights are all in
 /// the weight cache.
-pub fn gpu_flops_per_s(precision: Precision, width: usize) -> f64 {
+pub fn gpu_flops_per_s(precision: Profile, width: usize) -> f64 {
     match GpuRecord::assumed() {
         Some(record) => record.flops_per_s(precision, width),
-        None if precision == Precision::Grid => {
+        None if precision.rounds_operands() => {
             PREDICTED_FLOPS_PER_S / interpolate(&PREDICTED_SLOWDOWNS.into(), width)
         }
         None => PREDICTED_FLOPS_PER_S,
@@ -24,8 +24,8 @@ pub fn gpu_flops_per_s(precision: Precision, width: usize) -> f64 {
 ///
 /// `grid` runs on tensor cores too, but rounds their operands first. That work grows with the
 /// width, and the matmuls with its square, so a narrow model loses more.
-pub fn gpu_slowdown(precision: Precision, width: usize) -> f64 {
-    gpu_flops_per_s(Precision::Bf16, width) / gpu_flops_per_s(precision, width)
+pub fn gpu_slowdown(precision: Profile, width: usize) -> f64 {
+    gpu_flops_per_s(Profile::Bf16, width) / gpu_flops_per_s(precision, width)
 }
 
 /// The GPU for which [`gpu_slowdown`] holds.
@@ -76,9 +76,9 @@ impl GpuRecord {
         (!grid.is_empty() && !bf16.is_empty()).then_some(record)
     }
 
-    fn flops_per_s(&self, precision: Precision, width: usize) -> f64 {
+    fn flops_per_s(&self, precision: Profile, width: usize) -> f64 {
         let Rates { grid, bf16 } = &self.flops_per_s;
-        interpolate(if precision == Precision::Grid { grid } else { bf16 }, width)
+        interpolate(if precision.rounds_operands() { grid } else { bf16 }, width)
     }
 
     /// Says which of these `kernels` the GPU has not run.
@@ -148,9 +148,9 @@ mod tests {
     #[test]
     fn rates_are_interpolated_by_width_and_never_extrapolated() {
         let record = find(ASSUMED_GPU, both_profiles()).unwrap();
-        let rates = [1, 1000, 1500, 3000, 9000].map(|it| record.flops_per_s(Precision::Grid, it));
+        let rates = [1, 1000, 1500, 3000, 9000].map(|it| record.flops_per_s(Profile::Grid, it));
         assert_eq!(rates, [2.0, 2.0, 2.5, 4.0, 4.0]);
-        assert_eq!(record.flops_per_s(Precision::Bf16, 3000), 5.0);
+        assert_eq!(record.flops_per_s(Profile::Bf16, 3000), 5.0);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::ops::Range;
 
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::tensor::DType;
 use neuroshard_model::optim::{InnerOptimizer, Orthogonalizer};
 use neuroshard_model::{BlockMatrix, BlockParams, Dims};
@@ -62,7 +62,7 @@ pub fn matrix_groups(dims: &Dims, layers: Range<usize>, dp_size: usize) -> Vec<V
 /// The iteration reads and writes the matmul input type, but needs the norm of the f32 direction.
 /// Senders can compute its block sums if every matrix starts at a block of the ZeRO partition, as
 /// it does if all extents are multiples of 64. Otherwise the receiver needs the f32 values.
-pub(crate) fn direction_dtype(dims: &Dims, precision: Precision) -> DType {
+pub(crate) fn direction_dtype(dims: &Dims, precision: Profile) -> DType {
     let is_aligned = |matrix: &BlockMatrix| {
         (matrix.rows.start as u128 * matrix.columns as u128).is_multiple_of(BLOCK_ELEMENTS as u128)
     };

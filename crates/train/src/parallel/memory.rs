@@ -1,7 +1,7 @@
 //! Predicts a rank's memory by category, from the job and the rank's position in the mesh.
 
 use neuroshard_collective::{RECEIVE_BUFFER_BYTES, nccl};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::tensor::DType;
 use neuroshard_model::optim::InnerOptimizer;
 use neuroshard_model::{ActivationMode, ActivationSizes, BlockParams, Dims, KvCache, WeightSizes};
@@ -34,7 +34,7 @@ pub struct JobShape {
     /// that only evaluates.
     pub activation_mode: ActivationMode,
     /// The arithmetic. The sizes of weights and activations depend on it.
-    pub precision: Precision,
+    pub precision: Profile,
     /// The optimizer of the block matrices.
     pub optimizer: InnerOptimizer,
     /// Whether steps use DP-SGD, which keeps a sequence's gradient apart from its shard's sum.
@@ -226,7 +226,7 @@ impl Buckets {
     pub fn compute_weight_bytes(
         &self,
         dims: &Dims,
-        precision: Precision,
+        precision: Profile,
         times: impl Fn(u128) -> u128,
     ) -> u128 {
         (0..3)
@@ -237,12 +237,12 @@ impl Buckets {
     }
 
     /// Bytes of one block as forward and backward read it in `precision`.
-    pub fn compute_weight_bytes_of_block(&self, dims: &Dims, precision: Precision) -> u128 {
+    pub fn compute_weight_bytes_of_block(&self, dims: &Dims, precision: Profile) -> u128 {
         self.compute_weight_bytes_of_kind(dims, precision, 1)
     }
 
     /// Bytes of one bucket of a kind. The weights of norms stay f32.
-    fn compute_weight_bytes_of_kind(&self, dims: &Dims, precision: Precision, kind: usize) -> u128 {
+    fn compute_weight_bytes_of_kind(&self, dims: &Dims, precision: Profile, kind: usize) -> u128 {
         let sizes = WeightSizes::trainable(dims);
         let norms = [0, sizes.norms_of_block, sizes.final_norm][kind];
         let whole: u128 = self.0[kind].0.iter().sum();
@@ -302,7 +302,7 @@ impl RankMemory {
 
     /// Predicts what one process needs to generate text. `positions` is the largest number of
     /// tokens, prompt included.
-    pub fn predict_generation(dims: &Dims, precision: Precision, positions: usize) -> Self {
+    pub fn predict_generation(dims: &Dims, precision: Profile, positions: usize) -> Self {
         let acts = ActivationSizes::new(dims, precision, 1, positions);
         let adapter = dims.lora.map_or(0, |_| u128::from(dims.trainable_parameters()));
         let dims = &dims.without_lora();
@@ -310,8 +310,8 @@ impl RankMemory {
         let cache = dims.layers as u128 * KvCache::layer_bytes(dims, precision, positions);
         let weights = Buckets::new(dims, &RankPosition::single_rank(dims), TensorKind::Weights);
         let tables = positions as u128 * dims.head_dim as u128;
-        // In `grid`, every 256 weights also have a step.
-        let steps = if precision == Precision::Grid { weights.elements() / 64 } else { 0 };
+        // Each group also has a step, which is an f32.
+        let steps = precision.group_len().map_or(0, |len| 4 * weights.elements() / len as u128);
         let packed = each * (weights.elements() + adapter) + steps;
         // A checkpoint's weights are read as f32 and rounded, one at a time. The embedding and the
         // head come first, and beside a GPU, the host keeps a copy of a tied one.

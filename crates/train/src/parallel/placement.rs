@@ -9,7 +9,6 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::Range;
 
-use neuroshard_kernels::ops::Precision;
 use neuroshard_model::{ActivationMode, CachedLayers, WeightSizes};
 use serde::Serialize;
 
@@ -219,7 +218,7 @@ impl PlacementInput {
         let job = &self.job;
         let is_reused = !job.is_breadth_first() || job.micro_batches(self.dp_size()) > 1;
         let trains = job.activation_mode != ActivationMode::ForwardOnly;
-        if job.precision != Precision::Grid || budget.host_bytes.is_none() || !is_reused || !trains
+        if !job.precision.rounds_operands() || budget.host_bytes.is_none() || !is_reused || !trains
         {
             return 0;
         }

@@ -4,7 +4,7 @@
 
 use std::iter::successors;
 
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::ActivationMode;
 
 use super::config::{Zero, default_shards, largest_divisor};
@@ -60,7 +60,7 @@ impl LayoutSearch<'_> {
     }
 
     /// The best layout that fits if the GPUs compute in `precision` instead.
-    pub fn best_in(&self, precision: Precision) -> Option<Layout> {
+    pub fn best_in(&self, precision: Profile) -> Option<Layout> {
         let mut usual = self.usual.clone();
         let slowdown = |precision| gpu_slowdown(precision, self.usual.job.dims.width);
         let mut machine = *self.machine;
@@ -183,8 +183,7 @@ impl LayoutSearch<'_> {
 impl JobShape {
     /// Whether the layout's setting `key` affects results, so that a run must keep it.
     pub fn orders_sums(&self, key: &str) -> bool {
-        [SHARDS, ACCUMULATION].contains(&key)
-            || key == MICRO_BATCH && self.precision == Precision::Bf16
+        [SHARDS, ACCUMULATION].contains(&key) || key == MICRO_BATCH && !self.precision.is_exact()
     }
 
     /// The micro-batch that a `train.micro_batch_sequences` of `at_most` stands for.

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use neuroshard_collective::Partition;
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 
 use super::config::Zero;
 
@@ -11,7 +11,7 @@ use super::config::Zero;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ZeroLayout {
     pub zero: Zero,
-    pub precision: Precision,
+    pub precision: Profile,
     /// Number of data-parallel ranks.
     pub ranks: usize,
     /// This data-parallel rank.

@@ -69,7 +69,7 @@ pub use private::{
     PrivateTraining,
 };
 pub use run::{RunEnding, RunOutcome, run};
-pub use settings::config::{Config, Numerics, Profile, Run, default_seq_len};
+pub use settings::config::{Config, Numerics, Run, default_seq_len};
 pub use settings::facts::SettingFacts;
 pub use settings::identity::{
     ARITHMETIC_KEY, check_arithmetic, hash_settings, is_part_of_job, is_retired,

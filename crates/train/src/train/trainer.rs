@@ -202,7 +202,7 @@ impl Trainer {
     /// [`Placement::weight_cache`]: crate::parallel::Placement::weight_cache
     pub fn cache_weights(&mut self, room_bytes: u64) -> Result<(), Error> {
         let kernels = self.kernels.as_ref();
-        if kernels.as_any_device().is_none() || self.plan.precision != ops::Precision::Grid {
+        if !kernels.is_gpu() || !self.plan.precision.rounds_operands() {
             return Ok(());
         }
         let dims = &self.plan.dims;

@@ -11,7 +11,7 @@ use neuroshard_collective::thread_ranks;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::cases::equal::{BitComparison, check};
 use neuroshard_kernels::cases::{Case, CaseTensor, Fill, OPERATIONS, Selection, Traffic};
-use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
+use neuroshard_kernels::ops::{Kernels, Profile, elementwise};
 use neuroshard_kernels::tensor::DType;
 use neuroshard_model::optim::{InnerOptimizer, NewtonSchulzOp};
 use neuroshard_model::{BlockMatrix, Config, optim};
@@ -20,10 +20,10 @@ use neuroshard_train::bench::{
     Training, Variant, Workload, check_variants, fastest_variant, model_shapes, time_variants,
 };
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{Error, Numerics, Plan, PlanSections, PrivacyConfig, Profile};
+use neuroshard_train::train::{Error, Numerics, Plan, PlanSections, PrivacyConfig};
 use neuroshard_train::{parallel, train};
 
-const ON_CPUS: [Precision; 2] = [Precision::F32, Precision::Grid];
+const ON_CPUS: [Profile; 2] = [Profile::F32, Profile::Grid];
 
 fn nano(tokens: usize) -> Selection {
     let dims = Config::default().dims().unwrap();
@@ -228,7 +228,7 @@ fn planted(value: impl Fn(&dyn Kernels) -> f32 + 'static) -> Case {
         fill: Fill::Numbers,
         traffic: Traffic::Written,
     };
-    Case::new("planted", "fill", Precision::F32, &[5], [spec], move |kernels, [out]| {
+    Case::new("planted", "fill", Profile::F32, &[5], [spec], move |kernels, [out]| {
         elementwise::fill(kernels, out.view_mut(), value(kernels))
     })
 }
@@ -301,8 +301,8 @@ impl Workload for MadeUp {
     fn describe(&self) -> String {
         "made-up steps".into()
     }
-    fn precision(&self) -> Precision {
-        Precision::Grid
+    fn precision(&self) -> Profile {
+        Profile::Grid
     }
     fn tokens(&self) -> usize {
         1

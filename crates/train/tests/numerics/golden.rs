@@ -5,7 +5,7 @@ use std::path::Path;
 use half::bf16;
 use neuroshard_formats::export::HfDir;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::{
     ActivationMode, Activations, BlockParams, Dims, MicroBatch, NeuroLlm, Params,
@@ -125,7 +125,7 @@ fn in_f64(values: &[f32]) -> Vec<f64> {
 }
 
 /// Logits, losses and gradients of our model against the file's.
-fn check(llama: &Llama, level: SimdLevel, precision: Precision, activation_mode: ActivationMode) {
+fn check(llama: &Llama, level: SimdLevel, precision: Profile, activation_mode: ActivationMode) {
     let Llama { dims, seq_len, tokens, targets, .. } = llama;
     let cpu = Cpu::new(level, 2).unwrap();
     let shapes = Params::shapes(dims);
@@ -161,8 +161,8 @@ fn llamas_match_transformers() {
         let llama = llama(name);
         for level in [SimdLevel::PORTABLE, SimdLevel::best()] {
             for activation_mode in [ActivationMode::Stored, ActivationMode::Recomputed] {
-                check(&llama, level, Precision::F32, activation_mode);
-                check(&llama, level, Precision::Grid, activation_mode);
+                check(&llama, level, Profile::F32, activation_mode);
+                check(&llama, level, Profile::Grid, activation_mode);
             }
         }
     }
@@ -178,7 +178,7 @@ fn llama_golden_files_match_the_reference() {
         let weights = weights.map(|_, (values, shape)| Matrix::of(&values, &shape));
         let trace = neurollm::forward(&dims, &weights, &tokens, seq_len);
         let want = neurollm::backward(&dims, &weights, (&tokens, &targets), seq_len, &trace);
-        let tolerance = tolerance(Precision::F32, &dims, tokens.len());
+        let tolerance = tolerance(Profile::F32, &dims, tokens.len());
         assert_close(&format!("{name}: logits"), &logits, &trace.logits.data, tolerance);
         let want_losses = neurollm::losses(&trace.logits, &targets);
         assert_close(&format!("{name}: losses"), &losses, &want_losses, tolerance);
@@ -223,8 +223,8 @@ fn check_logits(dir: &Path) {
     });
     let params = Params::shapes(&dims).map(|_, _| weights.next().unwrap());
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
-    let model = NeuroLlm::new(&cpu, dims, Precision::F32, params, tokens.len()).unwrap();
+    let model = NeuroLlm::new(&cpu, dims, Profile::F32, params, tokens.len()).unwrap();
     let got = model.logits(&cpu, &tokens).unwrap();
-    let tolerance = 2.0 * tolerance(Precision::F32, &dims, tokens.len());
+    let tolerance = 2.0 * tolerance(Profile::F32, &dims, tokens.len());
     assert_close(&format!("logits of {}", dir.display()), &got, &logits.concat(), tolerance);
 }

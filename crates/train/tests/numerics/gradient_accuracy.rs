@@ -7,7 +7,7 @@ use std::{env, fs, thread};
 use neuroshard_data::Tokenizer;
 use neuroshard_formats::export::HfDir;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::{
     ActivationMode, Activations, MicroBatch, NeuroLlm, Params, is_block_matrix,
 };
@@ -31,14 +31,14 @@ fn compare_with_f32(seq_len: usize) -> Errors {
     let tokens = tokenizer.encode(&fs::read_to_string(text).unwrap()).unwrap();
     let sequences = [1, 2].map(|thirds| &tokens[tokens.len() * thirds / 3..][..=seq_len]);
     let folder = HfDir::open(&folder).unwrap();
-    let exact = gradients(&folder, Precision::F32, sequences);
-    Errors::new(&exact, &gradients(&folder, Precision::Grid, sequences))
+    let exact = gradients(&folder, Profile::F32, sequences);
+    Errors::new(&exact, &gradients(&folder, Profile::Grid, sequences))
 }
 
 /// For each of two sequences and each block matrix, a sample of the gradient's elements.
 type Samples = [Vec<Vec<f32>>; 2];
 
-fn gradients(folder: &HfDir, precision: Precision, sequences: [&[u32]; 2]) -> Samples {
+fn gradients(folder: &HfDir, precision: Profile, sequences: [&[u32]; 2]) -> Samples {
     let cpu = &Cpu::new(SimdLevel::best(), thread::available_parallelism().unwrap().get()).unwrap();
     let dims = folder.model().dims;
     let seq_len = sequences[0].len() - 1;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use neuroshard_base::rng;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
 use neuroshard_kernels::tensor::Tensor;
 use neuroshard_model::{
@@ -134,7 +134,7 @@ fn targets(case: &Case, masked: bool) -> (Vec<u32>, usize) {
 fn check(
     case: &Case,
     tied: bool,
-    precision: Precision,
+    precision: Profile,
     level: SimdLevel,
     activation_mode: ActivationMode,
 ) {
@@ -176,7 +176,7 @@ fn f32_matches_the_reference() {
     for case in CASES {
         for (tied, level) in [(false, SimdLevel::PORTABLE), (true, SimdLevel::best())] {
             for activation_mode in [ActivationMode::Stored, ActivationMode::Recomputed] {
-                check(case, tied, Precision::F32, level, activation_mode);
+                check(case, tied, Profile::F32, level, activation_mode);
             }
         }
     }
@@ -187,7 +187,7 @@ fn grid_matches_the_reference() {
     for case in CASES {
         for (tied, level) in [(false, SimdLevel::best()), (true, SimdLevel::PORTABLE)] {
             for activation_mode in [ActivationMode::Stored, ActivationMode::Recomputed] {
-                check(case, tied, Precision::Grid, level, activation_mode);
+                check(case, tied, Profile::Grid, level, activation_mode);
             }
         }
     }
@@ -197,10 +197,10 @@ fn grid_matches_the_reference() {
 fn qwens_match_the_reference() {
     for case in QWENS {
         for (tied, precision, activation_mode) in [
-            (false, Precision::F32, ActivationMode::Stored),
-            (true, Precision::F32, ActivationMode::Recomputed),
-            (false, Precision::Grid, ActivationMode::Recomputed),
-            (true, Precision::Grid, ActivationMode::Stored),
+            (false, Profile::F32, ActivationMode::Stored),
+            (true, Profile::F32, ActivationMode::Recomputed),
+            (false, Profile::Grid, ActivationMode::Recomputed),
+            (true, Profile::Grid, ActivationMode::Stored),
         ] {
             check(case, tied, precision, SimdLevel::best(), activation_mode);
         }
@@ -212,10 +212,10 @@ fn lora_matches_the_reference_and_decodes_the_same_bits() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     let set = TokenSet::covering([2, 3, 4, 11, 18]);
     for (case, tied, precision, mode) in [
-        (&QWENS[0], false, Precision::F32, ActivationMode::Stored),
-        (&QWENS[1], true, Precision::F32, ActivationMode::Recomputed),
-        (&CASES[1], false, Precision::Grid, ActivationMode::Recomputed),
-        (&CASES[2], true, Precision::Grid, ActivationMode::Stored),
+        (&QWENS[0], false, Profile::F32, ActivationMode::Stored),
+        (&QWENS[1], true, Profile::F32, ActivationMode::Recomputed),
+        (&CASES[1], false, Profile::Grid, ActivationMode::Recomputed),
+        (&CASES[2], true, Profile::Grid, ActivationMode::Stored),
     ] {
         let lora = Some(Lora { rank: 3, alpha: 5.0, base: None, tokens: set });
         let dims = Dims { lora, ..case.dims(tied) };
@@ -280,7 +280,7 @@ fn a_small_lora_adapter_has_its_full_effect_in_grid() {
         });
         Vec::from_iter(with.iter().zip(without).map(|(a, b)| f64::from(a - b)))
     };
-    let [exact, rounded] = [Precision::F32, Precision::Grid].map(effect);
+    let [exact, rounded] = [Profile::F32, Profile::Grid].map(effect);
     let dot = |other: &[f64]| exact.iter().zip(other).map(|(a, b)| a * b).sum::<f64>();
     let kept = dot(&rounded) / dot(&exact);
     assert!((0.97..1.03).contains(&kept), "{kept}");

@@ -1,7 +1,7 @@
 //! Muon's orthogonalization.
 
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Kernels, Precision, norm};
+use neuroshard_kernels::ops::{Kernels, Profile, norm};
 use neuroshard_kernels::tensor::{View, ViewMut};
 use neuroshard_model::optim::{Config, MuonStep, NewtonSchulz, Orthogonalizer, norms};
 
@@ -17,9 +17,9 @@ const ITERATIONS: [(NewtonSchulz, &[[f64; 3]]); 2] = [
 ];
 
 /// Every iteration in every precision of CPUs.
-fn variants() -> impl Iterator<Item = (NewtonSchulz, &'static [[f64; 3]], Precision)> {
+fn variants() -> impl Iterator<Item = (NewtonSchulz, &'static [[f64; 3]], Profile)> {
     ITERATIONS.into_iter().flat_map(|(it, steps)| {
-        [Precision::F32, Precision::Grid].map(|precision| (it, steps, precision))
+        [Profile::F32, Profile::Grid].map(|precision| (it, steps, precision))
     })
 }
 
@@ -108,7 +108,7 @@ fn orthogonalize(
     kernels: &dyn Kernels,
     matrix: &Matrix,
     iteration: NewtonSchulz,
-    precision: Precision,
+    precision: Profile,
 ) -> Vec<f32> {
     let shape = [matrix.rows(), matrix.columns];
     // Memory for other matrices makes no difference.
@@ -147,7 +147,7 @@ fn singular_values(matrix: &Matrix) -> Vec<f64> {
 fn orthogonalization_matches_the_contract() {
     for (nth, shape) in MATRICES.into_iter().enumerate() {
         let matrix = Matrix::random(shape, nth as u64);
-        let precision = Precision::F32;
+        let precision = Profile::F32;
         for (iteration, steps) in ITERATIONS {
             let want = naive(&matrix, steps);
             each_cpu(|cpu, name| {
@@ -175,7 +175,7 @@ fn orthogonalization_keeps_singular_vectors_and_equalizes_values() {
             after.sort_by(f64::total_cmp);
             let mut want: Vec<_> = before.iter().map(|s| iterate(steps, s / norm)).collect();
             want.sort_by(f64::total_cmp);
-            let tolerance = if precision == Precision::F32 { 1e-4 } else { 0.1 };
+            let tolerance = if precision == Profile::F32 { 1e-4 } else { 0.1 };
             for (got, want) in after.iter().zip(&want) {
                 assert!((got - want).abs() < tolerance, "{what}: {got} is not {want}");
             }

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Kernels, Precision, matmul};
+use neuroshard_kernels::ops::{Kernels, Profile, matmul};
 use neuroshard_kernels::tensor::Tensor;
 use neuroshard_model as model;
 use neuroshard_model::{ActivationSizes, Dims};
@@ -56,7 +56,7 @@ fn matmuls(dims: &Dims, n: usize, at_once: usize) -> Vec<(usize, usize)> {
 
 /// What stays allocated after a matmul of every kind, on the one thread of `cpu`.
 fn measured(cpu: &Cpu, matmuls: &[(usize, usize)]) -> usize {
-    let precision = Precision::F32;
+    let precision = Profile::F32;
     let tensor = |rows: usize, columns: usize| {
         Tensor::from_slice(&vec![1.0f32; rows * columns], &[rows, columns])
     };
@@ -96,7 +96,7 @@ fn packing_memory_matches_the_plan() {
     let mut cpus = Vec::new();
     // Rows of a micro-batch: below a block of k, a model's, more than are packed at a time.
     for (dims, n) in [(small, 64), (nano, 256), (small, 3000)] {
-        let precision = Precision::F32;
+        let precision = Profile::F32;
         let sizes = ActivationSizes::new(&dims, precision, 1, n);
         let row_bytes = dims.vocab * precision.activation_dtype().size_bytes();
         let at_once = (sizes.logits / row_bytes as u128) as usize;

@@ -1,6 +1,6 @@
 //! Tests the search for a layout against trying all, and the forecasts with accumulation.
 
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::ActivationMode;
 use neuroshard_train::parallel::{
     Forecast, JobShape, LayoutSearch, MachineSpeeds, MemoryBudget, PlacementInput, RankMemory,
@@ -13,7 +13,7 @@ const MACHINE: MachineSpeeds = MachineSpeeds::GPU_CLUSTER;
 
 fn large_job(size: &str, batch_sequences: usize, shards: usize) -> JobShape {
     let job = JobShape { batch_sequences, shards, seq_len: 8192, ..job(preset(size)) };
-    JobShape { precision: Precision::Bf16, ..job }
+    JobShape { precision: Profile::Bf16, ..job }
 }
 
 fn gpus(ranks: usize, gigabytes: u64) -> Vec<MemoryBudget> {

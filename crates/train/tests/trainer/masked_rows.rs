@@ -6,7 +6,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_data::MASKED;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
 use neuroshard_kernels::tensor::Tensor;
@@ -105,7 +105,7 @@ fn results(cpu: &Cpu, model: &NeuroLlm, masks: &[Mask], skips: bool) -> Vec<(Str
     results
 }
 
-fn assert_skipping_is_exact(dims: Dims, precision: Precision, seq_len: usize, masks: &[Mask]) {
+fn assert_skipping_is_exact(dims: Dims, precision: Profile, seq_len: usize, masks: &[Mask]) {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     let params = Params::random(&cpu, &dims, 7).unwrap();
     let model = NeuroLlm::new(&cpu, dims, precision, params, seq_len).unwrap();
@@ -118,7 +118,7 @@ fn assert_skipping_is_exact(dims: Dims, precision: Precision, seq_len: usize, ma
 #[test]
 fn skipping_changes_no_bit() {
     // In `grid`, sequences of whole groups share a chunk, and others each have their own.
-    let cases = [(Precision::Grid, 256), (Precision::Grid, 300), (Precision::F32, 300)];
+    let cases = [(Profile::Grid, 256), (Profile::Grid, 300), (Profile::F32, 300)];
     for dims in models(VOCAB) {
         for (precision, seq_len) in cases {
             assert_skipping_is_exact(dims, precision, seq_len, &MASKS);
@@ -130,7 +130,7 @@ fn skipping_changes_no_bit() {
 fn skipping_changes_no_bit_in_several_chunks_of_a_sequence() {
     // The smallest vocabulary whose chunks have only 256 rows.
     for dims in models(16_385) {
-        assert_skipping_is_exact(dims, Precision::Grid, 260, &[ACROSS]);
+        assert_skipping_is_exact(dims, Profile::Grid, 260, &[ACROSS]);
     }
 }
 
@@ -142,7 +142,7 @@ fn only_rows_with_targets_are_computed_but_a_nan_is_never_missed() {
     for dims in models(VOCAB) {
         let mut params = Params::random(&cpu, &dims, 7).unwrap();
         params.lm_head.as_mut().unwrap().host_mut::<f32>()[7] = f32::NAN;
-        let model = NeuroLlm::new(&cpu, dims, Precision::Grid, params, 256).unwrap();
+        let model = NeuroLlm::new(&cpu, dims, Profile::Grid, params, 256).unwrap();
         let computed_rows = |mask: Mask, skips| {
             let mut acts = activations(&cpu, &model, ActivationMode::Stored, skips);
             let batch = MicroBatch { tokens: &tokens, targets: &targets(512, mask) };

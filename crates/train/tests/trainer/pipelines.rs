@@ -1,6 +1,6 @@
 //! Pipelines over unequal machines and slow links: which machines take part, and with which layers.
 
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::optim::InnerOptimizer;
 use neuroshard_model::{ActivationMode, Dims, PRESETS};
 use neuroshard_train::parallel::{
@@ -86,7 +86,7 @@ fn gaming_job(dims: Dims) -> JobShape {
         seq_len: 2048,
         shards: 1,
         activation_mode: ActivationMode::Recomputed,
-        precision: Precision::Grid,
+        precision: Profile::Grid,
         optimizer: InnerOptimizer::Muon,
         ..job(Dims { cut_every: 1, ..dims })
     }

@@ -3,7 +3,7 @@
 
 use neuroshard_collective as collective;
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::{DeviceMemory, Precision};
+use neuroshard_kernels::ops::{DeviceMemory, Profile};
 use neuroshard_model as model;
 use neuroshard_model::optim::{InnerOptimizer, Orthogonalizer};
 use neuroshard_model::{
@@ -38,7 +38,7 @@ pub fn job(dims: Dims) -> JobShape {
         shards: 8,
         zero: Zero::Moments,
         activation_mode: ActivationMode::Stored,
-        precision: Precision::F32,
+        precision: Profile::F32,
         optimizer: InnerOptimizer::AdamW,
         is_private: false,
         host_state: HostState::CheckpointCopy,
@@ -331,7 +331,7 @@ fn state_estimate_matches_the_model() {
 fn rounded_weight_estimate_matches_the_model() {
     for tied in [false, true] {
         let dims = dims(6, 4096, tied);
-        let mixed = JobShape { precision: Precision::Bf16, ..job(dims) };
+        let mixed = JobShape { precision: Profile::Bf16, ..job(dims) };
         let of = |zero: Zero, dp_size: usize| {
             let job = JobShape { zero, ..mixed.clone() };
             RankMemory::predict(
@@ -352,10 +352,7 @@ fn rounded_weight_estimate_matches_the_model() {
         assert_eq!(divided.gathered, all - 3 * two_blocks + two_blocks);
         // Half as many bytes go from stage to stage.
         let sent = |job: &JobShape| forecast(job, 2, 2, &MACHINE).traffic[0].pipeline;
-        assert_eq!(
-            2 * sent(&mixed),
-            sent(&JobShape { precision: Precision::F32, ..mixed.clone() })
-        );
+        assert_eq!(2 * sent(&mixed), sent(&JobShape { precision: Profile::F32, ..mixed.clone() }));
     }
 }
 
@@ -368,7 +365,7 @@ fn activation_estimate_matches_allocations() {
             .into_iter()
             .enumerate()
     {
-        let precision = if nth < 3 { Precision::F32 } else { Precision::Bf16 };
+        let precision = if nth < 3 { Profile::F32 } else { Profile::Bf16 };
         for (stages, stage, layers) in [(1, 0, 0..3), (2, 0, 0..2), (2, 1, 2..3)] {
             let job = JobShape {
                 activation_mode,
@@ -415,7 +412,7 @@ fn activation_sizes_match_their_closed_forms() {
         let w = dims.qkv_width();
         let hd = dims.heads_width();
         let normed_heads = if qk_norm { dims.heads + dims.kv_heads } else { 0 };
-        for (precision, each) in [(Precision::F32, 4), (Precision::Bf16, 2)] {
+        for (precision, each) in [(Profile::F32, 4), (Profile::Bf16, 2)] {
             let block = each * (3 * c + w + hd + 3 * f + normed_heads * dims.head_dim)
                 + 4 * (2 + dims.heads + normed_heads);
             let per_token = [block, each * c + 4, each * c, each * (c + w + hd + 3 * f)];
@@ -432,10 +429,10 @@ fn activation_sizes_match_their_closed_forms() {
 #[test]
 fn inference_memory_is_weights_plus_kv_cache() {
     let dims = dims(6, 4096, false);
-    let need = RankMemory::predict_generation(&dims, Precision::F32, 256);
+    let need = RankMemory::predict_generation(&dims, Profile::F32, 256);
     assert_eq!(need.weights, 4 * dims.parameters());
     // One more layer only adds its KV cache.
-    let deeper = RankMemory::predict_generation(&Dims { layers: 7, ..dims }, Precision::F32, 256);
+    let deeper = RankMemory::predict_generation(&Dims { layers: 7, ..dims }, Profile::F32, 256);
     let kept = 4 * 256 * (2 * dims.kv_heads * dims.head_dim) as u64;
     assert_eq!(deeper.activations - need.activations, kept);
     assert_eq!((need.gradients, need.moments, need.tree, need.checkpoint), (0, 0, 0, 0));
@@ -534,7 +531,7 @@ fn huge_dimensions_do_not_overflow() {
         shards: 1,
         zero: Zero::Gradients,
         activation_mode: ActivationMode::Stored,
-        precision: Precision::F32,
+        precision: Profile::F32,
         optimizer: InnerOptimizer::Muon,
         is_private: true,
         host_state: HostState::CheckpointCopy,

@@ -8,7 +8,7 @@ use neuroshard_data::{ChatTemplate, OutputFormat, OutputParser, ParsedOutput, To
 use neuroshard_formats::export;
 use neuroshard_formats::export::{ExportDtype, HfDir, PeftAdapter, end_tokens, write_adapter};
 use neuroshard_formats::generation::GenerationConfig;
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::{DecodingStage, Dims, Lora, ModelError, StageBatch};
 use serde_json::json;
@@ -195,7 +195,7 @@ pub fn stage_batches(path: &Path) -> Outcome {
     let batches: Vec<StageBatch> = serde_json::from_slice(&fs::read(path)?)?;
     let kernels = CPU.as_ref();
     let read = |_: &str, shape: &[usize]| Ok::<_, ModelError>(Tensor::zeros(DType::F32, shape));
-    let mut stage = DecodingStage::new(kernels, *DIMS, Precision::F32, 16)?;
+    let mut stage = DecodingStage::new(kernels, *DIMS, Profile::F32, 16)?;
     stage.load(kernels, 0..1, &read)?;
     for mut batch in batches {
         batch.hidden = vec![0; 3 * DIMS.width * size_of::<f32>()];

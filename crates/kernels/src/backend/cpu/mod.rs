@@ -42,7 +42,7 @@ pub use level::SimdLevel;
 use neuroshard_base::limits;
 
 use super::tuning::Launches;
-use crate::ops::{Kernels, OpError, Precision, host_slice, host_slice_mut};
+use crate::ops::{DeviceType, Kernels, OpError, Profile, host_slice, host_slice_mut};
 use crate::tensor::{DType, Tensor, View, ViewMut};
 
 /// The CPU kernels of one instruction-set level, with their own thread pool.
@@ -149,12 +149,16 @@ impl Kernels for Cpu {
         format!("cpu {}, {threads} thread{}", self.level, if threads == 1 { "" } else { "s" })
     }
 
+    fn device_type(&self) -> DeviceType {
+        DeviceType::Cpu
+    }
+
     fn zeros(&self, dtype: DType, shape: &[usize]) -> Result<Tensor, OpError> {
         Tensor::try_zeros(dtype, shape).ok_or_else(|| self.out_of_memory(dtype, shape))
     }
 
     /// Peak in-register FLOP/s, measured on all threads at once (at most one per core).
-    fn peak_flops(&self, precision: Precision) -> f64 {
+    fn peak_flops(&self, precision: Profile) -> f64 {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let rate = || peak::flops_per_s(self.level, precision);
         let Some(pool) = &self.pool else { return rate() };
@@ -179,11 +183,9 @@ impl Kernels for Cpu {
 }
 
 /// Refuses the matmuls and attention of `bf16`, whose sums only a GPU's tensor cores define.
-fn expect_cpu_profile(what: &'static str, precision: Precision) -> Result<(), OpError> {
-    match precision {
-        Precision::F32 | Precision::Grid => Ok(()),
-        Precision::Bf16 => Err(OpError::Unsupported { what, precision }),
-    }
+fn expect_cpu_profile(what: &'static str, precision: Profile) -> Result<(), OpError> {
+    let is_supported = precision.runs_on(DeviceType::Cpu);
+    is_supported.ok_or(OpError::Unsupported { what, precision })
 }
 
 /// More threads than any host has. A larger number is a typo.

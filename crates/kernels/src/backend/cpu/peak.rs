@@ -6,18 +6,18 @@ use std::time::{Duration, Instant};
 use super::grid;
 use super::lanes::Lanes;
 use super::level::{SimdLevel, at_level};
-use crate::ops::Precision;
+use crate::ops::Profile;
 
 /// This thread's FLOP/s at `level` in `precision`, or NaN if CPUs do not compute that. `grid` has
 /// no single instruction, so its inner loop runs on L1-resident packed operands.
 ///
 /// Takes the best of many microsecond bursts, since other load rarely disturbs them all. Runs for
 /// about a millisecond.
-pub(super) fn flops_per_s(level: SimdLevel, precision: Precision) -> f64 {
+pub(super) fn flops_per_s(level: SimdLevel, precision: Profile) -> f64 {
     match precision {
-        Precision::F32 => best(BURSTS, || at_level!(level, burst() -> usize)),
-        Precision::Grid => grid::with_burst(level, |burst| best(BURSTS, burst)),
-        Precision::Bf16 => f64::NAN,
+        Profile::F32 => best(BURSTS, || at_level!(level, burst() -> usize)),
+        Profile::Grid => grid::with_burst(level, |burst| best(BURSTS, burst)),
+        Profile::Bf16 => f64::NAN,
     }
 }
 

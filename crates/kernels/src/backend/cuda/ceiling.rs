@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use super::Cuda;
 use super::device::Arg;
-use crate::ops::{Kernels, OpError, Precision};
+use crate::ops::{Kernels, OpError, Profile};
 
 impl Cuda {
     /// FLOP/s of `mma.sync` in `bf16` and `grid`, else of FMAs. On Hopper, `wgmma` is faster than
     /// `mma.sync`, so kernels that use it can exceed this value.
-    pub(super) fn measure_multiply_adds(&self, precision: Precision) -> Result<f64, OpError> {
+    pub(super) fn measure_multiply_adds(&self, precision: Profile) -> Result<f64, OpError> {
         const OP: &str = "measure_flops";
-        let mma = precision != Precision::F32;
+        let mma = precision != Profile::F32;
         self.with_scratch(OP, BLOCKS * size_of::<f32>(), |out| {
             let mut turns = 1;
             loop {

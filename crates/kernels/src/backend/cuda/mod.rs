@@ -55,7 +55,7 @@ use scratch::Scratch;
 use tables::Tables;
 
 use crate::backend::tuning::Launches;
-use crate::ops::{DeviceMemory, Kernels, OpError, Precision};
+use crate::ops::{DeviceMemory, DeviceType, Kernels, OpError, Profile};
 use crate::tensor::{DType, Shape, Tensor};
 
 /// The kernels of a CUDA device, all on one stream.
@@ -119,6 +119,10 @@ impl Kernels for Cuda {
         self.device.describe()
     }
 
+    fn device_type(&self) -> DeviceType {
+        DeviceType::Gpu
+    }
+
     fn memory(&self) -> Option<DeviceMemory> {
         // If the driver does not report the memory, a later allocation fails instead.
         let Stream { bus_id, uuid, .. } = self.device.stream()?;
@@ -135,14 +139,14 @@ impl Kernels for Cuda {
 
     /// NVIDIA's numbers for the SXM versions, without sparsity (data sheets of A100, H100, H200 and
     /// B200). NaN for other GPUs.
-    fn peak_flops(&self, precision: Precision) -> f64 {
+    fn peak_flops(&self, precision: Profile) -> f64 {
         let (mma, fmas) = match self.device.compute_capability() {
             (8, 0) => (312e12, 19.5e12),
             (9, 0) => (989.4e12, 66.9e12),
             (10, 0) => (2250e12, 75e12),
             _ => (f64::NAN, f64::NAN),
         };
-        if precision == Precision::F32 { fmas } else { mma }
+        if precision == Profile::F32 { fmas } else { mma }
     }
 
     fn as_any_device(&self) -> Option<&dyn Any> {
@@ -164,7 +168,7 @@ impl Kernels for Cuda {
         took.map_err(|error| self.op_error("time", error))
     }
 
-    fn measure_flops(&self, precision: Precision) -> Result<f64, OpError> {
+    fn measure_flops(&self, precision: Profile) -> Result<f64, OpError> {
         self.measure_multiply_adds(precision)
     }
 }

@@ -1,7 +1,7 @@
 //! The default of `numerics.profile`.
 
+use neuroshard_kernels::ops::Profile;
 use neuroshard_train::defaults::Choice;
-use neuroshard_train::train::Profile;
 use serde::{Deserialize, Serialize};
 
 use super::Derivation;
@@ -29,13 +29,13 @@ impl Derivation<'_> {
     /// No run gets `bf16` unasked, because hardly anybody could audit it.
     pub(super) fn derive_arithmetic(&mut self) {
         let choice = match self.parent().map(|parent| parent.config.numerics.profile) {
-            Some(Profile::F32) => Choice::new(Profile::F32, "It is the parent's."),
-            Some(Profile::Bf16) => Choice::announced(
-                Profile::Grid,
+            Some(parent) if !parent.is_exact() => Choice::announced(
+                Profile::default(),
                 "The parent's bf16 repeats only on one kind of GPU, so it is not inherited.",
             ),
-            Some(Profile::Grid) | None => {
-                Choice::new(Profile::Grid, "It gives the same bits on CPUs and GPUs.")
+            Some(parent) if !parent.is_portable() => Choice::new(parent, "It is the parent's."),
+            parent => {
+                Choice::new(parent.unwrap_or_default(), "It gives the same bits on CPUs and GPUs.")
             }
         };
         self.choices.apply("numerics.profile", &mut self.config.numerics.profile, choice);

@@ -7,7 +7,7 @@ use neuroshard_train::parallel::{
     DEFAULT_SHARDS, can_divide_shards, default_shards, largest_divisor,
 };
 use neuroshard_train::train;
-use neuroshard_train::train::{Disclosure, MAX_STEPS, Profile};
+use neuroshard_train::train::{Disclosure, MAX_STEPS};
 
 use super::{Derivation, Devices, Hardware, Origin, ParentRun, RunConfig, RunLength, TrainedModel};
 
@@ -214,10 +214,10 @@ impl Derivation<'_> {
     fn shards_of_single_gpu(&self) -> Option<usize> {
         let Hardware { ranks, devices, .. } = self.context.hardware;
         let RunConfig { train, numerics, privacy, .. } = &self.config;
-        let is_bf16 = devices == Devices::GpusOfOneKind && numerics.profile == Profile::Bf16;
+        let is_inexact = devices == Devices::GpusOfOneKind && !numerics.profile.is_exact();
         let batch = train.sub_batch_sequences();
         let micro_batches = batch / largest_divisor(batch, self.largest_gpu_micro_batch());
-        (is_bf16 && ranks == 1 && !privacy.is_on()).then(|| default_shards(micro_batches))
+        (is_inexact && ranks == 1 && !privacy.is_on()).then(|| default_shards(micro_batches))
     }
 
     /// The upper limit of a GPU's micro-batch, in sequences.

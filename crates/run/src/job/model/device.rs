@@ -5,10 +5,9 @@ use std::sync::Arc;
 use neuroshard_base::naming::named;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::{DeviceKind, Unavailable};
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::{DeviceType, Kernels, Profile};
 use neuroshard_model::{ActivationSizes, Dims, KvCache, Params};
 use neuroshard_train::parallel::gpu_reserve_bytes;
-use neuroshard_train::train::Profile;
 
 use crate::job::arithmetic::check_gpu_heads;
 use crate::job::device::{open_device, select_device, verify_device};
@@ -16,7 +15,7 @@ use crate::job::device::{open_device, select_device, verify_device};
 /// What a model asks of a device.
 pub(super) struct DeviceNeeds<'a> {
     pub dims: &'a Dims,
-    pub precision: Precision,
+    pub precision: Profile,
     /// The longest sequence, in tokens.
     pub context: usize,
 }
@@ -48,8 +47,8 @@ impl DeviceNeeds<'_> {
         let on_gpu = config.with_gpu(Some(&found));
         let gpu = select_device(&on_gpu)?;
         let free_bytes = gpu.memory().map_or(u64::MAX, |memory| memory.free_bytes);
-        let obstacle = if self.precision == Precision::F32 {
-            "cannot compute the model's profile, f32".to_owned()
+        let obstacle = if !self.precision.runs_on(DeviceType::Gpu) {
+            format!("cannot compute the model's profile, {}", self.precision.name())
         } else if check_gpu_heads(self.precision, self.dims.head_dim).is_err() {
             format!("has no kernels for heads of {}", self.dims.head_dim)
         } else if config.kind == DeviceKind::Auto && free_bytes < self.bytes() {
@@ -62,7 +61,7 @@ impl DeviceNeeds<'_> {
                 named("device.kind").with("cuda")
             )
         } else {
-            return verify_device(gpu, &on_gpu, Profile::Grid).map(Some);
+            return verify_device(gpu, &on_gpu, self.precision).map(Some);
         };
         Err(Unavailable { key: "device.kind", reason: format!("{} {obstacle}", gpu.describe()) })
     }

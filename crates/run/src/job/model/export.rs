@@ -5,7 +5,7 @@ use std::path::Path;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_formats::export::{BaseModelName, ExportDtype, ExportSummary};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_train::train::provenance::{ExportFormat, ExportManifest, Lineage};
 use neuroshard_train::train::weights::{Exporter, stored_dtype};
 
@@ -101,7 +101,7 @@ impl Model {
         };
         // Nothing was trained in a conversion, so the source's own values are the model.
         let is_conversion = self.is_hugging_face() && self.dims.lora.is_none();
-        let precision = if is_conversion { Precision::F32 } else { self.precision() };
+        let precision = if is_conversion { Profile::F32 } else { self.precision() };
         let mut exporter = Exporter::new(self.weights(), tokenizer, precision);
         exporter.base_name = base;
         let summary = exporter.write(out, manifest)?;
@@ -134,7 +134,7 @@ impl Model {
 
     /// The profile whose rounding makes an export the model that this one computes.
     #[doc(hidden)]
-    pub fn precision(&self) -> Precision {
-        self.config.numerics.precision()
+    pub fn precision(&self) -> Profile {
+        self.config.numerics.profile
     }
 }

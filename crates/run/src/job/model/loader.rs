@@ -2,7 +2,7 @@
 
 use neuroshard_formats::export::MergedAdapter;
 use neuroshard_kernels::ops::elementwise::to_device;
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::{Kernels, Profile};
 use neuroshard_kernels::tensor::{DType, Tensor, ViewMut};
 use neuroshard_model::{
     Dims, NeuroLlm, PackedModel, Params, UnpackedWeight, is_lora_factor, is_table, to_compute_dtype,
@@ -17,7 +17,7 @@ pub struct WeightLoader<'a> {
     pub weights: &'a dyn StoredWeights,
     pub kernels: &'a dyn Kernels,
     /// The profile that will compute with them.
-    pub precision: Precision,
+    pub precision: Profile,
 }
 
 impl<'a> WeightLoader<'a> {
@@ -28,7 +28,7 @@ impl<'a> WeightLoader<'a> {
 
     /// In f32, nothing of it is lost in the sum.
     pub(super) fn merged_adapter(self) -> Option<&'a MergedAdapter> {
-        self.weights.merged_adapter().filter(|_| self.precision != Precision::F32)
+        self.weights.merged_adapter().filter(|_| self.precision.is_mixed_precision())
     }
 
     /// Reads the whole model, for sequences of at most `positions` tokens.

@@ -61,9 +61,8 @@ use neuroshard_data::{ChatTemplate, Tokenizer};
 use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_formats::export::TOKENIZER_FILE;
 use neuroshard_kernels::backend;
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::{Kernels, Profile};
 use neuroshard_model::{Dims, NeuroLlm, PackedModel};
-use neuroshard_train::train::Profile;
 use neuroshard_train::train::weights::StoredWeights;
 pub use pretrained::Pretrained;
 pub use prompt::PromptFormat;
@@ -179,11 +178,8 @@ impl Model {
             config.numerics.profile = profile;
             config.parts().validate().map_err(super::Error::from)?;
         }
-        // Only GPUs compute bf16, and each kind differently. Its weights suit grid as they are.
-        if config.numerics.profile == Profile::Bf16 {
-            config.numerics.profile = Profile::Grid;
-        }
-        let precision = config.numerics.precision();
+        config.numerics.profile = config.numerics.profile.for_inference();
+        let precision = config.numerics.profile;
         let usual = store.weights().context_length()?.min(DEFAULT_CONTEXT);
         let context = options.context.unwrap_or(usual);
         let kernels = DeviceNeeds { dims: &dims, precision, context }.open(&options.device)?;
@@ -227,13 +223,13 @@ impl Model {
     /// The numerics profile that it computes in: `f32` if its run has that, else `grid`. It
     /// determines the results.
     pub fn profile(&self) -> &'static str {
-        self.config.numerics.precision().name()
+        self.config.numerics.profile.name()
     }
 
     /// Refuses a model in `f32` for `purposes`, in which other devices must reproduce it.
     #[doc(hidden)]
     pub fn check_is_grid(&self, purposes: &str) -> Result<(), super::Error> {
-        if self.precision() == Precision::Grid {
+        if self.precision().is_portable() {
             return Ok(());
         }
         let reason = format!(

@@ -3,13 +3,12 @@
 use neuroshard_kernels::cases::{
     Case, Selection, adamw, attention, elementwise, matmul, norm, quantize, rmsnorm, rope, waves,
 };
-use neuroshard_kernels::ops::Precision;
 use neuroshard_kernels::ops::attention::Extents;
 use neuroshard_kernels::ops::matmul::SavedInput;
 use neuroshard_kernels::ops::quantize::Quantizer;
 use neuroshard_kernels::ops::rmsnorm::GROUP_ROWS;
 use neuroshard_kernels::ops::rope::Direction;
-use neuroshard_train::train::Profile;
+use neuroshard_kernels::ops::{DeviceType, Profile};
 
 /// The cases of `op` whose kernels only `profile` uses or, for `None`, that every profile may use.
 /// The last ones fill a GPU with this many `multiprocessors` several times.
@@ -18,15 +17,15 @@ pub fn cases_of_profile(
     profile: Option<Profile>,
     multiprocessors: Option<usize>,
 ) -> Vec<Case> {
-    let only_user = |case: &Case| match case.precision {
-        Precision::Grid => Some(Profile::Grid),
-        Precision::Bf16 if matches!(op, "matmul" | "attention") => Some(Profile::Bf16),
-        // The activations of `grid` are bf16 too.
-        Precision::Bf16 | Precision::F32 => None,
+    let only_user = |case: &Case| {
+        let own = case.precision;
+        // All profiles have bf16 activations and f32 weights, and so share the other kernels.
+        let is_own = own.is_exact() || matches!(op, "matmul" | "attention");
+        (is_own && own.runs_on(DeviceType::Gpu)).then_some(own)
     };
     let mut all = cases(op);
     if let Some(count) = multiprocessors {
-        for precision in [Precision::Bf16, Precision::Grid] {
+        for precision in Profile::all_on(DeviceType::Gpu) {
             all.extend(waves::cases(op, precision, count));
         }
     }
@@ -36,11 +35,11 @@ pub fn cases_of_profile(
 /// The cases of `op`, in every profile for which GPUs have kernels.
 fn cases(op: &str) -> Vec<Case> {
     // Gradients and master weights are f32 in every profile.
-    let all: &[Precision] = match op {
-        "adamw" | "blas" | "elementwise" => &[Precision::F32, Precision::Bf16],
-        _ => &[Precision::Bf16, Precision::Grid],
+    let all: &[Profile] = match op {
+        "adamw" | "blas" | "elementwise" => &[Profile::F32, Profile::Bf16],
+        _ => &[Profile::Bf16, Profile::Grid],
     };
-    let select = |precisions: &[Precision], shapes: &[&[usize]]| {
+    let select = |precisions: &[Profile], shapes: &[&[usize]]| {
         let ops = vec![op.to_owned()];
         let shapes = shapes.iter().map(|it| it.to_vec()).collect();
         let selection = Selection { ops, shapes, ..Selection::ragged(precisions.to_vec()) };
@@ -51,30 +50,30 @@ fn cases(op: &str) -> Vec<Case> {
         "adamw" => all.iter().map(|&it| adamw::case("update", it, TENSOR_LENS)).collect(),
         "norm" => vec![norm::case(TENSOR_LENS)],
         "elementwise" => vec![
-            elementwise::add_unaligned_case(LEN, Precision::F32),
-            elementwise::add_unaligned_case(LEN, Precision::Bf16),
+            elementwise::add_unaligned_case(LEN, Profile::F32),
+            elementwise::add_unaligned_case(LEN, Profile::Bf16),
             elementwise::add_between_ranks_case(LEN),
         ],
         "blas" => Vec::new(),
-        _ => select(&[Precision::Bf16], BF16_SHAPES),
+        _ => select(&[Profile::Bf16], BF16_SHAPES),
     };
     let on_grid = match op {
-        "matmul" | "attention" => select(&[Precision::Grid], GRID_SHAPES),
+        "matmul" | "attention" => select(&[Profile::Grid], GRID_SHAPES),
         // Rows too long for shared memory, aligned and unaligned.
-        "rmsnorm" => select(&[Precision::Grid], &[&[2, 12_808], &[2, 12_803]]),
+        "rmsnorm" => select(&[Profile::Grid], &[&[2, 12_808], &[2, 12_803]]),
         _ => Vec::new(),
     };
     let special = match op {
         "attention" => decoding_and_documents(),
         "rope" => {
             let positions = DOCUMENTS.map(|length| 0..length).into();
-            vec![rope::case([1, ROWS, 1, 0, 64], Precision::Bf16, Direction::Forward, positions)]
+            vec![rope::case([1, ROWS, 1, 0, 64], Profile::Bf16, Direction::Forward, positions)]
         }
         // A private step looks rows up in a gradient.
-        "embedding" => select(&[Precision::F32], SHAPES),
+        "embedding" => select(&[Profile::F32], SHAPES),
         // Its input has more than one group in each direction.
         "matmul" => vec![matmul::linear_case([264, 264, 8], SavedInput::ForBackward, false)],
-        "rmsnorm" => vec![rmsnorm::backward_case([4 * GROUP_ROWS, 8], Precision::Grid, 2)],
+        "rmsnorm" => vec![rmsnorm::backward_case([4 * GROUP_ROWS, 8], Profile::Grid, 2)],
         "quantize" => {
             let case = |quantizer| quantize::case(LEN, quantizer, &[0.3, 0.0, 0.1]);
             vec![case(Quantizer::Sign), case(Quantizer::Int2)]
@@ -87,11 +86,11 @@ fn cases(op: &str) -> Vec<Case> {
 /// Every decoding kernel, with one new token or several, and document masking in each profile.
 fn decoding_and_documents() -> Vec<Case> {
     let decoding = [
-        (Precision::Bf16, 3, 32),
-        (Precision::Bf16, 1, 64),
-        (Precision::Bf16, 3, 128),
-        (Precision::Grid, 3, 48),
-        (Precision::Grid, 1, 128),
+        (Profile::Bf16, 3, 32),
+        (Profile::Bf16, 1, 64),
+        (Profile::Bf16, 3, 128),
+        (Profile::Grid, 3, 48),
+        (Profile::Grid, 1, 128),
     ];
     let decoding = decoding.map(|(precision, tokens, head_dim)| {
         let seq_len = CACHED + tokens;
@@ -99,8 +98,8 @@ fn decoding_and_documents() -> Vec<Case> {
         attention::decode_case(extents, precision, &[0..CACHED, CACHED..seq_len].map(|it| [it]))
     });
     let extents = Extents { sequences: 1, seq_len: ROWS, heads: 1, kv_heads: 1, head_dim: 64 };
-    let documents = [Precision::Bf16, Precision::Grid]
-        .map(|it| attention::documents_case(extents, it, &DOCUMENTS));
+    let documents =
+        [Profile::Bf16, Profile::Grid].map(|it| attention::documents_case(extents, it, &DOCUMENTS));
     decoding.into_iter().chain(documents).collect()
 }
 

@@ -12,8 +12,8 @@ use neuroshard_base::units::format_si;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::tuning::Launches;
 use neuroshard_kernels::backend::{DeviceKind, Unavailable};
+use neuroshard_kernels::ops::{DeviceType, Profile};
 use neuroshard_train::parallel::{gpu_slowdown, slowdown_source};
-use neuroshard_train::train::Profile;
 
 use super::tasks::{GpuTask, OpenedGpu};
 use super::train_run::{TrainOutput, train, without_home};
@@ -21,7 +21,7 @@ use super::worker::{GpuWorker, TaskError};
 use super::workloads::{
     MeasuredSpeed, SPEED_PRESET, Workload, WorkloadKind, WorkloadSize, speed_plan,
 };
-use super::{EntryStatus, GpuReportEntry, SelfTest, profile_name, simplified};
+use super::{EntryStatus, GpuReportEntry, SelfTest, simplified};
 
 /// Tests all visible GPUs, and shows each entry of the report to `observer` as soon as it is known.
 /// Ends within ten minutes. Returns whether they can train in both profiles.
@@ -37,14 +37,15 @@ pub fn diagnose_gpu(observer: &mut dyn FnMut(GpuReportEntry)) -> Result<bool, Un
         Unavailable { key: "device.kind", reason: error.to_string() }
     })?;
     let mut self_test = SelfTest::new(system, Launches::default());
-    self_test.run(&mut worker, &PROFILES, observer);
+    let profiles = Vec::from_iter(Profile::all_on(DeviceType::Gpu));
+    self_test.run(&mut worker, &profiles, observer);
 
     // A GPU in exclusive mode serves only one process at a time.
     worker.stop();
 
     let mut diagnosis =
         Diagnosis { worker, observer, self_test, gpus, deadline, problems: Vec::new() };
-    for profile in PROFILES {
+    for profile in Profile::all_on(DeviceType::Gpu) {
         diagnosis.train_everywhere(profile);
     }
     diagnosis.compare("packed documents", WorkloadKind::PackedDocuments);
@@ -121,10 +122,9 @@ impl Diagnosis<'_> {
     /// Runs `train` on each GPU, and then on all together.
     fn train_everywhere(&mut self, profile: Profile) {
         // In `bf16`, only GPUs of one model have the same bits.
-        let can_cooperate =
-            profile == Profile::Grid || self.gpus.iter().all(|it| *it == self.gpus[0]);
+        let can_cooperate = profile.is_exact() || self.gpus.iter().all(|it| *it == self.gpus[0]);
         let all = (self.gpus.len() > 1 && can_cooperate).then_some(Place::AllGpus);
-        let section = if profile == Profile::Grid { GRID_RUNS } else { BF16_RUNS };
+        let section = if profile.is_exact() { GRID_RUNS } else { BF16_RUNS };
         let mut references = HashMap::new();
         for place in (0..self.gpus.len()).map(Place::Gpu).chain(all) {
             let outcome = self.check_training(profile, place, &mut references);
@@ -147,7 +147,7 @@ impl Diagnosis<'_> {
         let TrainOutput { state_hash, link } = self.train(profile, place)?;
         let first_of_model = |index| self.gpus.iter().position(|it| *it == self.gpus[index]);
         let other = match place {
-            _ if profile == Profile::Grid => Place::Cpu,
+            _ if profile.is_exact() => Place::Cpu,
             Place::Gpu(index) => Place::Gpu(first_of_model(index).unwrap_or(index)),
             _ => FIRST_GPU,
         };
@@ -172,7 +172,7 @@ impl Diagnosis<'_> {
             }
         };
         let size = self.size().settings(self.gpus.len());
-        let profile = profile_name(profile);
+        let profile = profile.name();
         let settings = format!("{size} {device} numerics.profile={profile} optim.kind=muon");
         train(ranks, &settings, self.deadline)
     }
@@ -222,7 +222,8 @@ impl Diagnosis<'_> {
     }
 
     fn measure_speeds(&mut self) {
-        let [Some(grid), Some(bf16)] = PROFILES.map(|profile| self.measure_speed(profile)) else {
+        let speeds = [Profile::Grid, Profile::Bf16].map(|profile| self.measure_speed(profile));
+        let [Some(grid), Some(bf16)] = speeds else {
             return;
         };
         let mut text = format!("{:.2} times as long, measured", grid.step_s / bf16.step_s);
@@ -248,7 +249,7 @@ impl Diagnosis<'_> {
         if status == EntryStatus::Failed {
             self.problems.push(Problem { profile, status, place: FIRST_GPU });
         }
-        let name = format!("{SPEED_PRESET} in {}", profile_name(profile));
+        let name = format!("{SPEED_PRESET} in {}", profile.name());
         (self.observer)(GpuReportEntry::new(SPEED, &name, status, &text));
         speed.ok()
     }
@@ -256,7 +257,7 @@ impl Diagnosis<'_> {
     /// Reports the verdict for each profile, and returns whether both work.
     fn conclude(&mut self) -> bool {
         let mut is_ready = true;
-        for profile in PROFILES {
+        for profile in Profile::all_on(DeviceType::Gpu) {
             // A run on a healthy GPU may have cached a pass for the model of a faulty one.
             self.self_test.save(profile);
             let places = |status| {
@@ -280,7 +281,7 @@ impl Diagnosis<'_> {
                 (EntryStatus::Passed, format!("{subject} can train"))
             };
             is_ready &= matches!(status, EntryStatus::Passed | EntryStatus::Fallback);
-            (self.observer)(GpuReportEntry::new("Result", profile_name(profile), status, &text));
+            (self.observer)(GpuReportEntry::new("Result", profile.name(), status, &text));
         }
         is_ready
     }
@@ -312,7 +313,6 @@ fn describe_speed(speed: &MeasuredSpeed) -> String {
 }
 
 const FIRST_GPU: Place = Place::Gpu(0);
-const PROFILES: [Profile; 2] = [Profile::Grid, Profile::Bf16];
 /// Leaves a minute to describe the host, and for the last worker to exit.
 const TIME_LIMIT: Duration = Duration::from_secs(9 * 60);
 

@@ -29,8 +29,8 @@ use neuroshard_kernels::backend::Unavailable;
 use neuroshard_kernels::backend::cuda::{Cuda, modules};
 use neuroshard_kernels::backend::tuning::Launches;
 use neuroshard_kernels::cases::OPERATIONS;
-use neuroshard_kernels::ops::Kernels;
-use neuroshard_train::train::{Numerics, Profile};
+use neuroshard_kernels::ops::Profile;
+use neuroshard_kernels::ops::{DeviceType, Kernels};
 pub use report::{EntryStatus, GpuReportEntry};
 use tasks::{CaseResults, GpuTask};
 pub use tasks::{describe_driver, describe_gpu};
@@ -72,10 +72,6 @@ fn simplified(launches: Launches, ops: &[&str]) -> Launches {
     ops.iter().fold(launches, |launches, op| launches.with_simplest_kernels(op))
 }
 
-fn profile_name(profile: Profile) -> &'static str {
-    Numerics { profile }.precision().name()
-}
-
 /// The self-test of one GPU, with its results so far.
 struct SelfTest {
     /// The GPU, its driver, this build and the code of the kernels.
@@ -105,8 +101,7 @@ impl OperationResult {
     }
 
     fn entry(&self) -> GpuReportEntry {
-        let profile =
-            self.profile.map_or_else(String::new, |it| format!(" in {}", profile_name(it)));
+        let profile = self.profile.map_or_else(String::new, |it| format!(" in {}", it.name()));
         let name = format!("{}{profile}", self.op);
         GpuReportEntry::new(SECTION, &name, self.status, &self.lines.join("\n"))
     }
@@ -125,7 +120,7 @@ impl SelfTest {
         observer: &mut dyn FnMut(GpuReportEntry),
     ) {
         for (op, ..) in OPERATIONS {
-            for profile in [None, Some(Profile::Grid), Some(Profile::Bf16)] {
+            for profile in [None].into_iter().chain(Profile::all_on(DeviceType::Gpu).map(Some)) {
                 let is_user = |it: &Profile| profile.is_none_or(|own| own == *it);
                 let is_needed = profiles.iter().any(|it| is_user(it) && !self.has_ended(*it));
                 if is_needed && !cases::cases_of_profile(op, profile, None).is_empty() {
@@ -248,7 +243,7 @@ impl SelfTest {
     fn cache_path(&self, profile: Profile) -> Option<PathBuf> {
         let key = format!("{} {:?}", self.system, self.launches);
         let key = Hash::digest(Domain::Bench, key.as_bytes());
-        let name = format!("gpu-self-test-{}-{key}.txt", profile_name(profile));
+        let name = format!("gpu-self-test-{}-{key}.txt", profile.name());
         Some(files::user_cache_dir()?.join(name))
     }
 }

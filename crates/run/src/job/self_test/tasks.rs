@@ -11,9 +11,9 @@ use neuroshard_kernels::backend::Unavailable;
 use neuroshard_kernels::backend::cuda::{Cuda, driver};
 use neuroshard_kernels::backend::tuning::{Launches, device_model};
 use neuroshard_kernels::cases::equal::{BitComparison, check};
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::ops::{Kernels, OpError};
 use neuroshard_train::bench::ExactSums;
-use neuroshard_train::train::Profile;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -135,7 +135,7 @@ impl<'a> TaskRunner<'a> {
             }
         }
         let mut has_failed = !lines.is_empty();
-        if op == "matmul" && profile == Some(Profile::Grid) {
+        if op == "matmul" && profile.is_some_and(Profile::is_exact) {
             (self.begin)("the check of exact sums".to_owned());
             let sums = ExactSums::measure(gpu)?;
             has_failed |= !sums.has_passed();

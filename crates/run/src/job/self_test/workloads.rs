@@ -7,14 +7,14 @@ use neuroshard_base::crypto::{Domain, Hasher};
 use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_data::{Batch, DOCUMENT_START};
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model as model;
 use neuroshard_model::{DecodingBatch, DecodingRequest, PackedModel};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train;
-use neuroshard_train::train::{Plan, Profile, StopReasons, Trainer};
+use neuroshard_train::train::{Plan, StopReasons, Trainer};
 use serde::{Deserialize, Serialize};
 
-use super::profile_name;
 use super::worker::TaskError;
 use crate::config::RunConfig;
 use crate::job::{Error, GenerateOptions, free_bytes, place_layers, plan_without_data};
@@ -127,8 +127,7 @@ pub fn speed_plan(profile: Profile, micro_batch_sequences: usize) -> Result<Plan
 }
 
 fn plan(profile: Profile, settings: &str) -> Result<Plan, Error> {
-    let settings =
-        format!("numerics.profile={} optim.warmup_steps=1 {settings}", profile_name(profile));
+    let settings = format!("numerics.profile={} optim.warmup_steps=1 {settings}", profile.name());
     let settings = Vec::from_iter(settings.split_whitespace().map(str::to_owned));
     plan_without_data(&RunConfig::from_text("doctor", "", &settings)?)
 }

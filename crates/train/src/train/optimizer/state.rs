@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
+use neuroshard_kernels::ops::{Kernels, Profile, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 use neuroshard_model::{Bucket, Dims, HeadParams, TiedHead, compute_dtype, fill_initial_weight};
 
@@ -38,7 +38,7 @@ pub(crate) struct State {
     pub frozen: Option<Vec<Bucket<Tensor>>>,
     /// One for each frozen table, if the adapter trains tokens.
     pub token_rows: Vec<TokenRows>,
-    precision: Precision,
+    precision: Profile,
     pub m: Vec<Bucket<Tensor>>,
     /// Second moments. Those of weights that use Muon are empty.
     pub v: Vec<Bucket<Tensor>>,

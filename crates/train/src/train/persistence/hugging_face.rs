@@ -10,21 +10,21 @@ use std::thread::{Builder, JoinHandle};
 use neuroshard_base::{error_chain, files};
 use neuroshard_data::Dataset;
 use neuroshard_formats::checkpoint::SavedCheckpoint;
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 
 use crate::train::observer::{Observer, TrainEvent};
 use crate::train::provenance::{ExportFormat, ExportManifest};
 use crate::train::settings::setup::RunSetup;
 use crate::train::signals::StopSignal;
 use crate::train::weights::{self, CheckpointWeights, StoredWeights};
-use crate::train::{Config, Error, Profile};
+use crate::train::{Config, Error};
 
 /// What an export needs besides the checkpoint.
 #[derive(Clone)]
 struct ExportOptions {
     /// It has the tokenizer.
     dataset: Arc<Dataset>,
-    precision: Precision,
+    precision: Profile,
     stop: StopSignal,
 }
 
@@ -34,7 +34,7 @@ impl ExportOptions {
         let Self { dataset, precision, stop } = self;
         let model = CheckpointWeights::new(saved)?;
         let format = model.dims().lora.map_or(ExportFormat::default(), |_| ExportFormat::Adapter);
-        let profile = if precision == Precision::F32 { Profile::F32 } else { Profile::Grid };
+        let profile = precision.for_inference();
         let mut exporter = weights::Exporter::new(&model, Some(dataset.tokenizer()), precision);
         exporter.stop = stop;
         exporter.write(out, ExportManifest::for_model(&model, format, profile)?).map(drop)

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::Dims;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -47,42 +47,6 @@ pub struct Numerics {
     /// that any machine should be able to audit. A run that starts from another inherits `"f32"`,
     /// but not `"bf16"`.
     pub profile: Profile,
-}
-
-/// A numerics profile; see docs/internals/arithmetic.md.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Profile {
-    /// Mixed precision whose sums are exact, so that NVIDIA GPUs and CPUs compute the same bits.
-    /// See docs/understand/grid-arithmetic.md.
-    #[default]
-    Grid,
-    /// The native mixed precision of GPUs. It repeats bit for bit on one kind of GPU.
-    Bf16,
-    /// The reference, with everything in f32. It runs on CPUs, which all compute the same bits.
-    F32,
-}
-
-impl Numerics {
-    /// The precision of matmuls.
-    pub fn precision(&self) -> Precision {
-        match self.profile {
-            Profile::F32 => Precision::F32,
-            Profile::Bf16 => Precision::Bf16,
-            Profile::Grid => Precision::Grid,
-        }
-    }
-}
-
-impl Profile {
-    /// Its name in a config file.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::F32 => "f32",
-            Self::Bf16 => "bf16",
-            Self::Grid => "grid",
-        }
-    }
 }
 
 /// `[train]`: the length of the run, its batch, and the intervals of periodic work.

@@ -19,11 +19,12 @@ use neuroshard_model::{Dims, optim};
 use schemars::schema_for;
 use serde_json::{Value, json};
 
-use super::config::{Config, Numerics, Profile, Run};
+use super::config::{Config, Numerics, Run};
 use super::facts::SettingFacts;
 use super::plan::PlanSections;
 use crate::parallel;
 use crate::train::PrivacyConfig;
+use neuroshard_kernels::ops::Profile;
 
 /// What the fields of the tables of a job say about their keys.
 static FACTS: LazyLock<SettingFacts> = LazyLock::new(|| {
@@ -131,7 +132,7 @@ pub const ARITHMETIC_KEY: &str = "arithmetic";
 /// Whether the hash of a job in `profile` covers `key`, which has `value`.
 fn is_covered(key: &str, value: &str, profile: Profile) -> bool {
     is_part_of_job(key)
-        && (profile == Profile::Bf16 || FACTS.get(key, "only_in_bf16").is_none())
+        && (!profile.is_exact() || FACTS.get(key, "only_in_bf16").is_none())
         && FACTS.get(key, "covered_by").is_none()
         && implied_value(key) != Some(value)
 }

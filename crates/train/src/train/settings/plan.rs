@@ -9,13 +9,12 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data as data;
 use neuroshard_data::{DataError, Dataset, Loader, MixtureIdentity, ReadPositions};
-use neuroshard_kernels::ops::Precision;
-use neuroshard_kernels::ops::matmul::GRID_GROUP;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model as model;
 use neuroshard_model::{Dims, Growth, optim};
 use serde::Serialize;
 
-use super::config::{Config, Numerics, Profile, Run};
+use super::config::{Config, Numerics, Run};
 use super::identity::{differing_settings, hash_settings, job_settings};
 use crate::parallel;
 use crate::parallel::largest_divisor;
@@ -46,7 +45,7 @@ pub struct Plan {
     /// Whether activation checkpointing is on.
     pub recompute: bool,
     /// The arithmetic.
-    pub precision: Precision,
+    pub precision: Profile,
     pub privacy: PrivacyConfig,
     /// Seed of every random number.
     pub seed: u64,
@@ -79,10 +78,10 @@ impl Plan {
         let mut parallel = parts.parallel.clone();
         parallel.shards = parallel.shards(train.sub_batch_sequences());
         let shard_sequences = train.sub_batch_sequences() / parallel.shards;
-        let at_most = match (train.micro_batch_sequences, parts.numerics.profile) {
-            (0, Profile::Bf16) => gpu_micro_batch(train.seq_len),
-            (0, _) => default_micro_batch(train.seq_len),
-            (sequences, _) => sequences,
+        let at_most = match train.micro_batch_sequences {
+            0 if parts.numerics.profile.is_exact() => default_micro_batch(train.seq_len),
+            0 => gpu_micro_batch(train.seq_len),
+            sequences => sequences,
         };
         train.micro_batch_sequences =
             if parts.privacy.is_on() { 1 } else { largest_divisor(shard_sequences, at_most) };
@@ -97,7 +96,7 @@ impl Plan {
             optim: parts.optim.clone(),
             dims,
             recompute: parts.model.recompute(),
-            precision: parts.numerics.precision(),
+            precision: parts.numerics.profile,
             privacy: *parts.privacy,
             seed: parts.run.seed,
             grad_accum_steps: train.batch_sequences / train.micro_batch_sequences,
@@ -239,10 +238,12 @@ impl Plan {
 impl PlanSections<'_> {
     fn check_grid_heads(&self, errors: &mut ValidationErrors) {
         let head_dim = self.model.dims().map_or(0, |dims| dims.head_dim);
+        let Some(most) = self.numerics.profile.group_len() else { return };
+        let name = self.numerics.profile.name();
         errors.require(
-            self.numerics.profile != Profile::Grid || head_dim <= GRID_GROUP,
+            head_dim <= most,
             "model.head_dim",
-            format!("grid supports at most {GRID_GROUP}; use more heads, or numerics.profile=f32"),
+            format!("{name} supports at most {most}; use more heads, or numerics.profile=f32"),
         );
     }
 

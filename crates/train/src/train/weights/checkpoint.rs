@@ -7,7 +7,7 @@ use neuroshard_base::files::Storage;
 use neuroshard_collective::single_rank;
 use neuroshard_formats::checkpoint::{Attachment, SavedCheckpoint, TensorGroup, TensorSliceMut};
 use neuroshard_formats::export::{BaseModelName, SavedModules};
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::{Kernels, Profile};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::Dims;
 
@@ -137,7 +137,7 @@ impl StoredWeights for CheckpointWeights {
     fn load(
         &self,
         kernels: &dyn Kernels,
-        precision: Precision,
+        precision: Profile,
         name: &str,
         shape: &[usize],
     ) -> Result<Tensor, Error> {

@@ -11,11 +11,10 @@ use neuroshard_formats::export::{
     AdapterWeights, BaseModelName, CONFIG_FILE, Contents, ExportDtype, ExportSummary, GgufContents,
     HfConfig, KeptFile, TOKENIZER_FILE, TextFiles, Weight,
 };
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::MergeLoss;
 
 use super::{Error, StoredWeights};
-use crate::train::Profile;
 use crate::train::private::SECRET_NAME_FILE;
 use crate::train::provenance::{
     CARD_FILE, ExportFormat, ExportManifest, ExportWriter, ExportedWeights, publish,
@@ -26,7 +25,7 @@ use crate::train::signals::StopSignal;
 pub struct Exporter<'a> {
     model: &'a dyn StoredWeights,
     tokenizer: Option<&'a Tokenizer>,
-    precision: Precision,
+    precision: Profile,
     /// Replaces the name of an adapter's base model.
     pub base_name: Option<BaseModelName>,
     /// Cancels the export with an error.
@@ -56,7 +55,7 @@ impl<'a> Exporter<'a> {
     pub fn new(
         model: &'a dyn StoredWeights,
         tokenizer: Option<&'a Tokenizer>,
-        precision: Precision,
+        precision: Profile,
     ) -> Self {
         let loss = MergeLoss::default();
         Self { model, tokenizer, precision, base_name: None, stop: StopSignal::new(), loss }
@@ -114,7 +113,7 @@ impl<'a> Exporter<'a> {
         let summary = self.write_version_3(out, format, note)?;
         if let ExportFormat::HuggingFace { weights, .. } = format
             && weights == ExportedWeights::Rounded(ExportDtype::F32)
-            && self.precision != Precision::F32
+            && self.precision.is_mixed_precision()
         {
             let read = |name: &str, values: &mut [f32]| self.model.read_trainable(name, values);
             export::MergedAdapter::write(out, self.model.dims(), read)?;

@@ -20,7 +20,7 @@ use neuroshard_formats::export::{
     BaseModelName, CONFIG_FILE, GENERATION_CONFIG, HfWeightReader, SavedModules, end_tokens,
     trained_context,
 };
-use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
+use neuroshard_kernels::ops::{Kernels, Profile, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::{Dims, MergeLoss, add_token_deltas, is_lora_factor, merge_adapter};
 
@@ -110,7 +110,7 @@ pub trait StoredWeights: ModelFiles + Send + Sync {
     fn load(
         &self,
         kernels: &dyn Kernels,
-        precision: Precision,
+        precision: Profile,
         name: &str,
         shape: &[usize],
     ) -> Result<Tensor, Error> {
@@ -120,7 +120,7 @@ pub trait StoredWeights: ModelFiles + Send + Sync {
     /// Reads the sum of a weight and its adapter, and adds to `loss` what rounding that would lose.
     fn read_merged(
         &self,
-        precision: Precision,
+        precision: Profile,
         name: &str,
         values: &mut [f32],
         loss: &mut MergeLoss,
@@ -140,7 +140,7 @@ pub fn context_length_in(files: &[Attachment], seq_len: usize) -> usize {
 fn load_through_host(
     model: &(impl StoredWeights + ?Sized),
     kernels: &dyn Kernels,
-    precision: Precision,
+    precision: Profile,
     name: &str,
     shape: &[usize],
 ) -> Result<Tensor, Error> {

@@ -1,6 +1,6 @@
 //! Tolerances for comparisons with the reference.
 
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::Dims;
 
 /// The allowed error of a logit, a loss, or a gradient of the mean loss of `rows` tokens. It is
@@ -19,11 +19,11 @@ use neuroshard_model::Dims;
 /// The tolerance is twice this in f32, because norms, softmax and cancellation make errors larger.
 /// In mixed precision it is three times this, because norms and softmax use small differences of
 /// rounded values.
-pub fn tolerance(precision: Precision, dims: &Dims, rows: usize) -> f64 {
+pub fn tolerance(precision: Profile, dims: &Dims, rows: usize) -> f64 {
     let longest = dims.width.max(2 * dims.ffn).max(dims.vocab).max(rows) as f64;
     let (allowed, each) = match precision {
-        Precision::F32 => (2.0, (longest / 2.0).sqrt() * 2f64.powi(-24)),
-        Precision::Bf16 | Precision::Grid => (3.0, 2f64.powi(-9)),
+        Profile::F32 => (2.0, (longest / 2.0).sqrt() * 2f64.powi(-24)),
+        Profile::Bf16 | Profile::Grid => (3.0, 2f64.powi(-9)),
     };
     allowed * each * (2.0 * 8.0 * (dims.layers + 1) as f64).sqrt()
 }

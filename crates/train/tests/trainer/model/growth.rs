@@ -1,7 +1,7 @@
 //! A grown model computes the same outputs as before, and all its new weights learn.
 
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::{Kernels, Profile};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::{ActivationMode, Dims, GrownState, Growth, NeuroLlm, Params};
 
@@ -9,7 +9,7 @@ use super::{SEQUENCES, mean, model, qwens, step};
 
 /// The f32 weights of [`model`].
 fn weights(kernels: &dyn Kernels, dims: &Dims) -> Params<Tensor> {
-    model(kernels, dims, Precision::F32).params
+    model(kernels, dims, Profile::F32).params
 }
 
 fn grown(growth: &Growth, state: GrownState, to: &Dims, old: &Params<Tensor>) -> Params<Tensor> {
@@ -68,12 +68,12 @@ fn growth_preserves_losses_bitwise() {
     for tied in [false, true] {
         let from = small(tied);
         // All SIMD levels are bitwise identical, so only one has to cover every growth.
-        keeps_losses(SimdLevel::best(), Precision::F32, &from, &targets(&from));
+        keeps_losses(SimdLevel::best(), Profile::F32, &from, &targets(&from));
         // Only new layers leave the groups that `grid` rounds together unchanged.
-        keeps_losses(SimdLevel::best(), Precision::Grid, &from, &targets(&from)[..2]);
+        keeps_losses(SimdLevel::best(), Profile::Grid, &from, &targets(&from)[..2]);
     }
     let from = small(false);
-    keeps_losses(SimdLevel::PORTABLE, Precision::F32, &from, &targets(&from)[9..]);
+    keeps_losses(SimdLevel::PORTABLE, Profile::F32, &from, &targets(&from)[9..]);
 }
 
 #[test]
@@ -83,13 +83,13 @@ fn qwen_growth_preserves_losses_bitwise() {
         let norm_eps = Growth::norm_eps(&from, 128);
         let larger = Dims { width: 128, norm_eps, layers: 2, heads: 9, kv_heads: 3, ..from };
         let targets = [("larger", larger), ("more keys", Dims { kv_heads: 6, ..from })];
-        keeps_losses(SimdLevel::best(), Precision::F32, &from, &targets);
+        keeps_losses(SimdLevel::best(), Profile::F32, &from, &targets);
     }
 }
 
 fn keeps_losses(
     level: SimdLevel,
-    precision: Precision,
+    precision: Profile,
     from: &Dims,
     targets: &[(&'static str, Dims)],
 ) {
@@ -109,12 +109,12 @@ fn other_widths_and_new_tokens_change_little() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     for tied in [false, true] {
         let from = small(tied);
-        let old = model(&cpu, &from, Precision::F32);
+        let old = model(&cpu, &from, Profile::F32);
         let want = step(&cpu, &old, SEQUENCES, ActivationMode::Stored).0;
         let to = Dims { width: 48, norm_eps: Growth::norm_eps(&from, 48), ..from };
         let wider = Growth::new(from, to, 5).unwrap();
         let params = grown(&wider, GrownState::Weights, &to, &weights(&cpu, &from));
-        let new = NeuroLlm::new(&cpu, to, Precision::F32, params, 64).unwrap();
+        let new = NeuroLlm::new(&cpu, to, Profile::F32, params, 64).unwrap();
         let got = step(&cpu, &new, SEQUENCES, ActivationMode::Stored).0;
         for (got, want) in got.iter().zip(&want) {
             assert!((got - want).abs() < 1e-4, "width, tied {tied}: {got} is not {want}");
@@ -123,7 +123,7 @@ fn other_widths_and_new_tokens_change_little() {
         let to = Dims { vocab: 67, ..from };
         let growth = Growth::new(from, to, 5).unwrap();
         let params = grown(&growth, GrownState::Weights, &to, &weights(&cpu, &from));
-        let new = NeuroLlm::new(&cpu, to, Precision::F32, params, 64).unwrap();
+        let new = NeuroLlm::new(&cpu, to, Profile::F32, params, 64).unwrap();
         let got = step(&cpu, &new, SEQUENCES, ActivationMode::Stored).0;
         let most = (67f32 / 61.0).ln() + 1e-5;
         for (got, want) in got.iter().zip(&want) {
@@ -141,7 +141,7 @@ fn all_new_weights_learn() {
         for (what, to) in targets(&from) {
             let growth = Growth::new(from, to, 5).unwrap();
             let params = grown(&growth, GrownState::Weights, &to, &weights(&cpu, &from));
-            let mut new = NeuroLlm::new(&cpu, to, Precision::F32, params, 64).unwrap();
+            let mut new = NeuroLlm::new(&cpu, to, Profile::F32, params, 64).unwrap();
             let before = step(&cpu, &new, SEQUENCES, ActivationMode::Stored);
             let params = new.params.as_mut().zip(before.1.params.as_ref());
             params.map(|_, (weight, gradient)| {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use neuroshard_kernels::backend::cpu::Cpu;
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::{
     CacheScope, DecodingBatch, DecodingRequest, DecodingWork, LogitBias, PackedModel, Sampling,
 };
@@ -64,7 +64,7 @@ pub fn check_wrong_guess(cpu: &Cpu, model: &PackedModel) {
 
 #[test]
 fn without_guesses_the_work_does_not_depend_on_the_text() {
-    let (cpu, model) = load(Precision::F32);
+    let (cpu, model) = load(Profile::F32);
     let passes = [false, true].map(|no_guesses| {
         let mut batch = DecodingBatch::new(&cpu, &model, &[], u64::MAX);
         let request = DecodingRequest { prompt: vec![1; 9], max_tokens: 17, ..Default::default() };
@@ -79,7 +79,7 @@ fn without_guesses_the_work_does_not_depend_on_the_text() {
 
 #[test]
 fn a_quote_or_an_edit_takes_few_passes() {
-    for precision in [Precision::F32, Precision::Grid] {
+    for precision in [Profile::F32, Profile::Grid] {
         let (cpu, model) = load(precision);
         let text = Vec::from_iter(0..40);
         // Four tokens take a pass each, and then each pass gives twice as many as the last.
@@ -95,7 +95,7 @@ fn a_quote_or_an_edit_takes_few_passes() {
 
 #[test]
 fn a_sequence_guesses_less_after_failures_and_in_a_full_batch() {
-    let (cpu, model) = load(Precision::F32);
+    let (cpu, model) = load(Profile::F32);
     // The same four tokens never continue alike.
     let misleading = Vec::from_iter((10..50).flat_map(|token| [1, 2, 3, 4, token]));
     let work = measure(&cpu, &model, [&[0], &misleading], 1);
@@ -107,7 +107,7 @@ fn a_sequence_guesses_less_after_failures_and_in_a_full_batch() {
 
 #[test]
 fn guesses_after_a_stop_token_do_not_enter_the_prefix_cache() {
-    let (cpu, model) = load(Precision::Grid);
+    let (cpu, model) = load(Profile::Grid);
     let mut batch = DecodingBatch::new(&cpu, &model, &[20], u64::MAX).with_prefix_cache(u64::MAX);
     let text = Vec::from_iter(0..40);
     follow_script(&cpu, &model, &mut batch, &[20], [&text, &text], 1);
@@ -119,7 +119,7 @@ fn guesses_after_a_stop_token_do_not_enter_the_prefix_cache() {
 
 #[test]
 fn sampling_with_penalties_draws_the_same_tokens() {
-    let (cpu, model) = load(Precision::Grid);
+    let (cpu, model) = load(Profile::Grid);
     let mut batch = DecodingBatch::new(&cpu, &model, &[], u64::MAX);
     for seed in 0..8 {
         // A text of two tokens matches itself by chance. Its KV cache grows on the way.

@@ -7,7 +7,7 @@ mod prefix_cache;
 
 use neuroshard_base::rng;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_kernels::ops::{Kernels, Profile};
 use neuroshard_kernels::tensor::Tensor;
 use neuroshard_model::{
     ActivationMode, Activations, BlockParams, DecodingBatch, DecodingRequest, Dims, KvCache,
@@ -44,7 +44,7 @@ fn qwens(dims: Dims) -> [Dims; 2] {
     [Dims { qkv_bias: true, ..dims }, Dims { qk_norm: true, rope_scaling, ..dims }]
 }
 
-fn model(kernels: &dyn Kernels, dims: &Dims, precision: Precision) -> NeuroLlm {
+fn model(kernels: &dyn Kernels, dims: &Dims, precision: Profile) -> NeuroLlm {
     let mut params = Params::random(kernels, dims, 7).unwrap();
     // Larger weights than a fresh model's, so that every path carries a gradient; norms that vary.
     params.as_mut().map(|name, tensor| {
@@ -115,7 +115,7 @@ fn assert_same(what: &str, a: &(Vec<f32>, Gradients), b: &(Vec<f32>, Gradients))
 fn gradients_match_finite_differences() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     for tied in [false, true] {
-        let mut model = model(&cpu, &dims(tied), Precision::F32);
+        let mut model = model(&cpu, &dims(tied), Profile::F32);
         let (_, grads) = step(&cpu, &model, SEQUENCES, ActivationMode::Stored);
         for (name, grad) in grads.params.as_ref().into_named() {
             // Along the gradient itself, the difference is largest relative to rounding errors.
@@ -143,7 +143,7 @@ fn gradients_match_finite_differences() {
 
 #[test]
 fn results_are_independent_of_micro_batch_recompute_level_and_threads() {
-    for precision in [Precision::F32, Precision::Grid] {
+    for precision in [Profile::F32, Profile::Grid] {
         for tied in [false, true] {
             let cpu = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
             let whole = model(&cpu, &dims(tied), precision);
@@ -168,7 +168,7 @@ fn results_are_independent_of_micro_batch_recompute_level_and_threads() {
 fn qwens_are_bitwise_identical_in_micro_batches_recomputed_and_decoded() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     for dims in qwens(Dims { layers: 2, ..dims(true) }) {
-        for precision in [Precision::F32, Precision::Grid] {
+        for precision in [Profile::F32, Profile::Grid] {
             let model = model(&cpu, &dims, precision);
             let want = step(&cpu, &model, SEQUENCES, ActivationMode::Stored);
             let got = step(&cpu, &model, 1, ActivationMode::Recomputed);
@@ -199,12 +199,12 @@ fn optional_weights_start_neutral_and_leave_others_unchanged() {
 
 #[test]
 fn evaluation_gives_the_losses_of_training() {
-    for precision in [Precision::F32, Precision::Grid] {
+    for precision in [Profile::F32, Profile::Grid] {
         evaluates_as_it_trains(precision);
     }
 }
 
-fn evaluates_as_it_trains(precision: Precision) {
+fn evaluates_as_it_trains(precision: Profile) {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     let model = model(&cpu, &dims(false), precision);
     let (want, _) = step(&cpu, &model, SEQUENCES, ActivationMode::Stored);
@@ -224,7 +224,7 @@ fn evaluates_as_it_trains(precision: Precision) {
 
 #[test]
 fn cached_logits_match_the_full_forward_pass() {
-    for precision in [Precision::F32, Precision::Grid] {
+    for precision in [Profile::F32, Profile::Grid] {
         let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
         for tied in [false, true] {
             decodes_as_the_whole(&cpu, model(&cpu, &dims(tied), precision));
@@ -262,7 +262,7 @@ fn decodes_as_the_whole(cpu: &Cpu, model: NeuroLlm) {
 fn batched_generation_matches_single_sequences() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     let params = Params::random(&cpu, &dims(true), 7).unwrap();
-    let model = NeuroLlm::new(&cpu, dims(true), Precision::F32, params, 700).unwrap();
+    let model = NeuroLlm::new(&cpu, dims(true), Profile::F32, params, 700).unwrap();
     let model = PackedModel::new(&cpu, model).unwrap();
     let request = |text: usize| DecodingRequest {
         // Texts 0 and 1 have the same prompt, and text 4 a longer one than a step computes.
@@ -310,7 +310,7 @@ fn bits(x: &[f32]) -> Vec<u32> {
 
 #[test]
 fn continuous_batching_matches_single_sequence_logits() {
-    for precision in [Precision::F32, Precision::Grid] {
+    for precision in [Profile::F32, Profile::Grid] {
         let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
         let alone = model(&cpu, &dims(true), precision);
         let whole = |text: usize| alone.logits(&cpu, &tokens(text as u64)[..40]).unwrap();
@@ -359,7 +359,7 @@ fn come_and_go(cpu: &Cpu, model: &PackedModel, want: &[Vec<f32>]) {
 #[test]
 fn duplicated_sequence_continues_like_the_original() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
-    for precision in [Precision::F32, Precision::Grid] {
+    for precision in [Profile::F32, Profile::Grid] {
         let model = PackedModel::new(&cpu, model(&cpu, &dims(false), precision)).unwrap();
         let mut first = KvCache::new(&cpu, &model, 9).unwrap();
         let text = &tokens(0)[..9];
@@ -387,7 +387,7 @@ fn duplicated_sequence_continues_like_the_original() {
 fn long_prompts_are_chunked() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     let params = Params::random(&cpu, &dims(true), 7).unwrap();
-    let long = NeuroLlm::new(&cpu, dims(true), Precision::F32, params, 2500).unwrap();
+    let long = NeuroLlm::new(&cpu, dims(true), Profile::F32, params, 2500).unwrap();
     let texts = [2500, 3, 1030, 1].map(|count| tokens(0).into_iter().cycle().take(count).collect());
     let want: Vec<_> =
         texts.iter().map(|text: &Vec<u32>| long.logits(&cpu, text).unwrap()).collect();

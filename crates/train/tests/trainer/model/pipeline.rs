@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_model::{
     DecodingPipeline, DecodingStage, Dims, KvCache, ModelError, NeuroLlm, NewTokens, PackedModel,
@@ -64,7 +64,7 @@ fn decode(cpu: &Cpu, model: &PackedModel) -> Vec<u32> {
     logits.into_iter().map(f32::to_bits).collect()
 }
 
-fn check(dims: Dims, precision: Precision) {
+fn check(dims: Dims, precision: Profile) {
     let cpu = Arc::new(Cpu::new(SimdLevel::best(), 2).unwrap());
     let params = Params::random(&*cpu, &dims, 7).unwrap();
     let mut weights = BTreeMap::new();
@@ -117,7 +117,7 @@ fn check(dims: Dims, precision: Precision) {
 #[test]
 fn stages_compute_the_logits_of_one_machine_whenever_they_fail() {
     let [qwen2, qwen3] = qwens(dims(true));
-    check(qwen2, Precision::F32);
-    check(qwen3, Precision::Grid);
-    check(Dims { cut_every: 1, ..dims(false) }, Precision::Grid);
+    check(qwen2, Profile::F32);
+    check(qwen3, Profile::Grid);
+    check(Dims { cut_every: 1, ..dims(false) }, Profile::Grid);
 }

@@ -1,7 +1,7 @@
 //! The prefix cache saves work within its memory, and changes no bit.
 
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
-use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::Profile;
 use neuroshard_model::{
     CacheScope, DecodingBatch, DecodingRequest, KvCache, NeuroLlm, NewTokens, PackedModel, Params,
     TokenLogprobs,
@@ -9,7 +9,7 @@ use neuroshard_model::{
 
 use super::dims;
 
-pub fn load(precision: Precision) -> (Cpu, PackedModel) {
+pub fn load(precision: Profile) -> (Cpu, PackedModel) {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let params = Params::random(&cpu, &dims(true), 7).unwrap();
     let model = NeuroLlm::new(&cpu, dims(true), precision, params, 300).unwrap();
@@ -124,7 +124,7 @@ pub fn check_turns(cpu: &Cpu, model: &PackedModel) {
 
 #[test]
 fn later_turns_reuse_earlier_ones_bit_for_bit() {
-    for precision in [Precision::F32, Precision::Grid] {
+    for precision in [Profile::F32, Profile::Grid] {
         let (cpu, model) = load(precision);
         check_turns(&cpu, &model);
     }
@@ -132,7 +132,7 @@ fn later_turns_reuse_earlier_ones_bit_for_bit() {
 
 #[test]
 fn long_caches_grow_and_branch() {
-    for precision in [Precision::F32, Precision::Grid] {
+    for precision in [Profile::F32, Profile::Grid] {
         let (cpu, model) = load(precision);
         let mut batch = DecodingBatch::new(&cpu, &model, &[], u64::MAX).with_prefix_cache(u64::MAX);
         let mut ask = |prompt: &[u32]| complete(&cpu, &model, &mut batch, &request(prompt, 0));
@@ -144,7 +144,7 @@ fn long_caches_grow_and_branch() {
 
 #[test]
 fn the_least_recently_used_entry_yields_to_either_limit() {
-    let (cpu, model) = load(Precision::F32);
+    let (cpu, model) = load(Profile::F32);
     let two = 2 * KvCache::size_bytes(&model, 8);
     for (all_bytes, prefix_bytes) in [(u64::MAX, two), (two, u64::MAX)] {
         let mut batch =
@@ -156,7 +156,7 @@ fn the_least_recently_used_entry_yields_to_either_limit() {
 
 #[test]
 fn clients_take_turns() {
-    let (cpu, model) = load(Precision::F32);
+    let (cpu, model) = load(Profile::F32);
     // There is room for one request at a time.
     let mut batch = DecodingBatch::new(&cpu, &model, &[], KvCache::size_bytes(&model, 8));
     for (number, client) in [0, 0, 0, 0, 1, 1, 2, 3].into_iter().enumerate() {
@@ -173,7 +173,7 @@ fn clients_take_turns() {
 
 #[test]
 fn a_context_is_computed_once_for_each_client() {
-    for precision in [Precision::F32, Precision::Grid] {
+    for precision in [Profile::F32, Profile::Grid] {
         let (cpu, model) = load(precision);
         // It takes more than one pass, and ends within a block of the KV cache.
         let context = 270;
@@ -192,7 +192,7 @@ fn a_context_is_computed_once_for_each_client() {
 
 #[test]
 fn a_request_never_waits_for_the_prefix_of_another_client() {
-    let (cpu, model) = load(Precision::F32);
+    let (cpu, model) = load(Profile::F32);
     for (client, started) in [(0, 1), (1, 2)] {
         let mut batch = DecodingBatch::new(&cpu, &model, &[], u64::MAX);
         batch.add(0, choice(290, 1, None, 0)).unwrap();
@@ -208,7 +208,7 @@ fn a_request_never_waits_for_the_prefix_of_another_client() {
 
 #[test]
 fn finished_sequences_share_the_scores_that_they_have() {
-    let (cpu, model) = load(Precision::Grid);
+    let (cpu, model) = load(Profile::Grid);
     let mut batch = DecodingBatch::new(&cpu, &model, &[], u64::MAX).with_prefix_cache(u64::MAX);
     let mut ask = |request| complete(&cpu, &model, &mut batch, &request);
     assert_eq!(ask(choice(20, 1, None, 0)).0, 0);
@@ -227,7 +227,7 @@ fn finished_sequences_share_the_scores_that_they_have() {
 /// it uses. What it loses to that one is computed again, with the same tokens and scores.
 #[test]
 fn a_full_batch_makes_room_for_another_client() {
-    let (cpu, model) = load(Precision::Grid);
+    let (cpu, model) = load(Profile::Grid);
     let size_bytes = |tokens| KvCache::size_bytes(&model, tokens);
     // Without places; without memory; and without memory while long prompts are being scored.
     for (count, context, cache_bytes, prefix_bytes) in [

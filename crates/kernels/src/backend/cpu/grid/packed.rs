@@ -21,7 +21,7 @@ use crate::backend::cpu::scratch::{LINE, ScratchArrays};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::matmul::{AccumulatorInit, GRID_GROUP};
 use crate::ops::packing::{MatrixSpec, MatrixUsage, PackedWeight};
-use crate::ops::{OpError, Precision, expect_shape, host_slice};
+use crate::ops::{OpError, Profile, expect_shape, host_slice};
 
 /// Where the panels of one block are.
 #[derive(Clone, Copy)]
@@ -100,7 +100,7 @@ impl<'a> PackedMatrix<'a> {
     ) -> Result<Self, OpError> {
         let spec = MatrixSpec { shape: weight.shape(), usage: weight.usage() };
         let blocks = weight.blocks();
-        let division = RowBlocks::new(spec.shape[0], Precision::Grid, blocks.len());
+        let division = RowBlocks::new(spec.shape[0], Profile::Grid, blocks.len());
         let words = host_slice(what, weight.elements())?;
         let this = Self { level, spec, words, blocks, division };
         if let Some(first) = blocks.first() {

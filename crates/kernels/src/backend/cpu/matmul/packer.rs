@@ -20,29 +20,25 @@ use crate::backend::cpu::{Cpu, expect_cpu_profile};
 use crate::ops::packing::{
     MatrixSource, MatrixSpec, PACKED_WEIGHT, PackedElements, PackingBackend,
 };
-use crate::ops::{OpError, Precision, host_slice};
+use crate::ops::{OpError, Profile, host_slice};
 use crate::tensor::{DType, Element, Tensor, ViewMut};
 
 /// The packed matrices so far.
 pub(super) struct HostPacker<'a> {
     cpu: &'a Cpu,
     specs: &'a [MatrixSpec],
-    precision: Precision,
+    precision: Profile,
     words: Tensor,
     /// For each matrix, the words of each block. They ascend.
     blocks: Vec<Vec<Range<usize>>>,
 }
 
 impl<'a> HostPacker<'a> {
-    pub fn new(
-        cpu: &'a Cpu,
-        specs: &'a [MatrixSpec],
-        precision: Precision,
-    ) -> Result<Self, OpError> {
+    pub fn new(cpu: &'a Cpu, specs: &'a [MatrixSpec], precision: Profile) -> Result<Self, OpError> {
         expect_cpu_profile(PACKED_WEIGHT, precision)?;
         let threads = cpu.threads();
         // The GEMM of `f32` needs each matrix in one piece.
-        let regions = if precision == Precision::Grid { threads } else { 1 };
+        let regions = if precision == Profile::Grid { threads } else { 1 };
         let mut blocks = vec![Vec::new(); specs.len()];
         let mut end = 0;
         for region in 0..regions {
@@ -51,7 +47,7 @@ impl<'a> HostPacker<'a> {
                 for block in part(0..division.count, 1, region, regions) {
                     let rows = division.rows(block).len();
                     let size = match precision {
-                        Precision::Grid => BlockLayout::new(cpu.level(), spec, rows).words(),
+                        Profile::Grid => BlockLayout::new(cpu.level(), spec, rows).words(),
                         _ => packed::packed_words([rows, spec.shape[1]]),
                     };
                     blocks.push(end..end + size);
@@ -108,7 +104,7 @@ impl PackingBackend for HostPacker<'_> {
     fn pack(&mut self, index: usize, source: MatrixSource<'_>) -> Result<(), OpError> {
         let spec = self.specs[index];
         let level = self.cpu.level();
-        if self.precision == Precision::Grid {
+        if self.precision == Profile::Grid {
             return self.pack_rows::<bf16>(index, &source, |rows, block_rows, first, words| {
                 BlockLayout::new(level, spec, block_rows).pack(rows, first, words);
             });
@@ -153,15 +149,15 @@ pub(in crate::backend::cpu) struct RowBlocks {
 
 impl RowBlocks {
     /// `count` blocks, which must be a result of [`Self::for_threads`].
-    pub fn new(all_rows: usize, precision: Precision, count: usize) -> Self {
+    pub fn new(all_rows: usize, precision: Profile, count: usize) -> Self {
         // A tile has two panels of `grid`. Splitting one pays only if the blocks are small.
-        let is_small = precision == Precision::Grid && all_rows < 4 * packed::WIDTH * count;
+        let is_small = precision == Profile::Grid && all_rows < 4 * packed::WIDTH * count;
         Self { all_rows, unit: if is_small { LINE } else { packed::WIDTH }, count }
     }
 
     /// The same number of blocks for each thread, unless the matrix has too few panels.
-    fn for_threads(all_rows: usize, precision: Precision, cpu: &Cpu) -> Self {
-        let panel = if precision == Precision::Grid { LINE } else { packed::WIDTH };
+    fn for_threads(all_rows: usize, precision: Profile, cpu: &Cpu) -> Self {
+        let panel = if precision == Profile::Grid { LINE } else { packed::WIDTH };
         let wanted = all_rows.div_ceil(cpu.launches.decode_block_rows);
         let wanted = wanted.next_multiple_of(cpu.threads());
         Self::new(all_rows, precision, wanted.min(all_rows.div_ceil(panel)))
@@ -213,7 +209,7 @@ mod tests {
         for threads in [1, 2, 7, 64] {
             for rows in [1, 17, 130, 576, 1024, 3072, 49_153] {
                 let cpu = Cpu::serial(SimdLevel::PORTABLE, threads);
-                let blocks = RowBlocks::for_threads(rows, Precision::Grid, &cpu);
+                let blocks = RowBlocks::for_threads(rows, Profile::Grid, &cpu);
                 assert!(blocks.count >= threads.min(rows.div_ceil(16)), "{blocks:?}");
                 assert!((0..blocks.count).all(|block| !blocks.rows(block).is_empty()));
                 assert!((0..rows).all(|row| blocks.rows(blocks.block_of(row)).contains(&row)));

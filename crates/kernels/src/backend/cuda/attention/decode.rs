@@ -10,12 +10,12 @@ use crate::backend::cuda::launch::{Call, ROUND_THREADS};
 use crate::backend::cuda::scratch::padded_bytes;
 use crate::backend::cuda::tables::TableKind;
 use crate::ops::attention::{CACHE_BLOCK, Decode, Extents, KEY_TILE, QUERY_TILE, cache_shape};
-use crate::ops::{OpError, Precision};
+use crate::ops::{OpError, Profile};
 use crate::tensor::DType::Bf16;
 
 pub(super) fn decode(cuda: &Cuda, mut args: Decode<'_>) -> Result<(), OpError> {
     let precision = args.precision;
-    if precision == Precision::F32 {
+    if precision == Profile::F32 {
         return Err(OpError::Unsupported { what: OP, precision });
     }
     let e = args.extents(args.qkv.shape()[0]);
@@ -28,7 +28,7 @@ pub(super) fn decode(cuda: &Cuda, mut args: Decode<'_>) -> Result<(), OpError> {
     words.extend(cache_addresses(cuda, &mut args)?);
     cuda.with_table(OP, TableKind::Chunks, words, |chunks| {
         let pass = Pass { cuda, e, out, qkv, chunks, count, caches: chunks.plus(first_cache) };
-        if precision == Precision::Grid { pass.run_grid() } else { pass.run_bf16() }
+        if precision == Profile::Grid { pass.run_grid() } else { pass.run_bf16() }
     })
 }
 
@@ -98,7 +98,7 @@ impl<'a> Pass<'a> {
             64 => ["attention_append_grid_64", "attention_decode_grid_64"],
             _ => ["attention_append_grid_128", "attention_decode_grid_128"],
         };
-        let [_, stride] = cache_shape(0, e.kv_heads, e.head_dim, Precision::Grid);
+        let [_, stride] = cache_shape(0, e.kv_heads, e.head_dim, Profile::Grid);
         let cache_row = |call: Call<'a>| {
             let head_stride = e.head_dim.next_multiple_of(CACHE_BLOCK);
             call.extent(stride).extent(head_stride).extent(e.kv_heads).extent(e.head_dim)

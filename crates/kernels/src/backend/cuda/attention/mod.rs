@@ -12,7 +12,7 @@ use tiles::Tiles;
 
 use super::Cuda;
 use crate::ops::attention::{Backward, Decode, Forward, Kernel};
-use crate::ops::{OpError, Precision};
+use crate::ops::{OpError, Profile};
 
 impl Kernel for Cuda {
     fn attention_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
@@ -46,9 +46,9 @@ impl Kernel for Cuda {
 
 fn forward(cuda: &Cuda, tiles: Tiles, args: Forward<'_>) -> Result<(), OpError> {
     match args.precision {
-        Precision::Bf16 => cuda.bf16_forward(tiles, args),
-        Precision::Grid => grid::forward(cuda, tiles, args),
-        precision @ Precision::F32 => {
+        Profile::Bf16 => cuda.bf16_forward(tiles, args),
+        Profile::Grid => grid::forward(cuda, tiles, args),
+        precision @ Profile::F32 => {
             Err(OpError::Unsupported { what: "attention::forward", precision })
         }
     }
@@ -56,9 +56,9 @@ fn forward(cuda: &Cuda, tiles: Tiles, args: Forward<'_>) -> Result<(), OpError> 
 
 fn backward(cuda: &Cuda, tiles: Tiles, args: Backward<'_>) -> Result<(), OpError> {
     match args.precision {
-        Precision::Bf16 => cuda.bf16_backward(tiles, args),
-        Precision::Grid => grid::backward(cuda, tiles, args),
-        precision @ Precision::F32 => {
+        Profile::Bf16 => cuda.bf16_backward(tiles, args),
+        Profile::Grid => grid::backward(cuda, tiles, args),
+        precision @ Profile::F32 => {
             Err(OpError::Unsupported { what: "attention::backward", precision })
         }
     }

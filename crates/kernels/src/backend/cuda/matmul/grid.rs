@@ -7,7 +7,7 @@ use crate::backend::cuda::device::{DeviceAddress, Matrix};
 use crate::backend::cuda::launch::ROUND_THREADS;
 use crate::backend::cuda::scratch::padded_bytes;
 use crate::ops::matmul::{AccumulatorInit, ForwardPacked, GRID_GROUP};
-use crate::ops::{Kernels, OpError, Precision};
+use crate::ops::{Kernels, OpError, Profile};
 use crate::tensor::{DType, Tensor, View};
 
 impl Gemm {
@@ -37,7 +37,7 @@ impl Gemm {
         op: &'static str,
         operands: [Matrix; 2],
     ) -> Result<(), OpError> {
-        self.multiply(cuda, op, Precision::Grid, operands)
+        self.multiply(cuda, op, Profile::Grid, operands)
     }
 }
 

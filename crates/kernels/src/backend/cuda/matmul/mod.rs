@@ -19,7 +19,7 @@ use crate::ops::matmul::{
     LinearForward,
 };
 use crate::ops::packing::{MatrixSpec, PackingBackend};
-use crate::ops::{OpError, Precision};
+use crate::ops::{OpError, Profile};
 use crate::tensor::{DType, Tensor, View, ViewMut};
 
 impl Kernel for Cuda {
@@ -42,10 +42,10 @@ impl Kernel for Cuda {
     fn matmul_packer<'a>(
         &'a self,
         specs: &'a [MatrixSpec],
-        precision: Precision,
+        precision: Profile,
     ) -> Result<Box<dyn PackingBackend + 'a>, OpError> {
         let prepare = move |weight: Arc<Tensor>| match precision {
-            Precision::Grid => Ok(Arc::new(grid::pack(self, weight.view())?)),
+            Profile::Grid => Ok(Arc::new(grid::pack(self, weight.view())?)),
             _ => Ok(weight),
         };
         Ok(Box::new(TensorPacker::new(self, specs, precision, prepare)))
@@ -57,7 +57,7 @@ impl Kernel for Cuda {
         start: AccumulatorInit,
     ) -> Result<(), OpError> {
         let precision = args.weight.precision();
-        if precision == Precision::Grid {
+        if precision == Profile::Grid {
             return grid::forward_packed(self, args, start);
         }
         let weight = args.weight.elements();
@@ -105,14 +105,14 @@ impl Kernel for Cuda {
     }
 
     fn matmul_linear_forward(&self, args: LinearForward<'_>) -> Result<(), OpError> {
-        if args.precision == Precision::Grid {
+        if args.precision == Profile::Grid {
             return linear::forward(self, args);
         }
         args.run_unfused(self)
     }
 
     fn matmul_linear_backward(&self, args: LinearBackward<'_>) -> Result<(), OpError> {
-        if args.precision == Precision::Grid {
+        if args.precision == Profile::Grid {
             return linear::backward(self, args);
         }
         args.run_unfused(self)
@@ -153,11 +153,11 @@ struct Gemm {
 }
 
 impl Gemm {
-    fn run(&self, cuda: &Cuda, op: &'static str, precision: Precision) -> Result<(), OpError> {
+    fn run(&self, cuda: &Cuda, op: &'static str, precision: Profile) -> Result<(), OpError> {
         match precision {
-            Precision::Bf16 => self.run_bf16(cuda, op),
-            Precision::Grid => self.run_grid(cuda, op),
-            Precision::F32 => Err(OpError::Unsupported { what: op, precision }),
+            Profile::Bf16 => self.run_bf16(cuda, op),
+            Profile::Grid => self.run_grid(cuda, op),
+            Profile::F32 => Err(OpError::Unsupported { what: op, precision }),
         }
     }
 
@@ -165,7 +165,7 @@ impl Gemm {
         let whole = |x: Matrix| whole_runs(DType::Bf16, x.columns, &[x.address]);
         let aligned = self.operands().into_iter().all(whole);
         if aligned {
-            return self.multiply(cuda, op, Precision::Bf16, self.operands());
+            return self.multiply(cuda, op, Profile::Bf16, self.operands());
         }
         self.launch(cuda, op, TileKernels::unaligned(), |call| call.pointer(self.a).pointer(self.b))
     }
@@ -175,7 +175,7 @@ impl Gemm {
         &self,
         cuda: &Cuda,
         op: &'static str,
-        precision: Precision,
+        precision: Profile,
         [a, b]: [Matrix; 2],
     ) -> Result<(), OpError> {
         if cuda.device.has_warp_groups()

@@ -1,7 +1,7 @@
 //! The kernels that multiply, by their tiles. The launch parameters choose among them.
 
 use crate::backend::tuning::Launches;
-use crate::ops::Precision;
+use crate::ops::Profile;
 
 /// The kernels with one tile and one depth of the pipeline.
 #[derive(Clone, Copy)]
@@ -26,11 +26,11 @@ macro_rules! names {
 
 impl TileKernels {
     /// Those of kernels/matmul_tc.cu, for rows that consist of whole runs of 16 bytes.
-    pub fn mma(launches: Launches, precision: Precision) -> Self {
+    pub fn mma(launches: Launches, precision: Profile) -> Self {
         match (precision, launches.matmul_mma_tile) {
-            (Precision::Grid, 1) => Self::with_stages(names!("deep_grid"), 128, 256, 4),
-            (Precision::Grid, 2) => Self::with_stages(names!("short_grid"), 64, 128, 4),
-            (Precision::Grid, _) => Self::with_stages(names!("grid"), 128, 256, 3),
+            (Profile::Grid, 1) => Self::with_stages(names!("deep_grid"), 128, 256, 4),
+            (Profile::Grid, 2) => Self::with_stages(names!("short_grid"), 64, 128, 4),
+            (Profile::Grid, _) => Self::with_stages(names!("grid"), 128, 256, 3),
             (_, 1) => Self::with_stages(names!("deep_tc"), 128, 128, 4),
             (_, 2) => Self::with_stages(names!("tall_tc"), 256, 256, 3),
             (_, _) => Self::with_stages(names!("tc"), 128, 128, 3),
@@ -48,12 +48,12 @@ impl TileKernels {
     }
 
     /// Those of kernels/matmul_wgmma.cu.
-    pub fn wgmma(launches: Launches, precision: Precision) -> Self {
+    pub fn wgmma(launches: Launches, precision: Profile) -> Self {
         let columns = launches.matmul_wgmma_columns;
         // The stages, or the two rings of `grid`, in slots of 128 by 64 elements.
         let (names, slots) = match (precision, columns) {
-            (Precision::Grid, 128) => (names!("narrow_grid_wgmma"), 8 + 6),
-            (Precision::Grid, _) => (names!("grid_wgmma"), 8 + 6),
+            (Profile::Grid, 128) => (names!("narrow_grid_wgmma"), 8 + 6),
+            (Profile::Grid, _) => (names!("grid_wgmma"), 8 + 6),
             (_, 128) => (names!("narrow_wgmma"), 12),
             (_, _) => (names!("wgmma"), 12),
         };

@@ -24,7 +24,7 @@ use super::texts::is_same;
 use super::{
     ConvictedWork, HeldOutLoss, Lineage, RunOrigin, Statement, TrainingTexts, public_name,
 };
-use crate::train::Profile;
+use neuroshard_kernels::ops::Profile;
 
 /// What an export claims about itself. It is not signed, so only an audit shows that it is true.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -27,7 +27,7 @@ use crate::backend::cpu::grid::pack;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::math::ROUND;
-use crate::ops::Precision;
+use crate::ops::Profile;
 use crate::ops::attention::{CACHE_BLOCK, Extents, KEY_TILE, cache_shape};
 use crate::ops::matmul::GRID_GROUP;
 
@@ -59,7 +59,7 @@ pub(super) struct CachedBlock<'a> {
 
 impl CacheLayout {
     pub fn new(e: Extents) -> Self {
-        let [_, width] = cache_shape(0, e.kv_heads, e.head_dim, Precision::Grid);
+        let [_, width] = cache_shape(0, e.kv_heads, e.head_dim, Profile::Grid);
         let block_bytes = CACHE_BLOCK * width * size_of::<bf16>();
         Self { head_dim: e.head_dim, block_rows: block_bytes / size_of::<PanelRow>() }
     }
