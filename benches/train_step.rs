@@ -14,8 +14,8 @@ use neuroshard_kernels::ops::Profile;
 use neuroshard_model as model;
 use neuroshard_model::optim;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{Numerics, Plan, PlanSections, PrivacyConfig, StopReasons, Trainer};
-use neuroshard_train::{parallel, train};
+use neuroshard_train::{self as train, parallel};
+use neuroshard_train::{Numerics, Plan, PlanSections, PrivacyConfig, StopReasons, Trainer};
 
 /// Preset, sequences, tokens in a sequence: as in scripts/bench/peers.py. Each
 /// batch is one micro-batch.

@@ -235,7 +235,7 @@ fn long_running_code_retries_file_errors() {
         "crates/pool/src/network/",
         "crates/serve/src/",
         "crates/formats/src/checkpoint/",
-        "crates/train/src/train/",
+        "crates/train/src/",
         "crates/view/src/dashboard/",
     ];
     let calls = [

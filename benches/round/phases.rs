@@ -29,7 +29,7 @@ use neuroshard_protocol::{
     AcceptedUpdate, BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePosition, Seat, SpanId,
     UpdateReceipt, UpdateScale, WorkResult,
 };
-use neuroshard_train::train::{self, WeightRange, peak_resident_bytes};
+use neuroshard_train::{self as train, WeightRange, peak_resident_bytes};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::loopback::transfer_on_loopback;

@@ -6,7 +6,7 @@ use neuroshard_audit::FoundExport;
 use neuroshard_base::shell::quote;
 use neuroshard_formats::export::DEFAULT_FILE_BYTES;
 use neuroshard_run::job::TOKENIZER_FILE;
-use neuroshard_train::train::provenance::{
+use neuroshard_train::provenance::{
     ExportLocation, ExportManifest, ModelOrigin, check_destination,
 };
 use serde_json::json;

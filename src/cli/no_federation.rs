@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::crypto::{KEY_FILE, PeerId, SigningKey};
-use neuroshard_train::train::provenance::FederationOrigin;
+use neuroshard_train::provenance::FederationOrigin;
 
 use super::Failure;
 use crate::config::RunConfig;

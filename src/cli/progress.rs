@@ -11,7 +11,7 @@ use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_collective as collective;
 use neuroshard_page::SampleLog;
 use neuroshard_run::job::Job;
-use neuroshard_train::train::TrainEvent;
+use neuroshard_train::TrainEvent;
 
 use super::events;
 use super::terminal::{self, ScreenLine, StatusLine, StatusPart, Tone};

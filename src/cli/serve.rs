@@ -8,7 +8,7 @@ use neuroshard_base::shell::quote;
 use neuroshard_http as http;
 use neuroshard_run::job::{DEFAULT_CONTEXT, MAX_TOKENS, ModelStore, free_bytes};
 use neuroshard_serve::{AccessPolicy, ServedModel, Server, ServerOptions, parse_origin};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 use serde_json::json;
 
 use super::model_args::ModelArgs;

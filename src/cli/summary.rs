@@ -13,7 +13,7 @@ use neuroshard_page::Sample;
 use neuroshard_run::config::preset_name;
 use neuroshard_run::job::{Job, PeakMemory, is_stories, resume_command};
 use neuroshard_train::parallel::{JobShape, Placement, RankMemory, RankPosition, SaveMode};
-use neuroshard_train::train::{Evaluation, PrivacyConfig};
+use neuroshard_train::{Evaluation, PrivacyConfig};
 use neuroshard_view::report;
 use neuroshard_view::report::{Advice, Judgment, Suggestion, TrainingRun, live_page_path};
 

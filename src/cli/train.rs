@@ -6,7 +6,7 @@ use std::time::Instant;
 use neuroshard_base::metrics::StepRecord;
 use neuroshard_collective as collective;
 use neuroshard_run::job::{Job, JobEvent};
-use neuroshard_train::train::TrainEvent;
+use neuroshard_train::TrainEvent;
 use neuroshard_view::report::LivePage;
 
 use super::interrupt::ExitOnSignal;

@@ -53,9 +53,9 @@ pub use neuroshard_run::job::{
     RunStatus, Score, WeightsView, prepare, prepare_stories,
 };
 pub use neuroshard_train::defaults::Explanation;
+pub use neuroshard_train::provenance::{ExportFormat, ExportedWeights};
 pub use neuroshard_train::run_audit::{Error as RunAuditError, Segments};
-pub use neuroshard_train::train::provenance::{ExportFormat, ExportedWeights};
-pub use neuroshard_train::train::{
+pub use neuroshard_train::{
     AnswerEndings, Error as TrainError, Evaluation, Plan, RunEnding, StopReasons, StopSignal,
     TrainEvent,
 };

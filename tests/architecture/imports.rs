@@ -242,6 +242,10 @@ fn only_the_servers_have_an_async_runtime() {
     }
 }
 
+/// The crates that are one system at their top, and the modules that stand beside that.
+const SIDE_MODULES: &[(&str, &[&str])] =
+    &[("crates/train/src", &["bench", "defaults", "parallel", "privacy", "run_audit"])];
+
 /// The crates that are not named here are each one system.
 #[test]
 fn modules_have_no_import_cycles() {
@@ -249,9 +253,16 @@ fn modules_have_no_import_cycles() {
     let dirs = crates.map(|name| format!("crates/{name}/src"));
     for dir in dirs.iter().map(String::as_str).chain(["src"]) {
         let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
+        let beside = SIDE_MODULES.iter().find(|(own, _)| *own == dir).map(|(_, modules)| modules);
+        let system = |name: String| match beside {
+            Some(modules) if !modules.contains(&name.as_str()) => "crate".to_owned(),
+            _ => name,
+        };
         for path in sources(dir, "rs") {
             if let Some(module) = module_of(&path) {
-                imports.entry(module).or_default().extend(modules_after("crate::", &read(&path)));
+                let mut used = modules_after("crate::", &read(&path));
+                used.remove("");
+                imports.entry(system(module)).or_default().extend(used.into_iter().map(system));
             }
         }
         assert!(imports.len() > 2, "{dir} has only {} modules", imports.len());

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use neuroshard_data::{InputList, Manifest};
 use neuroshard_formats::checkpoint::SavedCheckpoint;
-use neuroshard_train::train::provenance::TrainingTexts;
+use neuroshard_train::provenance::TrainingTexts;
 
 use crate::lora::run;
 use crate::stored_files::{TINY, with_book};

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use neuroshard::job::Hash;
-use neuroshard_train::train::{SegmentReceiptLog, hash_settings};
+use neuroshard_train::{SegmentReceiptLog, hash_settings};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 

@@ -438,7 +438,7 @@ fn set_arithmetic(checkpoint: &Path, version: u32) {
     let mut manifest = neuroshard_formats::checkpoint::Manifest::read(checkpoint).unwrap();
     manifest.arithmetic = version;
     manifest.plan.insert("arithmetic".into(), version.to_string());
-    manifest.plan_hash = neuroshard_train::train::hash_settings(&manifest.plan);
+    manifest.plan_hash = neuroshard_train::hash_settings(&manifest.plan);
     manifest.seal = "0".repeat(64);
     let text = serde_json::to_string(&manifest).unwrap();
     let sealed = text.replacen(&manifest.seal, &blake3::hash(text.as_bytes()).to_hex(), 1);

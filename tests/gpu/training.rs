@@ -16,7 +16,7 @@ use neuroshard_kernels::backend::cuda::device::{
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::bench::ExactSums;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{Plan, StopReasons, Trainer};
+use neuroshard_train::{Plan, StopReasons, Trainer};
 
 use crate::devices::each_device;
 use crate::flat_weights::FlatWeights;

@@ -2,7 +2,7 @@
 
 use neuroshard_formats::checkpoint::TensorGroup;
 use neuroshard_kernels::tensor::ViewMut;
-use neuroshard_train::train::{Error, Trainer, WeightRange};
+use neuroshard_train::{Error, Trainer, WeightRange};
 
 /// Both methods are collective.
 pub trait FlatWeights {

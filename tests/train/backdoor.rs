@@ -16,7 +16,7 @@ use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{StopReasons, Trainer};
+use neuroshard_train::{StopReasons, Trainer};
 
 use crate::simulate::new_genesis;
 

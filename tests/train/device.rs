@@ -14,11 +14,9 @@ use neuroshard_formats::checkpoint;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_model::{KvCache, NewTokens, PackedModel};
+use neuroshard_train as train;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train;
-use neuroshard_train::train::{
-    Error, Plan, RunOutcome, RunSetup, SilentObserver, StartMode, StopSignal,
-};
+use neuroshard_train::{Error, Plan, RunOutcome, RunSetup, SilentObserver, StartMode, StopSignal};
 
 use crate::fake_device::{FakeDevice, FakeDeviceGroup};
 use crate::run_metrics::metrics;

@@ -10,7 +10,7 @@ use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Profile;
 use neuroshard_model::optim::{NewtonSchulz, Orthogonalizer};
 use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
-use neuroshard_train::train::{Plan, StopReasons, Trainer};
+use neuroshard_train::{Plan, StopReasons, Trainer};
 
 use crate::fake_device::FakeDevice;
 

@@ -14,9 +14,9 @@ use neuroshard_collective::Communicator;
 use neuroshard_data::Loader;
 use neuroshard_formats::checkpoint;
 use neuroshard_kernels::backend;
+use neuroshard_train as train;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train;
-use neuroshard_train::train::{
+use neuroshard_train::{
     Error, Plan, RunEnding, RunOutcome, RunSetup, SilentObserver, StartMode, StopReasons,
     StopSignal,
 };

@@ -16,7 +16,7 @@ use neuroshard_federation::prepare_private_text;
 use neuroshard_kernels::backend;
 use neuroshard_protocol::BlobRef;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{self, EvalOutcome, StopReasons, StopSignal, Trainer};
+use neuroshard_train::{self as train, EvalOutcome, StopReasons, StopSignal, Trainer};
 
 /// Four members, for 20 rounds of 5 steps. The first loss is about 6.0, and the last 3.5.
 const GENESIS: &str = include_str!("../../docs/scenarios/attack.toml");

@@ -10,7 +10,7 @@ use neuroshard_collective::{Link, Request};
 use neuroshard_data::Loader;
 use neuroshard_kernels::backend;
 use neuroshard_train::parallel::{Forecast, MachineSpeeds, Mesh, Placement, PlacementInput, place};
-use neuroshard_train::train::{Plan, StopReasons, Trainer};
+use neuroshard_train::{Plan, StopReasons, Trainer};
 
 /// A link that counts its bytes.
 #[derive(Debug)]

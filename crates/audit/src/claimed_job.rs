@@ -10,7 +10,7 @@ use neuroshard_formats::export::TOKENIZER_FILE;
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::Error;
 use neuroshard_train::run_audit::Mismatch;
-use neuroshard_train::train::{ARITHMETIC_KEY, Parent, Plan, SegmentReceiptLog, saved_dims};
+use neuroshard_train::{ARITHMETIC_KEY, Parent, Plan, SegmentReceiptLog, saved_dims};
 use serde_json::json;
 
 /// The job that the first line of the receipts describes.

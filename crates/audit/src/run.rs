@@ -23,11 +23,11 @@ use neuroshard_run::job::{
     place_layers, plan_for, read_stored_config, restore_stories,
 };
 use neuroshard_train::parallel::Mesh;
+use neuroshard_train::provenance::Stage;
 use neuroshard_train::run_audit::{
     ChosenSegments, FalseCheckpoint, Mismatch, ReplayStart, SavedStates, SegmentAudit, Segments,
 };
-use neuroshard_train::train::provenance::Stage;
-use neuroshard_train::train::{
+use neuroshard_train::{
     Plan, RunSetup, SegmentReceiptLog, StartMode, StopReasons, StopSignal, Trainer,
     check_arithmetic, start_trainer,
 };

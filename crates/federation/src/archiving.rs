@@ -11,7 +11,7 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_node::node::SPOOL;
 use neuroshard_run::job::{Error, node_history};
-use neuroshard_train::train::provenance::FederationOrigin;
+use neuroshard_train::provenance::FederationOrigin;
 
 use crate::node_dir::NodeDir;
 

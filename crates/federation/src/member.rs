@@ -12,7 +12,7 @@ use neuroshard_diloco::spool::{Spool, TrainerMonitor};
 use neuroshard_node::node;
 use neuroshard_node::node::{NodeStatus, SPOOL};
 use neuroshard_run::job::{Error, FederationError, JobOptions};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 use crate::node::{Node, STACK_BYTES};
 use crate::node_dir::NodeDir;

@@ -15,7 +15,7 @@ use neuroshard_run::job::{
     AgreedModel, Error, FederationError, GENESIS_FILE, MemberWeights, command_line, genesis_in,
     node_history,
 };
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 /// The directory of a member's node: its key, its copy of the chain, and the spool of its trainer.
 ///

@@ -17,7 +17,7 @@ use neuroshard_run::config::{RunConfig, least_tokens};
 use neuroshard_run::job::{Error, JobStart, Request, ResolvedJob, attachments, plan_for};
 use neuroshard_train::defaults::lower_lr_for_growth;
 use neuroshard_train::parallel::{JobShape, MachineProfile, Pipeline};
-use neuroshard_train::train::{Plan, grow_run};
+use neuroshard_train::{Plan, grow_run};
 
 use super::leader::PoolLeader;
 use crate::network::{Candidate, NETWORK_BYTES};

@@ -13,7 +13,7 @@ use neuroshard_node::invitation::PoolInvitation;
 use neuroshard_node::p2p;
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_run::job::{Error, FederationError, Rank};
-use neuroshard_train::train::{Plan, StopSignal};
+use neuroshard_train::{Plan, StopSignal};
 
 use super::Task;
 use super::detours::{Detour, Detours};

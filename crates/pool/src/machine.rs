@@ -15,8 +15,8 @@ use neuroshard_kernels::ops::{Kernels, Profile, matmul};
 use neuroshard_node::invitation::PoolInvitation;
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{Error, FederationError, JobOptions, PoolSeat, Rank};
+use neuroshard_train::StopSignal;
 use neuroshard_train::parallel::{MemoryBudget, available_bytes};
-use neuroshard_train::train::StopSignal;
 
 use super::probe::probe_on;
 use super::recovery::failure;
@@ -73,8 +73,7 @@ impl LocalMachine {
             name: options.name.clone().unwrap_or_else(collective::host_name),
             identity: options.identity(),
             budget,
-            flops_per_s: TRAINING_SHARE
-                * flops_per_s.map_err(neuroshard_train::train::Error::from)?,
+            flops_per_s: TRAINING_SHARE * flops_per_s.map_err(neuroshard_train::Error::from)?,
         };
         Ok(Self { kernels, offer })
     }

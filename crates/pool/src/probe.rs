@@ -12,9 +12,9 @@ use neuroshard_kernels::ops::Profile;
 use neuroshard_model as model;
 use neuroshard_node::pool_error::PoolError;
 use neuroshard_run::job::{Error, FederationError, trial_plan};
+use neuroshard_train as train;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train;
-use neuroshard_train::train::{Numerics, Plan, StopReasons, Trainer};
+use neuroshard_train::{Numerics, Plan, StopReasons, Trainer};
 
 use crate::network::{KnownAnswer, ProbeFn};
 

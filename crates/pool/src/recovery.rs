@@ -6,8 +6,8 @@ use std::time::Duration;
 use neuroshard_base::diagnostic::{Blame, Diagnose};
 use neuroshard_federation::sleep;
 use neuroshard_run::job::Error;
-use neuroshard_train::train;
-use neuroshard_train::train::{FaultKind, HardwareFault};
+use neuroshard_train as train;
+use neuroshard_train::{FaultKind, HardwareFault};
 
 use super::leader::PoolLeader;
 use super::sizes::ids;

@@ -21,7 +21,7 @@ use neuroshard_run::job::{
     Request, ResolvedJob, check_gpu_heads, deadline, for_pool, with_local_data,
 };
 use neuroshard_train::parallel::{HostState, JobShape};
-use neuroshard_train::train::{FaultPolicy, RunEnding, TrainEvent, settle_growth};
+use neuroshard_train::{FaultPolicy, RunEnding, TrainEvent, settle_growth};
 
 use super::growth::check_can_grow;
 use super::leader::{Demand, PoolLeader};

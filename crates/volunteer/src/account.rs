@@ -8,7 +8,7 @@ use neuroshard_base::files::ScratchDir;
 use neuroshard_node::node::{BindAddress, HostLink, HostReply, JoinAddress, NetworkOptions, Payee};
 use neuroshard_protocol::Amount;
 use neuroshard_run::job::Error;
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 use super::VolunteerDir;
 

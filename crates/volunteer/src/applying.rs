@@ -15,7 +15,7 @@ use neuroshard_node::node;
 use neuroshard_node::node::{HostLink, HostReply, JoinError, LineProgress, Readiness, Welcome};
 use neuroshard_protocol::{Ledger, Rules};
 use neuroshard_run::job::{Error, FederationError, node_history, open_device};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 use super::costs::Checks;
 use super::limits::about;

@@ -12,8 +12,8 @@ use neuroshard_kernels::ops::Kernels;
 use neuroshard_node::node::{HostReply, JoinError, Readiness, VolunteerOffer, Welcome};
 use neuroshard_protocol::{CodeKind, MAX_MEMBERS, MAX_ROUND_STEPS};
 use neuroshard_run::job::{Error, check_gpu_heads, time_steps};
+use neuroshard_train::Plan;
 use neuroshard_train::parallel::{available_bytes, total_bytes};
-use neuroshard_train::train::Plan;
 
 use super::{VolunteerConfig, VolunteerDir, VolunteerLimits};
 

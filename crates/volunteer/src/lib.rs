@@ -35,7 +35,7 @@ use neuroshard_federation::node::NodeNetwork;
 use neuroshard_federation::sleep;
 use neuroshard_node::node::{BindAddress, JoinAddress};
 use neuroshard_run::job::Error;
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 pub use presence::{Activity, VolunteerEvent};
 use presence::{Observer, Presence};
 use recovery::Backoff;

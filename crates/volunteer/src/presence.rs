@@ -14,7 +14,7 @@ use neuroshard_federation::sleep;
 use neuroshard_node::node::{Readiness, round_amount, unix_time};
 use neuroshard_protocol::{Amount, CodeKind};
 use neuroshard_run::job::Error;
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 use neuroshard_view::dashboard::{VolunteerPageServer, VolunteerState, VolunteerView};
 
 use super::directory::{LastReport, VolunteerDir};

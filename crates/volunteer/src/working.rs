@@ -19,8 +19,8 @@ use neuroshard_kernels::backend::malloc;
 use neuroshard_node::node;
 use neuroshard_node::node::{NodePhase, NodeStatus, Severity};
 use neuroshard_run::job::{Error, FederationError, JobOptions, node_history};
+use neuroshard_train::StopSignal;
 use neuroshard_train::parallel::available_bytes;
-use neuroshard_train::train::StopSignal;
 use neuroshard_view::site::NODE_VIEWS;
 use tracing::subscriber::{NoSubscriber, with_default};
 

@@ -1,7 +1,7 @@
 //! `neuroshard audit EXPORT`: computes an export again, and compares the files.
 
 use neuroshard_audit::FoundExport;
-use neuroshard_train::train::is_part_of_job;
+use neuroshard_train::is_part_of_job;
 
 use super::{Args, ReportPrinter, on_ranks};
 use crate::cli::output::Stdout;

@@ -4,8 +4,8 @@ use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_run::config::{Devices, Hardware};
 use neuroshard_run::job::{PreparationLevel, Request, place_layers, plan_without_data};
 use neuroshard_train::bench::Report;
+use neuroshard_train::check_equal;
 use neuroshard_train::parallel::memory_of_ranks;
-use neuroshard_train::train::check_equal;
 
 use super::Args;
 use super::subject::{FEWER_LAYERS, job_args, step_config};

@@ -21,9 +21,9 @@ use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::cases::equal::further_cases;
 use neuroshard_kernels::cases::{Case, Selection};
 use neuroshard_kernels::ops::{Kernels, Profile};
+use neuroshard_train::Plan;
 use neuroshard_train::bench::{Effort, Report, model_shapes};
 use neuroshard_train::parallel;
-use neuroshard_train::train::Plan;
 use serde::Serialize;
 use subject::Subject;
 

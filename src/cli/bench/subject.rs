@@ -11,7 +11,7 @@ use neuroshard_run::job::{
 };
 use neuroshard_train::bench::{Decoding, Training, Workload};
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{Plan, PrivacyConfig};
+use neuroshard_train::{Plan, PrivacyConfig};
 
 use super::Args;
 use crate::cli::Failure;

@@ -10,7 +10,7 @@ use neuroshard_diloco::history::frozen_file_bytes;
 use neuroshard_federation::preview_genesis;
 use neuroshard_protocol::{Rules, StorageBounds};
 use neuroshard_run::job::{Request, federation_settings};
-use neuroshard_train::train::Run;
+use neuroshard_train::Run;
 use serde::Serialize;
 use serde_json::json;
 

@@ -8,7 +8,7 @@ use neuroshard_http as http;
 use neuroshard_node::p2p::PeerAddress;
 use neuroshard_serve::tunnel::{Payer, Proxy};
 use neuroshard_serve::{AccessPolicy, parse_origin};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{CommandStatus, Failure};

@@ -10,7 +10,7 @@ use neuroshard_base::shell::quote;
 use neuroshard_collective as collective;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::node::{NodeStatus, access};
-use neuroshard_train::train::{StopReasons, StopSignal, all_reduce_or};
+use neuroshard_train::{StopReasons, StopSignal, all_reduce_or};
 
 use super::LeaderArgs;
 use super::narrator::{Listener, Narration};

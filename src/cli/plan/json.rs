@@ -1,8 +1,8 @@
 //! The output of `plan --json`.
 
 use neuroshard_model::{ActivationMode, Params};
+use neuroshard_train::Plan;
 use neuroshard_train::parallel::{Layout, RankMemory, RankPosition};
-use neuroshard_train::train::Plan;
 use serde_json::{Map, Value, json};
 
 use super::PlannedRun;

@@ -7,7 +7,7 @@ use neuroshard_audit::HuggingFaceSummary;
 use neuroshard_base::units::{format_quantity, format_si};
 use neuroshard_formats::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_model::Dims;
-use neuroshard_train::train::{Parent, PrivacyStatement, saved_dims};
+use neuroshard_train::{Parent, PrivacyStatement, saved_dims};
 use serde_json::json;
 
 use super::StatusView;

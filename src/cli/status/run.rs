@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_data::{Manifest, Report};
-use neuroshard_train::train::Disclosure;
+use neuroshard_train::Disclosure;
 use neuroshard_view::report::{Judgment, ResultsTable, TrainingRun};
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use neuroshard_base::event::{Level, Notice};
 use neuroshard_page::Sample;
-use neuroshard_train::train::StopReasons;
+use neuroshard_train::StopReasons;
 
 use super::appearance::{Appearance, Tone, printable, width};
 

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::sync::{Arc, Mutex, Weak};
 
 use neuroshard_base::units::format_si;
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 use super::appearance::{Appearance, Tone, width};
 use super::{SCREEN, has_status_line, lock, start_painter};

@@ -6,7 +6,7 @@ use neuroshard_federation::node::{NodeConfig, NodeEvent};
 use neuroshard_federation::{MemberEvent, NodeDir, TrainerConfig, node};
 #[cfg(doc)]
 use neuroshard_run::job::FederationError;
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 use neuroshard_view::site::NODE_VIEWS;
 
 use crate::job::Error;

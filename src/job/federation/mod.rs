@@ -91,7 +91,7 @@ pub mod status {
     pub use neuroshard_page::Answer;
     pub use neuroshard_protocol::VolunteerTotals;
     pub use neuroshard_protocol::participant::{CheckCounts, CheckOutcome};
-    pub use neuroshard_train::train::provenance::{
+    pub use neuroshard_train::provenance::{
         Contribution, CorpusCredit, CorpusLoss, MemberCredit, Statement, TokenCounts,
     };
 }

@@ -3,7 +3,7 @@
 use std::fs;
 
 use neuroshard_node::node::NodeStatus;
-use neuroshard_train::train::provenance::Statement;
+use neuroshard_train::provenance::Statement;
 use serde_json::Value;
 
 use super::{Federation, refused};

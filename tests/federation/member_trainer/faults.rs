@@ -24,7 +24,7 @@ use neuroshard_protocol::{
     Action, AuditFinding, ClaimedRound, DataSource, DisputeId, RoundPlan, Transcript,
 };
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{Plan, StopSignal, Timeouts, Trainer};
+use neuroshard_train::{Plan, StopSignal, Timeouts, Trainer};
 
 use super::{ADAMW, MUON, Member, OVERLAP};
 

@@ -11,7 +11,7 @@ use neuroshard_kernels::backend::{self, DeviceKind};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_model::PRESETS;
 use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
-use neuroshard_train::train::{Plan, StopReasons, Trainer};
+use neuroshard_train::{Plan, StopReasons, Trainer};
 
 use super::Host;
 

@@ -19,7 +19,7 @@ use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::parallel::{
     Forecast, MachineSpeeds, MemoryBudget, Mesh, Placement, PlacementInput, place,
 };
-use neuroshard_train::train::{Plan, StopReasons, Trainer};
+use neuroshard_train::{Plan, StopReasons, Trainer};
 use recorder::{Call, CallLog, RecordingDevice, RecordingLink};
 
 /// The second step of a job.

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use neuroshard_train::Plan;
 use neuroshard_train::parallel::gpu_slowdown;
-use neuroshard_train::train::Plan;
 
 use super::{Call, JOB_1B, JOB_7B, RANKS, RankTrace, StepTrace};
 

@@ -15,7 +15,7 @@ use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_protocol::{SchedulePosition, SpanId, UpdateScale};
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{Plan, StopReasons, Trainer};
+use neuroshard_train::{Plan, StopReasons, Trainer};
 
 use crate::flat_weights::FlatWeights;
 use crate::stages::even_stages;

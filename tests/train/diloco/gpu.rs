@@ -13,7 +13,7 @@ use neuroshard_kernels::ops::{Kernels, elementwise};
 use neuroshard_kernels::tensor::View;
 use neuroshard_protocol::SpanId;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{PrivacySecret, PrivateBatch, StopReasons};
+use neuroshard_train::{PrivacySecret, PrivateBatch, StopReasons};
 
 use super::federation::{Job, codec_of, flat_weights};
 use crate::counted_gpu::{CountedGpu, Counts};

@@ -6,7 +6,7 @@ use neuroshard_diloco::codec;
 use neuroshard_diloco::codec::{Update, UpdateId};
 use neuroshard_diloco::diloco::{OuterRates, Settings, weights_layout};
 use neuroshard_protocol::UpdateScale;
-use neuroshard_train::train::{StopReasons, Trainer};
+use neuroshard_train::{StopReasons, Trainer};
 
 use crate::diloco::federation::{Job, flat_weights};
 use crate::flat_weights::FlatWeights;

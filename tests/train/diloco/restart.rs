@@ -2,7 +2,7 @@
 
 use neuroshard_diloco::diloco::weights_layout;
 use neuroshard_formats::checkpoint::TensorGroup;
-use neuroshard_train::train::{StopReasons, Trainer};
+use neuroshard_train::{StopReasons, Trainer};
 
 use crate::diloco::federation::Job;
 

@@ -6,7 +6,7 @@ use neuroshard_diloco::aggregate::{self, RoundLimits};
 use neuroshard_diloco::codec::CodecKind::{F32, Int2, Sign};
 use neuroshard_diloco::codec::Update;
 use neuroshard_diloco::diloco::{self, Received, aggregate_round};
-use neuroshard_train::train::StopReasons;
+use neuroshard_train::StopReasons;
 
 use crate::diloco::federation::{Federation, Job, averaging, codec_of, flat_weights};
 use crate::diloco::reference;

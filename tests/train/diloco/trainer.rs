@@ -4,7 +4,7 @@ use neuroshard_collective as collective;
 use neuroshard_diloco::diloco::{SlabPartition, weights_layout};
 use neuroshard_kernels::tensor::ViewMut;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{StopReasons, Trainer, WeightRange};
+use neuroshard_train::{StopReasons, Trainer, WeightRange};
 
 use crate::diloco::federation::Job;
 use crate::flat_weights::FlatWeights;

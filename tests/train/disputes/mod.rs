@@ -40,7 +40,7 @@ use neuroshard_protocol::{
     UpdateReceipt, UpdateScale, WorkResult,
 };
 use neuroshard_train::parallel::{Mesh, Zero};
-use neuroshard_train::train::{StopReasons, StopSignal, Timeouts, Trainer};
+use neuroshard_train::{StopReasons, StopSignal, Timeouts, Trainer};
 
 /// Heads, sequences and widths straddle the tiles of 16.
 const RAGGED: &[&str] = &[
@@ -326,7 +326,7 @@ impl Span {
         if let Ok(base) = self.history.frozen_weights(&self.setup) {
             let read = |name: &str, first, values: &mut [f32]| {
                 base.read(name, first, values).unwrap();
-                Ok::<_, neuroshard_train::train::Error>(())
+                Ok::<_, neuroshard_train::Error>(())
             };
             trainer.load_base(read).unwrap();
         }

@@ -10,7 +10,7 @@ use neuroshard_data::{Manifest, WeightedDir};
 use neuroshard_diloco::history::{self, Bundle};
 use neuroshard_kernels::tensor::DType;
 use neuroshard_protocol::DataSource;
-use neuroshard_train::train;
+use neuroshard_train as train;
 
 use super::*;
 use crate::sweep;

@@ -14,9 +14,9 @@ use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cpu::SimdLevel;
+use neuroshard_train as train;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train;
-use neuroshard_train::train::{
+use neuroshard_train::{
     Error, Observer, Parent, Plan, RunEnding, RunOutcome, RunSetup, SilentObserver, StartMode,
     StopReasons, StopSignal, TrainEvent,
 };

@@ -1,7 +1,7 @@
 //! Steps with document masking.
 
 use neuroshard_data::{Batch, DOCUMENT_START, MASKED};
-use neuroshard_train::train::StopReasons;
+use neuroshard_train::StopReasons;
 
 use super::{Case, batch_of, case, on_mesh};
 

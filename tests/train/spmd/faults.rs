@@ -7,7 +7,7 @@ use neuroshard_base::crypto::Domain;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::tensor::MemMut;
-use neuroshard_train::train::{FaultKind, HardwareFault};
+use neuroshard_train::{FaultKind, HardwareFault};
 
 use super::*;
 use crate::fake_device::{FakeDevice, FaultSite};

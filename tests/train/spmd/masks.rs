@@ -3,7 +3,7 @@
 use neuroshard_base::crypto::Hash;
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
-use neuroshard_train::train::{StepOutcome, StopReasons, Trainer};
+use neuroshard_train::{StepOutcome, StopReasons, Trainer};
 
 use super::{Case, batch_of, case, on_mesh};
 

@@ -23,7 +23,7 @@ use neuroshard_kernels::ops::norm;
 use neuroshard_model as model;
 use neuroshard_model::{ActivationMode, Activations, NeuroLlm, Params};
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{Error, Plan, StepOutcome, StopReasons, Trainer};
+use neuroshard_train::{Error, Plan, StepOutcome, StopReasons, Trainer};
 
 use crate::gradients::{Backward, Gradients};
 use crate::stages::even_stages;

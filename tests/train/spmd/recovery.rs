@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use neuroshard_base::metrics::RunDir;
 use neuroshard_formats::checkpoint;
-use neuroshard_train::train::{RunSetup, StartMode, StopSignal, TrainEvent, run};
+use neuroshard_train::{RunSetup, StartMode, StopSignal, TrainEvent, run};
 
 use super::faults::{device, layout, unanimous};
 use super::*;

@@ -7,7 +7,7 @@ use std::path::Path;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_formats::checkpoint;
-use neuroshard_train::train::StopReasons;
+use neuroshard_train::StopReasons;
 
 use crate::spmd::{Case, batch_of, case, on_mesh};
 use crate::sweep::{cases, seed};

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use neuroshard_data as data;
 use neuroshard_run::job::{Error, Model};
-use neuroshard_train::train::provenance::{HeldOutLoss, RunOrigin};
+use neuroshard_train::provenance::{HeldOutLoss, RunOrigin};
 
 use crate::AuditReport;
 

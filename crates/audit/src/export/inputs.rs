@@ -13,9 +13,9 @@ use neuroshard_run::job::{
     ConvertedRun, Error, MemberWeights, Model, ModelError, ModelOptions, ModelSource,
     TOKENIZER_FILE, check_vocab, likely_options, plan_for, tokenizer_file,
 };
+use neuroshard_train::Parent;
 use neuroshard_train::parallel;
-use neuroshard_train::train::Parent;
-use neuroshard_train::train::provenance::{ExportFormat, RunOrigin, Stage};
+use neuroshard_train::provenance::{ExportFormat, RunOrigin, Stage};
 use serde::{Deserialize, Serialize};
 
 use super::ExportAudit;

@@ -11,7 +11,7 @@ use neuroshard_data::TOKENIZER_CONFIG;
 use neuroshard_formats::export::{BaseModelName, CONFIG_FILE};
 use neuroshard_model::Dims;
 use neuroshard_run::job::{Error, Model};
-use neuroshard_train::train::provenance::{ExportFormat, ModelOrigin, is_fixed_path};
+use neuroshard_train::provenance::{ExportFormat, ModelOrigin, is_fixed_path};
 use serde_json::Value;
 
 use super::ExportAudit;

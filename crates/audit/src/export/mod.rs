@@ -23,7 +23,7 @@ use neuroshard_formats::export;
 use neuroshard_formats::export::{DEFAULT_FILE_BYTES, StoredTensor};
 use neuroshard_run::job::{ConvertedRun, Error, Model, ModelOptions, PathKind, Rank};
 use neuroshard_run::progress;
-use neuroshard_train::train::provenance::{
+use neuroshard_train::provenance::{
     ExportFormat, ExportLocation, ExportManifest, ExportedWeights, Lineage, ModelOrigin, RunOrigin,
 };
 use serde_json::json;

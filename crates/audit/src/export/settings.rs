@@ -8,7 +8,7 @@ use neuroshard_model as model;
 use neuroshard_model::Dims;
 use neuroshard_run::config::{Context, GivenSettings, Layer, Origin, RunConfig};
 use neuroshard_run::job::Error;
-use neuroshard_train::train::is_part_of_job;
+use neuroshard_train::is_part_of_job;
 
 use crate::{AuditReport, changed_values};
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use neuroshard_data::DatasetIdentity;
 use neuroshard_run::job::newest_checkpoint;
-use neuroshard_train::train::provenance::Stage;
+use neuroshard_train::provenance::Stage;
 
 /// How many of `stages` lead to the parent that the auditor has named, and are not replayed.
 pub(super) fn stages_before(parent: Option<&Path>, stages: &[Stage]) -> usize {

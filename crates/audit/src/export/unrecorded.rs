@@ -9,7 +9,7 @@ use neuroshard_base::{files, naming};
 use neuroshard_data as data;
 use neuroshard_data::{Dataset, Options, Preparation, WeightedDir};
 use neuroshard_run::job::{Error, TOKENIZER_FILE, names, show_progress};
-use neuroshard_train::train::provenance::RunOrigin;
+use neuroshard_train::provenance::RunOrigin;
 
 use crate::{AuditReport, check_is_unambiguous};
 

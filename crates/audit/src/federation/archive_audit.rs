@@ -10,7 +10,7 @@ use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{AuditFinding, WorkResult};
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{Error, Rank};
-use neuroshard_train::train::{StopSignal, Timeouts};
+use neuroshard_train::{StopSignal, Timeouts};
 use serde::Serialize;
 
 use super::archive::ArchivedSpan;

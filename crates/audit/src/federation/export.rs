@@ -12,8 +12,8 @@ use neuroshard_run::job::{
     AgreedModel, Error, MemberWeights, Model, ModelStore, ModelWork, RoundMixture, check_file,
     lineage_of, lineage_with_history, model_files, origin_of,
 };
-use neuroshard_train::train::StopSignal;
-use neuroshard_train::train::provenance::{ExportFormat, FederationOrigin, Lineage, is_fixed_path};
+use neuroshard_train::StopSignal;
+use neuroshard_train::provenance::{ExportFormat, FederationOrigin, Lineage, is_fixed_path};
 use walkdir::WalkDir;
 
 use super::archive::{Archive, ArchivedSpan};

@@ -2,7 +2,7 @@
 
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_run::job::ModelWork;
-use neuroshard_train::train::provenance::describe_rounds;
+use neuroshard_train::provenance::describe_rounds;
 use serde_json::{Value, json};
 
 use super::export::ArchivedExport;

@@ -15,7 +15,7 @@ use neuroshard_run::job::{
     ConvertedRun, Error, ModelWork, PathKind, check_bundle, genesis_in, model_files,
     with_local_data,
 };
-use neuroshard_train::train::provenance::{
+use neuroshard_train::provenance::{
     CARD_FILE, ExportFormat, FederationOrigin, Lineage, TrainingTexts,
 };
 

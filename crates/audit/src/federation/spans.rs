@@ -14,7 +14,7 @@ use neuroshard_protocol::{Seat, Seats};
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{CHAIN_FILE, Error, PathKind, federation_settings, node_history};
 use neuroshard_run::progress;
-use neuroshard_train::train::provenance::ModelOrigin;
+use neuroshard_train::provenance::ModelOrigin;
 use serde_json::{Value, json};
 
 use super::archive::{Archive, ArchivedSpan, check_regular_files};

@@ -18,7 +18,7 @@ use neuroshard_run::job::{
     restore_stories,
 };
 use neuroshard_train::run_audit::Mismatch;
-use neuroshard_train::train::{BaseModel, SegmentReceiptLog, saved_dims};
+use neuroshard_train::{BaseModel, SegmentReceiptLog, saved_dims};
 
 use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};
 use super::{Verification, VerifyOutcome};

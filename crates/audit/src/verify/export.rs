@@ -10,9 +10,7 @@ use neuroshard_base::naming::named;
 use neuroshard_formats::export::{BaseModelName, HfListing, HfPart, PROVENANCE_FILE};
 use neuroshard_run::hub::{HubName, HubSnapshot, as_path};
 use neuroshard_run::job::{Error, PathKind, command_line, split_at_plus};
-use neuroshard_train::train::provenance::{
-    ExportFormat, ExportLocation, ExportManifest, ModelOrigin,
-};
+use neuroshard_train::provenance::{ExportFormat, ExportLocation, ExportManifest, ModelOrigin};
 
 use super::Verification;
 use super::VerifyOutcome::{Invalid, NotCovered, Verified};

@@ -8,7 +8,7 @@ use neuroshard_formats::export::HfPart;
 use neuroshard_model::Dims;
 use neuroshard_run::hub;
 use neuroshard_run::job::{Error, HfLocation, ModelSource, PathKind, Pretrained};
-use neuroshard_train::train::weights::StoredWeights;
+use neuroshard_train::weights::StoredWeights;
 
 use super::Verification;
 use super::VerifyOutcome::{Inconclusive, Invalid, NotCovered, Verified};

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use neuroshard_kernels::ops::{Kernels, OpError, blas, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
-use neuroshard_train::train::{Checksums, Error};
+use neuroshard_train::{Checksums, Error};
 
 use super::outer::parallel_checksum;
 use super::partition::SlabGroup;

@@ -11,8 +11,8 @@ use neuroshard_formats::checkpoint::{
 use neuroshard_kernels::ops::elementwise;
 use neuroshard_kernels::tensor::{DType, Shape, Tensor, ViewMut};
 use neuroshard_protocol::{SchedulePosition, SpanId};
-use neuroshard_train::train::{
-    self, FaultKind, PrivateTraining, StepOutcome, StopReasons, Trainer,
+use neuroshard_train::{
+    self as train, FaultKind, PrivateTraining, StepOutcome, StopReasons, Trainer,
 };
 
 use super::anchor::Anchor;

@@ -1,7 +1,7 @@
 //! Why a round of the outer loop failed.
 
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
-use neuroshard_train::train;
+use neuroshard_train as train;
 
 use crate::aggregate;
 

@@ -3,8 +3,8 @@
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::tensor::ViewMut;
 use neuroshard_model::Dims;
-use neuroshard_train::train;
-use neuroshard_train::train::{Trainer, WeightRange};
+use neuroshard_train as train;
+use neuroshard_train::{Trainer, WeightRange};
 
 /// A trainer whose weights can be read and overwritten between steps.
 ///

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use neuroshard_kernels::tensor::ViewMut;
 use neuroshard_model::{Bucket, Dims, TiedHead};
-use neuroshard_train::train::{self, WeightRange};
+use neuroshard_train::{self as train, WeightRange};
 
 use super::{InnerTrainer, RankPlace};
 use crate::codec::Layout;

@@ -2,7 +2,7 @@
 
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_protocol::{ClosedRound, MAX_ROUND_STEPS, RoundPlan, SchedulePosition};
-use neuroshard_train::train::Plan;
+use neuroshard_train::Plan;
 
 use super::{Config, OuterRates};
 
@@ -144,7 +144,7 @@ const MAX_INNER_STEPS: u64 = 1 << 32;
 #[cfg(test)]
 mod tests {
     use neuroshard_base::crypto::Hash;
-    use neuroshard_train::train::PlanSections;
+    use neuroshard_train::PlanSections;
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use neuroshard_kernels::ops::attention::{self, Extents};
 use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_train::train::Plan;
+use neuroshard_train::Plan;
 
 use super::Error;
 use super::cell::{Cell, LoaderPlace, Operands, Value};

@@ -8,9 +8,7 @@ use neuroshard_kernels::tensor::DType;
 use neuroshard_model::BlockMatrix;
 use neuroshard_model::optim::{GradNorm, MuonStep, NewtonSchulzOp, ScaleAndShift};
 use neuroshard_train::parallel::tree_sum;
-use neuroshard_train::train::{
-    LossSpikeDetector, Plan, StepMeans, StepSums, StepUpdate, WeightSteps,
-};
+use neuroshard_train::{LossSpikeDetector, Plan, StepMeans, StepSums, StepUpdate, WeightSteps};
 
 use super::Error;
 use super::cell::{Axis, Cell, Operands, Value};

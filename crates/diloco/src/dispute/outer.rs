@@ -8,7 +8,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{ResumableHasher, SigningKey};
 use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_protocol::{BlobRef, WorkResult};
-use neuroshard_train::train::LossSpikeDetector;
+use neuroshard_train::LossSpikeDetector;
 use rayon::prelude::*;
 
 use super::Error;

@@ -7,7 +7,7 @@ use neuroshard_base::crypto::{Hash, ResumableHasher};
 use neuroshard_kernels::tensor::DType;
 use neuroshard_model::{ModelProgram, Params};
 use neuroshard_protocol::{ClaimedRound, MAX_BATCHES, MAX_SPAN_ROUNDS, SpanId, Transcript};
-use neuroshard_train::train::Plan;
+use neuroshard_train::Plan;
 
 use super::Error;
 use super::cell::Cell;

@@ -4,7 +4,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_collective::{Communicator, SharedError, merge_outcomes, run_on_rank_zero};
 use neuroshard_formats::checkpoint::TensorGroup;
 use neuroshard_train::parallel::allocatable_bytes;
-use neuroshard_train::train::{self, Trainer};
+use neuroshard_train::{self as train, Trainer};
 
 use super::{Error, Slot, SpanProgress, TraceProgram, TraceState};
 

@@ -113,7 +113,7 @@ impl Genesis {
 mod tests {
     use neuroshard_base::crypto::PeerId;
     use neuroshard_protocol::{Amount, BlobRef};
-    use neuroshard_train::train::PrivacyConfig;
+    use neuroshard_train::PrivacyConfig;
 
     use super::*;
     use crate::genesis::GenesisMember;

@@ -16,7 +16,7 @@ use neuroshard_base::crypto::{ByteSlice, ByteTree};
 use neuroshard_base::files::{self, Storage, StoredFile};
 use neuroshard_model::Dims;
 use neuroshard_protocol::BlobRef;
-use neuroshard_train::train::expected_weights;
+use neuroshard_train::expected_weights;
 
 use super::slab_file::checksum;
 use super::{Bundle, Error, History, OuterSetup};

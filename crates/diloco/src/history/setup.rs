@@ -7,7 +7,7 @@ use std::sync::Arc;
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_base::files::Storage;
 use neuroshard_protocol::{BlobRef, ClosedRound};
-use neuroshard_train::train::Plan;
+use neuroshard_train::Plan;
 
 use super::Error;
 use crate::aggregate::{Aggregator, RoundLimits};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use neuroshard_base::error_chain;
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{Action, AuditFinding, Move, Testimony, Transcript};
-use neuroshard_train::train::FaultKind;
+use neuroshard_train::FaultKind;
 
 use super::disputes::REPLAYS_DIFFER;
 use super::trainer::{Exit, Report};

@@ -10,7 +10,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain;
 use neuroshard_protocol::participant::{AuditOrder, WorkAssignment};
 use neuroshard_protocol::{Action, ClaimedRound, Transcript, WorkResult};
-use neuroshard_train::train::StopReasons;
+use neuroshard_train::StopReasons;
 use serde::{Deserialize, Serialize};
 
 use super::engine::{Advance, RoundRun, blob_ref};

@@ -13,10 +13,8 @@ use neuroshard_data::Loader;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_protocol::participant::WorkAssignment;
 use neuroshard_protocol::{BlobRef, DataSource, RoundPlan, SpanId, WorkResult};
-use neuroshard_train::train;
-use neuroshard_train::train::{
-    FaultKind, PrivateTraining, StopReasons, StopSignal, Timeouts, Trainer,
-};
+use neuroshard_train as train;
+use neuroshard_train::{FaultKind, PrivateTraining, StopReasons, StopSignal, Timeouts, Trainer};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

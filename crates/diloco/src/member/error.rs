@@ -8,7 +8,7 @@ use neuroshard_base::validation::ValidationErrors;
 use neuroshard_base::{files, format};
 use neuroshard_collective as collective;
 use neuroshard_protocol::SpanId;
-use neuroshard_train::train;
+use neuroshard_train as train;
 
 use super::JobFailure;
 use crate::{diloco, dispute, spool};

@@ -8,7 +8,7 @@ use neuroshard_base::metrics::EvalRecord;
 use neuroshard_base::units::format_duration;
 use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
 use neuroshard_protocol::{Action, AuditFinding, DisputeId, SpanId};
-use neuroshard_train::train::StopReasons;
+use neuroshard_train::StopReasons;
 
 /// Why a member's trainer has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! What a member's trainer does after a hardware fault: it drops all state and begins a new span.
 
 use neuroshard_base::error_chain::one_line;
-use neuroshard_train::train::{FaultKind, HardwareFault};
+use neuroshard_train::{FaultKind, HardwareFault};
 
 use super::trainer::Report;
 use super::{Error, MemberTrainer, TrainingEvent};
@@ -69,7 +69,7 @@ impl MemberTrainer<'_> {
     pub(super) fn differing_replays(&self) -> Error {
         let step = self.engine.computed_steps;
         let fault = HardwareFault { step, kind: FaultKind::Computation, suspects: Vec::new() };
-        neuroshard_train::train::Error::from(fault).into()
+        neuroshard_train::Error::from(fault).into()
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, SourceEvalRecord};
 use neuroshard_data::{Corpus, Loader};
-use neuroshard_train::train::{Disclosure, EvalOutcome, evaluate_sources};
+use neuroshard_train::{Disclosure, EvalOutcome, evaluate_sources};
 
 use super::trainer::{Exit, Report};
 use super::{Error, MemberTrainer, SpanEngine, TrainingEvent, from_rank_zero};

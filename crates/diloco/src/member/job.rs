@@ -2,7 +2,7 @@
 
 use neuroshard_data::Loader;
 use neuroshard_protocol::DataSource;
-use neuroshard_train::train::{PrivateTraining, Trainer};
+use neuroshard_train::{PrivateTraining, Trainer};
 
 /// Everything about a span that determines its trainer and its dataset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use std::thread::{self, JoinHandle};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_collective::Communicator;
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 use serde::{Deserialize, Serialize};
 
 use super::Error;

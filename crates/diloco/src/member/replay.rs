@@ -6,7 +6,7 @@ use std::ops::Range;
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_protocol::participant::{AuditOrder, WorkAssignment};
 use neuroshard_protocol::{AuditFinding, SpanId, UpdateReceipt, WorkResult};
-use neuroshard_train::train::StopReasons;
+use neuroshard_train::StopReasons;
 
 use super::engine::{Advance, RoundRun};
 use super::resume::TraceProgress;

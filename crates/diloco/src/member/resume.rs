@@ -16,7 +16,7 @@ use neuroshard_formats::checkpoint::SavedCheckpoint;
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{RoundPlan, SpanId, Transcript};
 use neuroshard_train::parallel::allocatable_bytes;
-use neuroshard_train::train::{self, StopReasons};
+use neuroshard_train::{self as train, StopReasons};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

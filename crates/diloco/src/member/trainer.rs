@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
 use neuroshard_protocol::{RoundPlan, UpdateReceipt};
-use neuroshard_train::train::StopReasons;
+use neuroshard_train::StopReasons;
 use serde::{Deserialize, Serialize};
 
 use super::batch_choice::BatchChoice;

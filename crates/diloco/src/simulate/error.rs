@@ -3,7 +3,7 @@
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::DataError;
-use neuroshard_train::train;
+use neuroshard_train as train;
 
 use crate::diloco;
 

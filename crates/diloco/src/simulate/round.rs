@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_protocol::{ClosedRound, RoundPlan, SpanId};
-use neuroshard_train::train::{StopReasons, Trainer};
+use neuroshard_train::{StopReasons, Trainer};
 
 use super::attack::{Attack, CheaterOutput, CheaterView, KnownUpdate};
 use super::chain::{self, Chain, ValidUpdate};

@@ -7,7 +7,7 @@ use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::{Batch, Corpus, Dataset, Loader};
 use neuroshard_kernels::ops::{self, Kernels};
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{self, EvalOutcome, Evaluation, Plan, StopSignal, Trainer};
+use neuroshard_train::{self as train, EvalOutcome, Evaluation, Plan, StopSignal, Trainer};
 
 use super::attack::Attack;
 use super::round::Simulation;

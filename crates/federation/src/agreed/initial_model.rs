@@ -17,10 +17,10 @@ use neuroshard_run::job::{
     TOKENIZER_FILE, TextKind, TokenSearch, attachments, tokenizer_file, warn_of_short_context,
     with_local_data,
 };
-use neuroshard_train::train;
-use neuroshard_train::train::PrivacyStatement;
-use neuroshard_train::train::provenance::{Lineage, StageRecord};
-use neuroshard_train::train::weights::StoredWeights;
+use neuroshard_train as train;
+use neuroshard_train::PrivacyStatement;
+use neuroshard_train::provenance::{Lineage, StageRecord};
+use neuroshard_train::weights::StoredWeights;
 
 /// Anything that [`Model::open`] takes, or a snapshot of another federation.
 pub struct InitialModel {

@@ -13,7 +13,7 @@ use neuroshard_model as model;
 use neuroshard_protocol::DataSource;
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{Error, FederationError, check_vocab, federation_settings, plan_for};
-use neuroshard_train::train::{Plan, PrivateTraining};
+use neuroshard_train::{Plan, PrivateTraining};
 
 use super::datasets::check_tokens_are_provable;
 

@@ -9,9 +9,9 @@ use neuroshard_model::{MicroBatch, NeuroLlm};
 use neuroshard_run::job::{
     AgreedModel, Error, WeightLoader, free_bytes, generate, open_device, sample_bytes,
 };
+use neuroshard_train as train;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train;
-use neuroshard_train::train::{EvalOutcome, Evaluation, StopSignal};
+use neuroshard_train::{EvalOutcome, Evaluation, StopSignal};
 
 /// What `model` writes. Empty if there is no memory for it.
 pub fn sample_model(model: &AgreedModel) -> Result<String, Error> {

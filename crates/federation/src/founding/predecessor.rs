@@ -18,7 +18,7 @@ use neuroshard_run::job::{
     AgreedModel, Error, MemberWeights, last_clean_point, lineage_with_history, model_files,
     node_history, read_model_history, with_local_data,
 };
-use neuroshard_train::train::provenance::Lineage;
+use neuroshard_train::provenance::Lineage;
 
 use super::inheritance::{balance_differences, grant_differences, largest_balances};
 use crate::agreed::InitialModel;

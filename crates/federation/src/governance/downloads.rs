@@ -8,7 +8,7 @@ use neuroshard_diloco::history::BundleState;
 use neuroshard_node::node;
 use neuroshard_protocol::{BlobRef, DataChange};
 use neuroshard_run::job::{Error, FederationError, node_history};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 use super::agenda::LedgerView;
 use crate::agreed::check_mixture;

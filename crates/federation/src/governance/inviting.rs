@@ -9,7 +9,7 @@ use neuroshard_node::node;
 use neuroshard_node::node::{InvitationTerms, JoinAddress, JoinCodes, MemberList};
 use neuroshard_protocol::Grant;
 use neuroshard_run::job::{Error, FederationError};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 use super::agenda::LedgerView;
 use super::tolerance::ToleranceChange;

@@ -10,7 +10,7 @@ use neuroshard_run::job::{
     Error, FederationError, HubSelection, JobConfig, Length, LocatedText, PrivateMember, Request,
     hub_dataset, node_history, readers_of_inputs, split_weight,
 };
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 use super::agenda::LedgerView;
 use super::downloads::Downloads;

@@ -14,7 +14,7 @@ use neuroshard_protocol::{
     Economy, Ledger, Payload, RefusalReason, Seat, Transaction,
 };
 use neuroshard_run::job::{Error, FederationError, node_history};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 use super::agenda::{LedgerView, OpenProposal};
 use super::changes::Changes;

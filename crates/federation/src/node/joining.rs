@@ -17,7 +17,7 @@ use neuroshard_node::node::{
 };
 use neuroshard_run::config::{GenesisFile, load_genesis};
 use neuroshard_run::job::{Error, FederationError, MemberWeights};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 use super::process::{NodeConfig, NodeEvent};
 use crate::agreed::FederatedJob;

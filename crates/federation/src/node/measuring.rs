@@ -13,7 +13,7 @@ use neuroshard_diloco::spool::Spool;
 use neuroshard_node::node::{NodeStatus, RoundWait, SPOOL, corpus_bundle};
 use neuroshard_protocol::BlobRef;
 use neuroshard_run::job::{AgreedModel, Error, node_history};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 use crate::node_dir::NodeDir;
 

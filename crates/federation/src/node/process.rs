@@ -24,7 +24,7 @@ use neuroshard_protocol::replica::Pace;
 use neuroshard_run::job::{
     Error, FederationError, read_genesis, readers_of_inputs, restore_stories,
 };
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 use super::NodeViews;
 use super::joining::Joiner;

@@ -22,12 +22,10 @@ use neuroshard_run::job::{
     memory_of_ranks, model_files, note_later_corpora, or_warn, place_in_memory, sample_bytes,
     sample_text, with_local_data,
 };
+use neuroshard_train as train;
 use neuroshard_train::parallel::{HostState, MemoryBudget, Placement, allocatable_bytes};
-use neuroshard_train::train;
-use neuroshard_train::train::provenance::{Lineage, TrainingTexts};
-use neuroshard_train::train::{
-    Plan, PrivacySecret, PrivateTraining, StopSignal, Timeouts, Trainer,
-};
+use neuroshard_train::provenance::{Lineage, TrainingTexts};
+use neuroshard_train::{Plan, PrivacySecret, PrivateTraining, StopSignal, Timeouts, Trainer};
 
 use super::dispute_memory::dispute_memory_warning;
 use crate::agreed::FederatedJob;

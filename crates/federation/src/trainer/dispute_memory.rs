@@ -2,7 +2,7 @@
 
 use neuroshard_base::naming::named;
 use neuroshard_base::units::format_bytes;
-use neuroshard_train::train::Plan;
+use neuroshard_train::Plan;
 
 /// The memory of a disputed step, if nothing spills to disk.
 fn dispute_bytes(plan: &Plan) -> u64 {

@@ -14,7 +14,7 @@ pub use neuroshard_run::job::EpsilonLimit;
 use neuroshard_run::job::{Error, PrivateMember};
 use neuroshard_train::privacy;
 use neuroshard_train::privacy::DpSgd;
-use neuroshard_train::train::{Plan, PrivacyConfig};
+use neuroshard_train::{Plan, PrivacyConfig};
 
 /// The limit in a member's directory.
 pub(crate) struct KeptLimit {

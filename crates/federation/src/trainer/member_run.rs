@@ -20,7 +20,7 @@ use neuroshard_node::node::{BLOBS, SPOOL};
 use neuroshard_protocol::{Grant, MAX_BATCHES};
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{Error, Rank, RankMesh, deadline, missing_dataset};
-use neuroshard_train::train::{StopSignal, Timeouts};
+use neuroshard_train::{StopSignal, Timeouts};
 
 use super::catalog::JobCatalog;
 use super::epsilon_limit::{EpsilonLimit, KeptLimit};

@@ -16,7 +16,7 @@ use neuroshard_node::node::{KEY_FILE, access};
 use neuroshard_protocol::Grant;
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{Error, JobOptions, Rank, federation_settings, readers_of_inputs};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 
 use super::epsilon_limit::{EpsilonLimit, KeptLimit};
 use super::member_run::{MemberEvent, MemberRun};

@@ -13,7 +13,7 @@ use neuroshard_base::files::Storage;
 use neuroshard_http::wait_until;
 use neuroshard_node::p2p;
 use neuroshard_node::p2p::{Channel, ChannelEnd, PeerAddress, SecureStream};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 use tokio::io::AsyncRead;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::mpsc::unbounded_channel;

@@ -12,7 +12,7 @@ use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_base::files::unfinished_path;
 use neuroshard_node::p2p;
 use neuroshard_node::p2p::ChannelEnd;
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Runtime;

@@ -21,7 +21,7 @@ use neuroshard_kernels::ops::attention::CACHE_BLOCK;
 use neuroshard_model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
 use neuroshard_run::job::{Error, Model};
 use neuroshard_serve::{PIPELINE_LANES, ServedModel, to_served};
-use neuroshard_train::train::BaseModel;
+use neuroshard_train::BaseModel;
 use placement::ServingCosts;
 pub(super) use ring::HeldStage;
 use ring::{Ring, lock};

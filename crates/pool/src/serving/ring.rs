@@ -15,8 +15,8 @@ use neuroshard_kernels::ops::Kernels;
 use neuroshard_model as model;
 use neuroshard_model::{DecodingPipeline, DecodingStage, StageBatch, StageRing};
 use neuroshard_run::job::{Error, ModelError, WeightLoader};
-use neuroshard_train::train::StopSignal;
-use neuroshard_train::train::weights::{CheckpointWeights, StoredWeights};
+use neuroshard_train::StopSignal;
+use neuroshard_train::weights::{CheckpointWeights, StoredWeights};
 
 use super::ServingTask;
 

@@ -8,7 +8,7 @@ use neuroshard_diloco::genesis::{Encoding, Genesis};
 use neuroshard_diloco::{aggregate, codec, diloco, genesis};
 use neuroshard_model::optim;
 use neuroshard_protocol::{Amount, Economy};
-use neuroshard_train::{parallel, train};
+use neuroshard_train::{self as train, parallel};
 use toml::Table;
 
 use super::genesis_file::{GenesisFile, encoding_of};

@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use neuroshard_train::train::SettingFacts;
+use neuroshard_train::SettingFacts;
 use serde_json::Value;
 
 use super::sections::RUN_SECTIONS;

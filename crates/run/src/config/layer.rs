@@ -7,7 +7,7 @@ use std::ops::Range;
 use neuroshard_base::bounded_toml;
 use neuroshard_base::bounded_toml::InvalidToml;
 use neuroshard_base::naming::named;
-use neuroshard_train::train::is_retired;
+use neuroshard_train::is_retired;
 use serde::de::IntoDeserializer;
 use serde::{Deserialize, Serialize};
 use toml::de::{DeTable, DeValue};

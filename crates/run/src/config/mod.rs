@@ -40,7 +40,7 @@ use neuroshard_data as data;
 use neuroshard_kernels::backend;
 use neuroshard_model as model;
 use neuroshard_model::optim;
-use neuroshard_train::{parallel, train};
+use neuroshard_train::{self as train, parallel};
 #[cfg(feature = "federation")]
 pub use new_genesis::{Founding, GenesisText, NewGenesis, TrainedModel, load_new_genesis};
 pub use reference::reference;

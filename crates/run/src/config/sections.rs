@@ -8,7 +8,7 @@ use neuroshard_data as data;
 use neuroshard_kernels::backend;
 use neuroshard_model as model;
 use neuroshard_model::optim;
-use neuroshard_train::{parallel, train};
+use neuroshard_train::{self as train, parallel};
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema};
 use serde::de::DeserializeOwned;

@@ -4,9 +4,9 @@
 
 use neuroshard_kernels::backend::cuda::{BF16_HEAD_DIMS, Cuda, MAX_GRID_HEAD};
 use neuroshard_kernels::ops::{DeviceType, Kernels, Profile};
+use neuroshard_train as train;
+use neuroshard_train::Plan;
 use neuroshard_train::parallel::{Forecast, LayoutSearch, MachineSpeeds, PlacementInput};
-use neuroshard_train::train;
-use neuroshard_train::train::Plan;
 
 use super::{Error, Job, Rank};
 use crate::config::{Devices, RunConfig};

@@ -8,7 +8,7 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_formats::checkpoint::Manifest;
-use neuroshard_train::train;
+use neuroshard_train as train;
 
 use super::free_name;
 use super::inputs::JobInputs;

@@ -11,7 +11,7 @@ use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::{Manifest, SavedCheckpoint};
-use neuroshard_train::train::{context_length, saved_dims};
+use neuroshard_train::{context_length, saved_dims};
 
 use super::inputs::{FirstState, JobInputs, newest_checkpoint};
 use super::model::{

@@ -7,7 +7,7 @@ use neuroshard_base::naming::named;
 use neuroshard_data::{
     ChoiceTask, Corpus, Dataset, InputList, ValidationText, open_validation_sets,
 };
-use neuroshard_train::train::Plan;
+use neuroshard_train::Plan;
 
 use super::data::is_stories;
 use super::inputs::{FirstState, JobInputs};

@@ -6,7 +6,7 @@ use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::parallel::{
     Forecast, MachineSpeeds, MemoryBudget, Mesh, PlacementInput, place,
 };
-use neuroshard_train::train::{Plan, all_reduce_or};
+use neuroshard_train::{Plan, all_reduce_or};
 
 use super::{Error, Rank};
 

@@ -13,7 +13,7 @@ use neuroshard_data::DataError;
 use neuroshard_formats::{checkpoint, export};
 use neuroshard_kernels::backend;
 use neuroshard_train::parallel::DoesNotFit;
-use neuroshard_train::{run_audit, train};
+use neuroshard_train::{self as train, run_audit};
 
 use super::ModelError;
 use super::model::did_you_mean;

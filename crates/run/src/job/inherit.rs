@@ -9,7 +9,7 @@ use neuroshard_formats::checkpoint::Manifest;
 use neuroshard_model as model;
 use neuroshard_model::optim::Schedule;
 use neuroshard_model::{Dims, Growth};
-use neuroshard_train::train::{Parent, PrivacyStatement};
+use neuroshard_train::{Parent, PrivacyStatement};
 
 use super::conversion::ParentModel;
 use super::inputs::{FirstState, JobInputs, NewRun};

@@ -13,7 +13,7 @@ use neuroshard_formats::checkpoint::{Manifest, SavedCheckpoint};
 use neuroshard_model::Dims;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::parallel::{MeshError, data_parallel_size};
-use neuroshard_train::train::{Parent, Plan, PrivacyStatement};
+use neuroshard_train::{Parent, Plan, PrivacyStatement};
 
 use super::conversion::Conversion;
 use super::data::{dataset_reports, prepare_stories, prepare_stories_for_model, restore_stories};

@@ -2,8 +2,8 @@
 
 use neuroshard_base::naming::named;
 use neuroshard_data::Loader;
+use neuroshard_train::Plan;
 use neuroshard_train::defaults::Explanation;
-use neuroshard_train::train::Plan;
 
 /// Warns if a large part of the data is held out, or if the default length of a fine-tuning is too
 /// short to teach the model anything.

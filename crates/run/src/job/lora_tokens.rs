@@ -13,7 +13,7 @@ use neuroshard_formats::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
 use neuroshard_formats::export::{CONFIG_FILE, GENERATION_CONFIG, end_tokens};
 use neuroshard_kernels::backend::malloc;
 use neuroshard_model::{Dims, TokenSet, untrained_rows};
-use neuroshard_train::train::{BaseModel, Disclosure, saved_dims};
+use neuroshard_train::{BaseModel, Disclosure, saved_dims};
 
 use super::inputs::JobInputs;
 use super::model::initial_state::ReadWeight;

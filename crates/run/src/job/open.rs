@@ -7,9 +7,9 @@ use std::time::Instant;
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_base::diagnostic::{Blame, Diagnostic};
 use neuroshard_data::{ChoiceTask, Dataset, Manifest, ValidationSet, open_validation_sets};
+use neuroshard_train as train;
+use neuroshard_train::FaultPolicy;
 use neuroshard_train::parallel::memory_of_ranks;
-use neuroshard_train::train;
-use neuroshard_train::train::FaultPolicy;
 
 use super::ranks::RankDevice;
 use super::{

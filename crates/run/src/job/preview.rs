@@ -1,10 +1,10 @@
 //! [`RunPreview`]: what a job would train, found without its ranks and devices.
 
 use neuroshard_data::Dataset;
+use neuroshard_train::Plan;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::privacy;
 use neuroshard_train::privacy::{Accountant, DpSgd};
-use neuroshard_train::train::Plan;
 use serde::Serialize;
 
 use super::inputs::{FirstState, JobInputs};

@@ -8,7 +8,7 @@ use std::path::Path;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_data::Dataset;
-use neuroshard_train::train::provenance::Lineage;
+use neuroshard_train::provenance::Lineage;
 
 use super::inputs::JobInputs;
 use super::private_text::{PrivateText, check_inputs_are_known};

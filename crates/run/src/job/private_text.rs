@@ -18,8 +18,8 @@ use neuroshard_data::{
     PrivacyUnits, Recipe, is_prepared,
 };
 use neuroshard_formats::checkpoint::{Attachment, SavedCheckpoint};
-use neuroshard_train::train::provenance::TrainingTexts;
-use neuroshard_train::train::{Disclosure, PrivacyConfig};
+use neuroshard_train::provenance::TrainingTexts;
+use neuroshard_train::{Disclosure, PrivacyConfig};
 use serde::{Deserialize, Serialize};
 
 use super::Error;

@@ -21,9 +21,9 @@ use neuroshard_kernels::backend::cuda::driver::{GpuInfo, detect_gpus};
 use neuroshard_kernels::backend::{DeviceKind, Unavailable};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_page::count;
+use neuroshard_train as train;
+use neuroshard_train::Plan;
 use neuroshard_train::parallel::{HostState, JobShape, Mesh, Pipeline, Placement};
-use neuroshard_train::train;
-use neuroshard_train::train::Plan;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

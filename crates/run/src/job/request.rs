@@ -8,8 +8,8 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_data::TextOptions;
-use neuroshard_train::train;
-use neuroshard_train::train::MAX_STEPS;
+use neuroshard_train as train;
+use neuroshard_train::MAX_STEPS;
 
 use super::branch::BranchCommand;
 use super::data::{split_at_number, split_weight};

@@ -14,8 +14,8 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_base::{files, format};
-use neuroshard_train::train;
-use neuroshard_train::train::Parent;
+use neuroshard_train as train;
+use neuroshard_train::Parent;
 use serde::{Deserialize, Serialize};
 
 use super::inputs::newest_checkpoint;

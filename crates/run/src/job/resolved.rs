@@ -10,7 +10,7 @@ use neuroshard_data::{Dataset, ReadPositions};
 use neuroshard_kernels::backend::tuning::device_model;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::defaults::Explanation;
-use neuroshard_train::train::{Parent, Plan, StartMode};
+use neuroshard_train::{Parent, Plan, StartMode};
 use serde::{Deserialize, Serialize};
 
 use super::conversion::Conversion;

@@ -11,8 +11,8 @@ use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::Manifest;
 use neuroshard_model as model;
 use neuroshard_model::shortest_decimal;
+use neuroshard_train as train;
 use neuroshard_train::parallel::LAYOUT_KEYS;
-use neuroshard_train::train;
 
 use super::conversion::ParentModel;
 use super::data::set_datasets;

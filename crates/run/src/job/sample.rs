@@ -16,8 +16,8 @@ use neuroshard_model as model;
 use neuroshard_model::{DecodingBatch, DecodingRequest, NeuroLlm, PackedModel};
 use neuroshard_page::{Sample, SampleLog};
 use neuroshard_train::parallel::{SaveMode, Zero};
-use neuroshard_train::train::weights::{CheckpointWeights, StoredWeights};
-use neuroshard_train::train::{Plan, StopSignal, Trainer};
+use neuroshard_train::weights::{CheckpointWeights, StoredWeights};
+use neuroshard_train::{Plan, StopSignal, Trainer};
 
 use super::Error;
 use super::model::{GenerateOptions, ModelError, WeightLoader, free_bytes};

@@ -1,7 +1,7 @@
 //! Tells which runs differ only in their seeds.
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
-use neuroshard_train::train::is_part_of_job;
+use neuroshard_train::is_part_of_job;
 
 use super::trained_text::open_parent;
 use super::{Model, RunConfig};

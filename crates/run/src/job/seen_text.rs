@@ -9,8 +9,8 @@ use neuroshard_data::{
     ValidationText, open_validation_sets,
 };
 use neuroshard_formats::checkpoint::SavedCheckpoint;
-use neuroshard_train::train::provenance::{ModelOrigin, TrainingTexts};
-use neuroshard_train::train::{self, Disclosure};
+use neuroshard_train::provenance::{ModelOrigin, TrainingTexts};
+use neuroshard_train::{self as train, Disclosure};
 
 use super::data::{has_stories, scored_files};
 use super::inputs::{FirstState, JobInputs, newest_checkpoint};

@@ -9,11 +9,11 @@ use neuroshard_data::{Corpus, Dataset, TOKENIZER_CONFIG};
 use neuroshard_formats::checkpoint::Attachment;
 use neuroshard_formats::export::GENERATION_CONFIG;
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::Plan;
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{
     HostState, JobShape, MemoryBudget, Mesh, Placement, PlacementInput, Zero,
 };
-use neuroshard_train::train::Plan;
 
 use super::{Error, TOKENIZER_FILE};
 use crate::config::{Hardware, RunConfig};

@@ -13,8 +13,8 @@ use neuroshard_model as model;
 use neuroshard_model::optim;
 use neuroshard_train::bench::{Ceilings, Effort};
 use neuroshard_train::parallel::{Mesh, StageCosts};
-use neuroshard_train::train::{Numerics, Plan, PlanSections, PrivacyConfig, StopReasons, Trainer};
-use neuroshard_train::{parallel, train};
+use neuroshard_train::{self as train, parallel};
+use neuroshard_train::{Numerics, Plan, PlanSections, PrivacyConfig, StopReasons, Trainer};
 
 use super::Error;
 

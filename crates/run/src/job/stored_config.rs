@@ -4,7 +4,7 @@ use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_formats::checkpoint::Manifest;
-use neuroshard_train::train;
+use neuroshard_train as train;
 
 use super::Error;
 use crate::config;

@@ -7,10 +7,10 @@ use std::time::Instant;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::metrics::{RunDir, SourceEvalRecord, TaskEvalRecord};
 use neuroshard_data::{Dataset, Loader, ValidationSet};
+use neuroshard_train as train;
 use neuroshard_train::defaults::Explanation;
 use neuroshard_train::parallel::Placement;
-use neuroshard_train::train;
-use neuroshard_train::train::{
+use neuroshard_train::{
     AnswerEndings, Evaluation, FaultPolicy, Plan, RunEnding, RunOutcome, RunSetup, StopReasons,
     StopSignal, TrainEvent,
 };

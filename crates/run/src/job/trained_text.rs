@@ -12,7 +12,7 @@ use neuroshard_data::{
     CACHE_DIR, Corpus, InputEntry, InputList, Manifest, NamedSplit, NgramIndex, Overlap,
     ScoredText, SeenText, is_prepared,
 };
-use neuroshard_train::train::provenance::{SharedText, TrainingTexts};
+use neuroshard_train::provenance::{SharedText, TrainingTexts};
 
 use super::Error;
 use super::data::{cache_beside, store_in_cache};

@@ -2,8 +2,8 @@
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_formats::checkpoint::TensorGroup;
-use neuroshard_train::train;
-use neuroshard_train::train::Trainer;
+use neuroshard_train as train;
+use neuroshard_train::Trainer;
 
 use super::Error;
 

@@ -16,7 +16,7 @@ use super::recorder::{Collective, CollectiveCall, Recorder};
 use super::report::WholeStep;
 use super::{Bandwidth, CallKind, Effort, Estimate, Report, Row, Timing, Training, Work, Workload};
 use crate::parallel::Mesh;
-use crate::train::{Error, Plan};
+use crate::{Error, Plan};
 
 impl Report {
     /// Times the steps of `plan` on `mesh`, which has one stage, and then their collectives. All

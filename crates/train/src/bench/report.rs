@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{Ceilings, Effort, Estimate, MeasuredOn, StepTimes, Timing, Workload, alternate};
-use crate::train::Error;
+use crate::Error;
 
 /// The result of a measurement, as `--json` writes it and `--against` reads it.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use neuroshard_kernels::cases::Case;
 use neuroshard_kernels::ops::Kernels;
 
 use super::{Effort, Estimate, StepTimes, Timing, Workload, alternate};
-use crate::train::Error;
+use crate::Error;
 
 /// Kernels with some launch parameters.
 #[derive(Clone, Debug)]

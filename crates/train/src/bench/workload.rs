@@ -12,7 +12,7 @@ use neuroshard_model::{Dims, KvCache, ModelError, NewTokens, PackedModel, Unpack
 
 use super::profiler::{Profiler, StepTimes, Timing};
 use crate::parallel::Mesh;
-use crate::train::{Error, Plan, StopReasons, Trainer};
+use crate::{Error, Plan, StopReasons, Trainer};
 
 /// Steps that all do the same amount of work.
 pub trait Workload {

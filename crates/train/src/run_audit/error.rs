@@ -7,8 +7,6 @@ use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
 
-use crate::train;
-
 /// Why a run could not be audited. A mismatch is a result, not an error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -45,7 +43,7 @@ pub enum Error {
     #[error(transparent)]
     File(#[from] files::Error),
     #[error(transparent)]
-    Train(#[from] train::Error),
+    Train(#[from] crate::Error),
 }
 
 impl Diagnose for Error {

@@ -18,8 +18,7 @@ pub use segments::{
     ChosenSegments, ReplayStart, Segments, read_segment_receipts, segment_receipts_file,
 };
 
-use crate::train;
-use crate::train::{SegmentReceiptLog, StepOutcome, Trainer};
+use crate::{SegmentReceiptLog, StepOutcome, Trainer};
 
 /// A replayed segment.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
@@ -95,7 +94,7 @@ impl serde::Serialize for Mismatch {
 /// step. Stops at the first segment that differs, or when `run_step` breaks. Collective.
 ///
 /// The first result is for the starting state itself: a segment without steps.
-pub fn replay<E: From<train::Error>>(
+pub fn replay<E: From<crate::Error>>(
     trainer: &mut Trainer,
     receipts: &SegmentReceiptLog,
     segments: Range<usize>,

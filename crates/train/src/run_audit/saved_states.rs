@@ -6,8 +6,7 @@ use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::SavedCheckpoint;
 
 use super::Mismatch;
-use crate::train;
-use crate::train::Trainer;
+use crate::Trainer;
 
 /// The checkpoints in a directory. Receipts do not cover those inside a segment, and any of them
 /// may have been replaced by another model.
@@ -33,7 +32,7 @@ impl SavedStates {
 
     /// Compares the state of `trainer` with the checkpoint of its step, if there is one.
     /// Collective.
-    pub fn compare(&self, trainer: &Trainer) -> Result<Option<FalseCheckpoint>, train::Error> {
+    pub fn compare(&self, trainer: &Trainer) -> Result<Option<FalseCheckpoint>, crate::Error> {
         if !self.steps.contains(&trainer.steps_done()) {
             return Ok(None);
         }

@@ -7,8 +7,7 @@ use neuroshard_base::metrics::RunDir;
 use neuroshard_formats::checkpoint;
 
 use super::Error;
-use crate::train;
-use crate::train::{Parent, SegmentReceiptLog};
+use crate::{Parent, SegmentReceiptLog};
 
 /// Which segments of a run an audit replays.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +45,7 @@ impl Segments {
         self,
         receipts: &SegmentReceiptLog,
         checkpoints: &Path,
-        train: &train::Config,
+        train: &crate::Config,
         random: u64,
     ) -> Result<ChosenSegments, Error> {
         let mut starts = ReplayStart::of_segments(receipts, checkpoints)?;
@@ -85,7 +84,7 @@ impl ReplayStart {
     pub fn of_segments(
         receipts: &SegmentReceiptLog,
         checkpoints: &Path,
-    ) -> Result<Vec<Option<Self>>, train::Error> {
+    ) -> Result<Vec<Option<Self>>, crate::Error> {
         let steps =
             if checkpoints.is_dir() { checkpoint::list_steps(checkpoints)? } else { Vec::new() };
         let head = &receipts.head;

@@ -20,8 +20,8 @@ use neuroshard_train::bench::{
     Training, Variant, Workload, check_variants, fastest_variant, model_shapes, time_variants,
 };
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{Error, Numerics, Plan, PlanSections, PrivacyConfig};
-use neuroshard_train::{parallel, train};
+use neuroshard_train::{self as train, parallel};
+use neuroshard_train::{Error, Numerics, Plan, PlanSections, PrivacyConfig};
 
 const ON_CPUS: [Profile; 2] = [Profile::F32, Profile::Grid];
 

@@ -15,8 +15,9 @@ use neuroshard_model::{
     TokenSet, optim,
 };
 use neuroshard_train::parallel::{self, Mesh};
-use neuroshard_train::train::{
-    self, Plan, PlanSections, PrivacyConfig, PrivacySecret, PrivateBatch, StopReasons, Trainer,
+use neuroshard_train::{
+    self as train, Plan, PlanSections, PrivacyConfig, PrivacySecret, PrivateBatch, StopReasons,
+    Trainer,
 };
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};

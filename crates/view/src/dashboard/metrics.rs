@@ -5,7 +5,7 @@ use std::fmt::{Display, Write};
 use neuroshard_node::node::{MemberStatus, NodePhase, NodeStatus, RoundWait, StartCommands};
 use neuroshard_protocol::participant::CheckCounts;
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
-use neuroshard_train::train::resident_bytes;
+use neuroshard_train::resident_bytes;
 
 /// The metrics with their help texts.
 pub(super) fn render(status: &NodeStatus) -> String {

@@ -6,8 +6,8 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_model::{Dims, optim};
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{RunState, RunStatus};
+use neuroshard_train::PrivacyStatement;
 use neuroshard_train::defaults::{Choices, OptimizerRules, Weights};
-use neuroshard_train::train::PrivacyStatement;
 
 /// It is empty if the run's directory is too incomplete to tell.
 #[derive(Debug, Default)]

@@ -17,7 +17,7 @@ use neuroshard_formats::checkpoint::list_steps;
 use neuroshard_page::{Fact, Page, Refresh};
 use neuroshard_run::job;
 use neuroshard_run::job::{JobEvent, JobOutcome, RunState, command_line};
-use neuroshard_train::train::TrainEvent;
+use neuroshard_train::TrainEvent;
 
 use super::condition::RunCondition;
 use super::steps::Steps;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
 
-use neuroshard_train::train::{is_part_of_job, is_retired};
+use neuroshard_train::{is_part_of_job, is_retired};
 use serde_json::Value;
 use toml::Table;
 

@@ -10,7 +10,7 @@ use neuroshard_base::files::check_link;
 use neuroshard_base::json_lines::JsonLines;
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, StepRecord};
 use neuroshard_page::{Downsampled, Points};
-use neuroshard_train::train::PrivacyConfig;
+use neuroshard_train::PrivacyConfig;
 
 /// The metrics of a run, in bounded memory.
 #[derive(Debug, Default)]

@@ -9,7 +9,7 @@ use neuroshard_base::metrics::{Difference, RunDir, TextScore, read_scores};
 use neuroshard_base::{bounded_toml, files};
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{Replicate, RunState, RunStatus};
-use neuroshard_train::train::{Disclosure, PrivacyConfig, is_retired};
+use neuroshard_train::{Disclosure, PrivacyConfig, is_retired};
 use toml::Table;
 
 use super::advice::Advice;

@@ -29,7 +29,7 @@ use neuroshard_node::node::{NodeStatus, PROOFS};
 use neuroshard_page::Table;
 use neuroshard_protocol::DataSource;
 use neuroshard_run::job::{Error, newest_sources, node_history};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 use weights::{
     PublishedWeights, WEIGHTS_DIR, WeightsExport, clean_rounds, due_rounds, withdraw_false_work,
 };

@@ -19,8 +19,8 @@ use neuroshard_federation::{make_public, retain};
 use neuroshard_node::node::{NodeStatus, RoundWait, shown_name};
 use neuroshard_protocol::ModelHistory;
 use neuroshard_run::job::{AgreedModel, Error, ModelWork, last_clean_snapshot, newest_mixture};
-use neuroshard_train::train::StopSignal;
-use neuroshard_train::train::provenance::ChainSummary;
+use neuroshard_train::StopSignal;
+use neuroshard_train::provenance::ChainSummary;
 
 use super::content::{PAGE_FILE, weights_page};
 

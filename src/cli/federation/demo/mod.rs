@@ -24,7 +24,7 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::node::{NodePhase, NodeStatus, Standing, unix_time};
 use neuroshard_run::job::AgreedModel;
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 use outcome::Outcome;
 use schedule::{DemoSchedule, PATIENCE};
 use view::{DemoView, report};

@@ -15,7 +15,7 @@ use neuroshard_page::{Sample, SampleLog, format_loss};
 use neuroshard_protocol::Amount;
 use neuroshard_run::hub;
 use neuroshard_run::job::{AgreedModel, node_history};
-use neuroshard_train::train::Evaluation;
+use neuroshard_train::Evaluation;
 use neuroshard_view::dashboard::FederationRecord;
 use serde_json::{Value, json};
 

@@ -9,7 +9,7 @@ use neuroshard_base::event::Notice;
 use neuroshard_base::shell::quote;
 use neuroshard_node::node::NodeStatus;
 use neuroshard_protocol::Amount;
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 use rustix::process::Signal;
 use serde::Serialize;
 

@@ -10,7 +10,7 @@ use neuroshard_formats::checkpoint::{
     Manifest, SavedCheckpoint, TensorGroup, UNSEALED, hash_bytes, seal,
 };
 use neuroshard_serve::load_served;
-use neuroshard_train::train::{Parent, Plan};
+use neuroshard_train::{Parent, Plan};
 
 use super::federation::GENESIS;
 use super::{Outcome, dir_of};

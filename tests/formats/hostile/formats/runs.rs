@@ -7,9 +7,7 @@ use neuroshard::job::{
     ExportAudit, ExportAuditOptions, ExportFormat, Job, JobConfig, JobOptions, Model, RunAudit,
     RunAuditOptions, Segments,
 };
-use neuroshard_train::train::{
-    SegmentReceipt, SegmentReceiptHead, SegmentReceiptLog, hash_settings,
-};
+use neuroshard_train::{SegmentReceipt, SegmentReceiptHead, SegmentReceiptLog, hash_settings};
 use neuroshard_view::report::{ResultsTable, page, problems, read_runs};
 
 use super::{Outcome, dir_of, ensure};

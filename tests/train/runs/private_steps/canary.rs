@@ -7,7 +7,7 @@ use std::thread;
 
 use neuroshard_data::Batch;
 use neuroshard_train::privacy::least_noise;
-use neuroshard_train::train::{PoissonSampler, PrivacySecret, PrivateBatch, StopReasons};
+use neuroshard_train::{PoissonSampler, PrivacySecret, PrivateBatch, StopReasons};
 
 use super::Job;
 

@@ -9,9 +9,7 @@ use neuroshard_formats::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::{
-    Plan, PoissonSampler, PrivacySecret, PrivateBatch, StopReasons, Trainer,
-};
+use neuroshard_train::{Plan, PoissonSampler, PrivacySecret, PrivateBatch, StopReasons, Trainer};
 
 use crate::runs::config;
 

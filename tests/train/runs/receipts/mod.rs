@@ -9,9 +9,7 @@ use neuroshard_kernels::backend;
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::run_audit;
 use neuroshard_train::run_audit::{Mismatch, ReplayStart, SegmentAudit};
-use neuroshard_train::train::{
-    Plan, SegmentReceipt, SegmentReceiptLog, StartMode, StopReasons, Trainer,
-};
+use neuroshard_train::{Plan, SegmentReceipt, SegmentReceiptLog, StartMode, StopReasons, Trainer};
 
 use crate::runs::{config, run};
 

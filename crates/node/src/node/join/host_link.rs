@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::{Amount, Ledger, PlaceApplication, Rules};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 use tokio::time::timeout;
 
 use super::address::{JoinAddress, code_id};

@@ -40,7 +40,7 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_http::wait_until;
 use neuroshard_protocol::quorum::has_two_thirds;
 use neuroshard_protocol::{CertifiedLedger, Ledger, Rules, Validator};
-use neuroshard_train::train::StopSignal;
+use neuroshard_train::StopSignal;
 use tokio::runtime::Runtime;
 
 use super::address_book::{AddressBook, Contact, SignedContact};

@@ -55,7 +55,7 @@ use neuroshard_base::format::{self, Format};
 use neuroshard_base::metrics::StepRecord;
 use neuroshard_diloco::spool::{PoolStatus, TrainerIncident};
 use neuroshard_protocol::{Seat, VolunteerTotals};
-use neuroshard_train::train::provenance::{ConvictedWork, Statement};
+use neuroshard_train::provenance::{ConvictedWork, Statement};
 use proposals::ProposalStatus;
 use rollback::FraudStatus;
 use serde::de::DeserializeOwned;

@@ -4,7 +4,7 @@ use neuroshard_base::event::{Event, Notice};
 use neuroshard_page::count;
 use neuroshard_protocol::participant::BackedRollbacks;
 use neuroshard_protocol::{DoubtedWork, ModelHistory, Seat};
-use neuroshard_train::train::provenance::ConvictedWork;
+use neuroshard_train::provenance::ConvictedWork;
 use serde::{Deserialize, Serialize};
 
 use crate::node::{ConvictionStatus, Fact, NodeStatus, Severity, Standing, StartCommands, Taint};

@@ -7,7 +7,7 @@ use neuroshard_base::shell::quote;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_protocol::{ATOMS_PER_NEURO, BlobRef, Ledger, Seat, Totals, Visibility};
-use neuroshard_train::train::provenance::{
+use neuroshard_train::provenance::{
     Contribution, CorpusCredit, MemberCredit, Statement, TokenCounts,
 };
 

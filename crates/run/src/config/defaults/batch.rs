@@ -2,12 +2,12 @@
 
 use neuroshard_base::naming::named;
 use neuroshard_base::validation::ValidationErrors;
+use neuroshard_train as train;
 use neuroshard_train::defaults::{Choice, OptimizerRules, is_small_model};
 use neuroshard_train::parallel::{
     DEFAULT_SHARDS, can_divide_shards, default_shards, largest_divisor,
 };
-use neuroshard_train::train;
-use neuroshard_train::train::{Disclosure, MAX_STEPS};
+use neuroshard_train::{Disclosure, MAX_STEPS};
 
 use super::{Derivation, Devices, Hardware, Origin, ParentRun, RunConfig, RunLength, TrainedModel};
 

@@ -9,8 +9,8 @@ use neuroshard_base::naming::named;
 use neuroshard_data::{Manifest, WeightedDir};
 use neuroshard_model as model;
 use neuroshard_model::{Dims, PRESETS};
+use neuroshard_train::Disclosure;
 use neuroshard_train::defaults::Choice;
-use neuroshard_train::train::Disclosure;
 
 use super::{Context, Derivation, Devices, RunConfig};
 use crate::config::keys;

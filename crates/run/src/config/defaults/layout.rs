@@ -5,9 +5,9 @@
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_model::ActivationMode;
+use neuroshard_train::Plan;
 use neuroshard_train::defaults::Choice;
 use neuroshard_train::parallel::{LayoutSearch, MachineSpeeds, MemoryBudget, PlacementInput};
-use neuroshard_train::train::Plan;
 
 use super::{Derivation, Devices, RunConfig};
 

@@ -24,10 +24,10 @@ use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::{Dataset, Manifest};
 use neuroshard_model as model;
 use neuroshard_model::{Dims, Growth};
+use neuroshard_train as train;
 use neuroshard_train::defaults::{
     Choice, Choices, Continued, Explanation, OptimizerRules, OuterLoop, Weights, shortness,
 };
-use neuroshard_train::train;
 use serde::{Deserialize, Serialize};
 
 use super::RunConfig;

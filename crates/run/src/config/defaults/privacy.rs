@@ -2,10 +2,10 @@
 
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::PrivacyUnit;
+use neuroshard_train::PrivacyConfig;
 use neuroshard_train::defaults::Choice;
 use neuroshard_train::privacy;
 use neuroshard_train::privacy::DpSgd;
-use neuroshard_train::train::PrivacyConfig;
 
 use super::{Derivation, RunConfig};
 

@@ -11,8 +11,8 @@ use std::path::Path;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::{Manifest, WeightedDir};
 use neuroshard_diloco::genesis::{Genesis, SlowestMember};
+use neuroshard_train as train;
 use neuroshard_train::defaults::OuterLoop;
-use neuroshard_train::train;
 
 pub use super::defaults::TrainedModel;
 use super::defaults::{Context, Federation, derive, scarcest_corpus, size_for};

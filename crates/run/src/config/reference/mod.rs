@@ -11,7 +11,7 @@ mod key;
 use key::{Key, described};
 use neuroshard_model::PRESETS;
 use neuroshard_page::format_count;
-use neuroshard_train::train::is_part_of_job;
+use neuroshard_train::is_part_of_job;
 
 use super::sections::{RUN_SECTIONS, Section};
 use super::size::preset_dims;
@@ -181,7 +181,7 @@ They affect time, memory, paths or logging, and the result stays bitwise identic
 #[cfg(test)]
 mod tests {
     use neuroshard_base::crypto::{Domain, Hash};
-    use neuroshard_train::train::Plan;
+    use neuroshard_train::Plan;
 
     use super::*;
     use crate::config::RunConfig;

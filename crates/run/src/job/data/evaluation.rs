@@ -7,7 +7,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_data::{Corpus, Dataset, InputList, Manifest, NamedSplit, Options};
-use neuroshard_train::train::Disclosure;
+use neuroshard_train::Disclosure;
 
 use super::name::is_raw_setting;
 use super::{LocatedText, TaskRequest, cache, task};

@@ -1,7 +1,7 @@
 //! The reports that a new run shows about its datasets.
 
 use neuroshard_data::{Manifest, Report};
-use neuroshard_train::train::Disclosure;
+use neuroshard_train::Disclosure;
 
 use super::is_stories;
 use crate::config::RunConfig;

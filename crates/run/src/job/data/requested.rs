@@ -8,7 +8,7 @@ use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_data as data;
 use neuroshard_data::{Options, TextOptions, WeightedDir};
-use neuroshard_train::train::Disclosure;
+use neuroshard_train::Disclosure;
 
 use super::corpora::CorpusPreparer;
 use super::hub::find_split;

@@ -6,7 +6,7 @@ use neuroshard_base::files;
 use neuroshard_data as data;
 use neuroshard_data::{Manifest, Preparation};
 use neuroshard_model as model;
-use neuroshard_train::train;
+use neuroshard_train as train;
 
 use super::{cache, options_for_text};
 use crate::job::Error;

@@ -6,7 +6,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::Tokenizer;
 use neuroshard_formats::export::{BASE_HASH, PeftAdapter, TOKENIZER_FILE};
-use neuroshard_train::train::provenance::{ExportLocation, ModelOrigin};
+use neuroshard_train::provenance::{ExportLocation, ModelOrigin};
 
 use super::HfFiles;
 

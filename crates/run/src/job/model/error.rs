@@ -9,7 +9,7 @@ use neuroshard_formats::{checkpoint, export};
 use neuroshard_kernels::backend::Unavailable;
 use neuroshard_kernels::ops::OpError;
 use neuroshard_model as model;
-use neuroshard_train::train;
+use neuroshard_train as train;
 
 use super::{MAX_TOKENS, did_you_mean};
 use crate::config;

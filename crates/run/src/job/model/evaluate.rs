@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use neuroshard_base::metrics::{SourceEvalRecord, TextScore};
 use neuroshard_data as data;
 use neuroshard_data::{DataError, Dataset, EvalData, MaxBadRecords, NamedSplit, Overlap, TaskForm};
-use neuroshard_train::train::{Evaluation, TextEvaluation};
+use neuroshard_train::{Evaluation, TextEvaluation};
 
 use super::eval_text::EvalText;
 use super::scorer::Scorer;

@@ -2,7 +2,7 @@
 
 use neuroshard_base::metrics::{TaskEvalRecord, TextScore};
 use neuroshard_data::{ChoiceTask, Continuations};
-use neuroshard_train::train::Evaluation;
+use neuroshard_train::Evaluation;
 
 use super::{EvalObserver, EvalReport, Model, ModelError, TextKind};
 

@@ -6,8 +6,8 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_formats::export::{BaseModelName, ExportDtype, ExportSummary};
 use neuroshard_kernels::ops::Profile;
-use neuroshard_train::train::provenance::{ExportFormat, ExportManifest, Lineage};
-use neuroshard_train::train::weights::{Exporter, stored_dtype};
+use neuroshard_train::provenance::{ExportFormat, ExportManifest, Lineage};
+use neuroshard_train::weights::{Exporter, stored_dtype};
 
 use super::{Model, ModelError, ModelStore, run_of};
 use crate::job::lora::warn_of_rounded_export;

@@ -9,10 +9,8 @@ use neuroshard_data::{
     self as data, Dataset, DatasetIdentity, Manifest, Options, SeenText, WeightedDir,
 };
 use neuroshard_formats::export::ExportDtype;
-use neuroshard_train::train::provenance::{
-    ExportFormat, ExportedWeights, HeldOutLoss, ModelOrigin,
-};
-use neuroshard_train::train::{self, Disclosure};
+use neuroshard_train::provenance::{ExportFormat, ExportedWeights, HeldOutLoss, ModelOrigin};
+use neuroshard_train::{self as train, Disclosure};
 
 use super::eval_text::RunData;
 use super::{EvalObserver, EvalOptions, EvalReport, EvalText, Model, ModelError, Scoring, run_of};

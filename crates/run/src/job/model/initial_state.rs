@@ -7,7 +7,7 @@ use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::{Attachment, Contents, Progress, SavedCheckpoint};
-use neuroshard_train::train::{LossSpikeDetector, Plan, state_table};
+use neuroshard_train::{LossSpikeDetector, Plan, state_table};
 
 use crate::job::Error;
 

@@ -7,7 +7,7 @@ use neuroshard_kernels::tensor::{DType, Tensor, ViewMut};
 use neuroshard_model::{
     Dims, NeuroLlm, PackedModel, Params, UnpackedWeight, is_lora_factor, is_table, to_compute_dtype,
 };
-use neuroshard_train::train::weights::StoredWeights;
+use neuroshard_train::weights::StoredWeights;
 
 use super::ModelError;
 

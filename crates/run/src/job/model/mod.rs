@@ -63,7 +63,7 @@ use neuroshard_formats::export::TOKENIZER_FILE;
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, Profile};
 use neuroshard_model::{Dims, NeuroLlm, PackedModel};
-use neuroshard_train::train::weights::StoredWeights;
+use neuroshard_train::weights::StoredWeights;
 pub use pretrained::Pretrained;
 pub use prompt::PromptFormat;
 pub use score::Score;

@@ -17,11 +17,11 @@ use neuroshard_formats::export::{
 use neuroshard_formats::{checkpoint, export};
 use neuroshard_model as model;
 use neuroshard_model::Dims;
-use neuroshard_train::train::provenance::{
+use neuroshard_train::provenance::{
     ExportLocation, ExportManifest, Lineage, ModelOrigin, TrainingTexts, public_name,
 };
-use neuroshard_train::train::weights::{ModelFiles, StoredWeights, context_length_in};
-use neuroshard_train::train::{
+use neuroshard_train::weights::{ModelFiles, StoredWeights, context_length_in};
+use neuroshard_train::{
     Plan, expected_weights, keep_context, warn_of_adapter_stop_tokens, weights,
 };
 

@@ -7,7 +7,7 @@ use neuroshard_base::naming::named;
 use neuroshard_data::{Dataset, Tokenizer};
 use neuroshard_formats::export::TOKENIZER_FILE;
 use neuroshard_model::MicroBatch;
-use neuroshard_train::train::weights::ModelFiles;
+use neuroshard_train::weights::ModelFiles;
 
 use super::{Model, ModelError};
 

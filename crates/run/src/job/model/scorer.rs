@@ -8,7 +8,7 @@ use neuroshard_base::naming::named;
 use neuroshard_data as data;
 use neuroshard_data::{Batch, DataError, Dataset, EvalData, NamedSplit, Overlap, SeenText};
 use neuroshard_model::{MicroBatch, NeuroLlm};
-use neuroshard_train::train::{LossTally, TextEvaluation};
+use neuroshard_train::{LossTally, TextEvaluation};
 
 use super::eval_text::RunData;
 use super::{

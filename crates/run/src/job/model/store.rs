@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::SavedCheckpoint;
-use neuroshard_train::train::weights::{CheckpointWeights, StoredWeights};
+use neuroshard_train::weights::{CheckpointWeights, StoredWeights};
 
 use super::locate::{checkpoints_of, find_checkpoint, run_of};
 #[cfg(feature = "federation")]

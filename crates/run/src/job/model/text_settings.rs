@@ -5,7 +5,7 @@
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_data::TOKENIZER_CONFIG;
 use neuroshard_formats::export::{CONFIG_FILE, TOKENIZER_FILE};
-use neuroshard_train::train::weights::ModelFiles;
+use neuroshard_train::weights::ModelFiles;
 use serde_json::Value;
 
 use super::{Model, ModelError};

@@ -243,7 +243,7 @@ impl TaskError {
 
 #[cfg(test)]
 mod tests {
-    use neuroshard_train::train;
+    use neuroshard_train as train;
 
     use super::*;
 

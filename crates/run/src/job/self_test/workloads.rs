@@ -10,9 +10,9 @@ use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::ops::Profile;
 use neuroshard_model as model;
 use neuroshard_model::{DecodingBatch, DecodingRequest, PackedModel};
+use neuroshard_train as train;
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train;
-use neuroshard_train::train::{Plan, StopReasons, Trainer};
+use neuroshard_train::{Plan, StopReasons, Trainer};
 use serde::{Deserialize, Serialize};
 
 use super::worker::TaskError;

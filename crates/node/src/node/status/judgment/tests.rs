@@ -2,7 +2,7 @@ use std::ops::Range;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::{Amount, Doubt, ModelHistory, Offence, Seat};
-use neuroshard_train::train::provenance::ConvictedWork;
+use neuroshard_train::provenance::ConvictedWork;
 
 use super::*;
 use crate::node::status::example;

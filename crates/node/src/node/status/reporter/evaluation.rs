@@ -2,7 +2,7 @@
 
 use neuroshard_base::metrics::{MetricsRecord, SourceEvalRecord, StepRecord};
 use neuroshard_protocol::Ledger;
-use neuroshard_train::train::provenance::Statement;
+use neuroshard_train::provenance::Statement;
 
 use super::Reporter;
 use crate::node::read_statement;

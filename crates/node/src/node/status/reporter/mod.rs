@@ -22,7 +22,7 @@ use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::participant::{BackedRollbacks, Inventory, Orders};
 use neuroshard_protocol::replica::Replica;
 use neuroshard_protocol::{Amendment, BlobRef, Ledger, MAX_MEMBERS, Member, Seat};
-use neuroshard_train::train::Plan;
+use neuroshard_train::Plan;
 use tokio::sync::watch;
 
 use super::curves::CurveLog;

@@ -13,7 +13,7 @@ use neuroshard_protocol::{
     AcceptedUpdate, AuditState, BlobRef, ClosedRound, Conviction, Ledger, LedgerEvent, Member,
     ModelHistory, Offence, Party, PlaceId, Seat, SpanId,
 };
-use neuroshard_train::train::provenance::ConvictedWork;
+use neuroshard_train::provenance::ConvictedWork;
 
 use super::repair::repair;
 use super::{

@@ -20,7 +20,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::json_lines::LineCursor;
 use neuroshard_page::RoundCell;
 use neuroshard_protocol::{ModelHistory, PlaceId, Seat};
-use neuroshard_train::train::provenance::ConvictedWork;
+use neuroshard_train::provenance::ConvictedWork;
 use serde::{Deserialize, Serialize};
 
 use super::audits::ConvictionStatus;

@@ -17,9 +17,9 @@ use neuroshard_formats::{checkpoint, export};
 use neuroshard_model as model;
 use neuroshard_model::Dims;
 use neuroshard_protocol::{Doubt, ModelHistory};
-use neuroshard_train::train::provenance::{FederationOrigin, Lineage, ModelOrigin, TrainingTexts};
-use neuroshard_train::train::weights::{ModelFiles, StoredWeights, context_length_in};
-use neuroshard_train::train::{Plan, StopSignal, expected_weights, merge_attachments, weights};
+use neuroshard_train::provenance::{FederationOrigin, Lineage, ModelOrigin, TrainingTexts};
+use neuroshard_train::weights::{ModelFiles, StoredWeights, context_length_in};
+use neuroshard_train::{Plan, StopSignal, expected_weights, merge_attachments, weights};
 
 use super::clean::{check_trained, describe_doubt, lineage_with_history};
 use super::genesis::{federation_settings, genesis_in};

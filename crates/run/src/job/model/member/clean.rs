@@ -9,7 +9,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::{Doubt, DoubtedWork, ModelHistory};
-use neuroshard_train::train::provenance::{InheritedConviction, KeptWork, Lineage};
+use neuroshard_train::provenance::{InheritedConviction, KeptWork, Lineage};
 
 use crate::job::{Error, MemberWeights};
 

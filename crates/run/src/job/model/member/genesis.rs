@@ -6,7 +6,7 @@ use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
-use neuroshard_train::train;
+use neuroshard_train as train;
 
 use crate::config;
 use crate::config::{GenesisFile, RunConfig, load_genesis};

@@ -11,7 +11,7 @@ use neuroshard_diloco::spool::Spool;
 use neuroshard_formats::checkpoint::Attachment;
 use neuroshard_node::node::SPOOL;
 use neuroshard_protocol::{BlobRef, DataSource, VolunteerTotals};
-use neuroshard_train::train::provenance::{FederationOrigin, Lineage, TrainingTexts};
+use neuroshard_train::provenance::{FederationOrigin, Lineage, TrainingTexts};
 
 use super::signed::is_archive;
 use crate::job::{Error, TrainedText};

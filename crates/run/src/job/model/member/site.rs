@@ -5,12 +5,12 @@ use std::path::Path;
 use neuroshard_formats::checkpoint::Attachment;
 use neuroshard_formats::export;
 use neuroshard_formats::export::{CONFIG_FILE, KeptFile};
-use neuroshard_train::train::StopSignal;
-use neuroshard_train::train::provenance::{
+use neuroshard_train::StopSignal;
+use neuroshard_train::provenance::{
     CARD_FILE, ChainSummary, ExportFormat, ExportManifest, FederationOrigin, Lineage, ModelOrigin,
     license_metadata,
 };
-use neuroshard_train::train::weights::{Exporter, ModelFiles, StoredWeights};
+use neuroshard_train::weights::{Exporter, ModelFiles, StoredWeights};
 use serde_json::Value;
 
 use super::agreed::{AgreedModel, open_dataset};

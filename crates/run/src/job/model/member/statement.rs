@@ -11,9 +11,9 @@ use neuroshard_kernels::backend;
 use neuroshard_model::MicroBatch;
 use neuroshard_node::node::{MemberList, NodeStatus, corpus_bundle, short_id};
 use neuroshard_train::parallel::Mesh;
-use neuroshard_train::train::provenance::{ChainSummary, CorpusCredit, Statement};
-use neuroshard_train::train::weights::ModelFiles;
-use neuroshard_train::train::{StopSignal, evaluate_sources};
+use neuroshard_train::provenance::{ChainSummary, CorpusCredit, Statement};
+use neuroshard_train::weights::ModelFiles;
+use neuroshard_train::{StopSignal, evaluate_sources};
 
 use super::agreed::AgreedModel;
 use crate::job::{Error, WeightLoader, open_device};

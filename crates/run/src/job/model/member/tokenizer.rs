@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files;
 use neuroshard_base::files::{Readers, StagedDir};
 use neuroshard_formats::checkpoint::Attachment;
-use neuroshard_train::train::merge_attachments;
+use neuroshard_train::merge_attachments;
 
 use super::agreed::open_dataset;
 use super::genesis::{federation_settings, genesis_in};

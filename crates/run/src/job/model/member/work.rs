@@ -15,7 +15,7 @@ use neuroshard_protocol::{
     Amendment, BlobRef, Block, CodeKind, Conviction, DataSource, Ledger, LedgerEvent, ModelHistory,
     Payload, Seat, SpanId, UpdateScale, VolunteerTotals, rounds_in_model,
 };
-use neuroshard_train::train::provenance::{
+use neuroshard_train::provenance::{
     AgreedSnapshot, ChainSummary, ConvictedWork, DatasetShare, Statement,
 };
 
