@@ -247,10 +247,11 @@ fn long_running_code_retries_file_errors() {
         "fs::create_dir_all(",
     ];
     let excuses = ["files::retry(", "files::optional(", "\"/proc/", "\"/usr/"];
+    let of_this_machine = ["crates/train/src/bench/", "crates/train/src/parallel/available.rs"];
+    let mut paths = in_all_crates("src");
+    paths.retain(|it| inside(it, &places) && !inside(it, &of_this_machine));
     let mut wrong = Vec::new();
-    for path in
-        in_all_crates("src").iter().filter(|it| inside(it, &places) && !it.ends_with("tests.rs"))
-    {
+    for path in paths.iter().filter(|it| !it.ends_with("tests.rs")) {
         for (line, number) in read(path).lines().take_while(|it| *it != "mod tests {").zip(1..) {
             let has_any = |words: &[&str]| words.iter().any(|word| line.contains(word));
             if has_any(&calls) && !has_any(&excuses) {

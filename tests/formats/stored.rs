@@ -10,7 +10,7 @@ use std::time::SystemTime;
 use neuroshard::config::RunConfig;
 use neuroshard_base::crypto::Hash;
 use neuroshard_data::{InputList, Manifest, Preparation, Recipe};
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;

@@ -9,7 +9,7 @@ use neuroshard_base::naming::named;
 use neuroshard_base::units::format_bytes;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::SPOOL;
+use neuroshard_node::SPOOL;
 use neuroshard_run::job::{Error, node_history};
 use neuroshard_train::provenance::FederationOrigin;
 

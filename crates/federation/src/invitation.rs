@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::files;
+use neuroshard_node as node;
 use neuroshard_node::invitation::{InvitationError, InvitationKind, PoolInvitation};
-use neuroshard_node::node;
-use neuroshard_node::node::{Invitation, JoinAddress};
+use neuroshard_node::{Invitation, JoinAddress};
 use neuroshard_run::job::{Error, FederationError};
 
 use crate::node_dir::NodeDir;

@@ -37,7 +37,7 @@ pub use governance::{
 };
 pub use invitation::AnyInvitation;
 pub use member::{needs_trainer, open_spool, sleep};
-pub use neuroshard_node::node::shown_name;
+pub use neuroshard_node::shown_name;
 pub use node::{Dashboard, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
 pub use node_dir::NodeDir;
 pub use publishing::{

@@ -9,8 +9,8 @@ use neuroshard_base::diagnostic::{Blame, Diagnostic};
 use neuroshard_base::units::format_duration;
 use neuroshard_diloco::member::{MemberEnding, TrainerRole};
 use neuroshard_diloco::spool::{Spool, TrainerMonitor};
-use neuroshard_node::node;
-use neuroshard_node::node::{NodeStatus, SPOOL};
+use neuroshard_node as node;
+use neuroshard_node::{NodeStatus, SPOOL};
 use neuroshard_run::job::{Error, FederationError, JobOptions};
 use neuroshard_train::StopSignal;
 

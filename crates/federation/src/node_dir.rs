@@ -8,8 +8,8 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::{self, DirLock};
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_node::node;
-use neuroshard_node::node::{NodeStatus, StartCommands};
+use neuroshard_node as node;
+use neuroshard_node::{NodeStatus, StartCommands};
 use neuroshard_protocol::{Ledger, Payload, Transaction};
 use neuroshard_run::job::{
     AgreedModel, Error, FederationError, GENESIS_FILE, MemberWeights, command_line, genesis_in,

@@ -14,7 +14,7 @@ use neuroshard_diloco::spool::Spool;
 use neuroshard_federation::{FederatedJob, MemberEvent, MemberRun, leader_budget_warning};
 use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::{Retention, SavedCheckpoint, TensorGroup};
-use neuroshard_node::node::SPOOL;
+use neuroshard_node::SPOOL;
 use neuroshard_run::config::{Devices, Hardware, RunConfig};
 use neuroshard_run::job::{
     Error, Job, JobEvent, JobOptions, JobOutcome, NO_PRIVACY_IN_POOL, PreparationLevel, Rank,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::ScratchDir;
-use neuroshard_node::node::{BindAddress, HostLink, HostReply, JoinAddress, NetworkOptions, Payee};
+use neuroshard_node::{BindAddress, HostLink, HostReply, JoinAddress, NetworkOptions, Payee};
 use neuroshard_protocol::Amount;
 use neuroshard_run::job::Error;
 use neuroshard_train::StopSignal;

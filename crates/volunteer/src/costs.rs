@@ -9,7 +9,7 @@ use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::genesis::{Genesis, VolunteerForecast};
 use neuroshard_kernels::backend::malloc;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_node::node::{HostReply, JoinError, Readiness, VolunteerOffer, Welcome};
+use neuroshard_node::{HostReply, JoinError, Readiness, VolunteerOffer, Welcome};
 use neuroshard_protocol::{CodeKind, MAX_MEMBERS, MAX_ROUND_STEPS};
 use neuroshard_run::job::{Error, check_gpu_heads, time_steps};
 use neuroshard_train::Plan;

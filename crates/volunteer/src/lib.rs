@@ -33,7 +33,7 @@ use neuroshard_base::files::DirLock;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_federation::node::NodeNetwork;
 use neuroshard_federation::sleep;
-use neuroshard_node::node::{BindAddress, JoinAddress};
+use neuroshard_node::{BindAddress, JoinAddress};
 use neuroshard_run::job::Error;
 use neuroshard_train::StopSignal;
 pub use presence::{Activity, VolunteerEvent};

@@ -11,7 +11,7 @@ use neuroshard_base::files;
 use neuroshard_base::units::format_si;
 use neuroshard_federation::node::DASHBOARD_ADDRESS;
 use neuroshard_federation::sleep;
-use neuroshard_node::node::{Readiness, round_amount, unix_time};
+use neuroshard_node::{Readiness, round_amount, unix_time};
 use neuroshard_protocol::{Amount, CodeKind};
 use neuroshard_run::job::Error;
 use neuroshard_train::StopSignal;

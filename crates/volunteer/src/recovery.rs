@@ -7,8 +7,8 @@ use std::time::Duration;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
-use neuroshard_node::node;
-use neuroshard_node::node::JoinError;
+use neuroshard_node as node;
+use neuroshard_node::JoinError;
 use neuroshard_run::job::{Error, FederationError};
 
 use super::limits::about;

@@ -16,8 +16,8 @@ use neuroshard_federation::{
     Ballot, FederatedTrainer, IdleLimit, TrainerConfig, needs_trainer, open_spool, sleep,
 };
 use neuroshard_kernels::backend::malloc;
-use neuroshard_node::node;
-use neuroshard_node::node::{NodePhase, NodeStatus, Severity};
+use neuroshard_node as node;
+use neuroshard_node::{NodePhase, NodeStatus, Severity};
 use neuroshard_run::job::{Error, FederationError, JobOptions, node_history};
 use neuroshard_train::StopSignal;
 use neuroshard_train::parallel::available_bytes;

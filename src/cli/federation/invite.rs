@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::genesis::UpdateFormat;
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 
 use super::steer::{cast, print_outcome};
 use super::tolerance::{ConsentArgs, change_lines};

@@ -2,7 +2,7 @@
 
 use neuroshard_base::units::format_duration;
 pub(super) use neuroshard_federation::shown_name;
-use neuroshard_node::node::validator_fingerprint;
+use neuroshard_node::validator_fingerprint;
 use neuroshard_protocol::Validator;
 
 use super::statement::OwnStatement;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
-use neuroshard_node::node::{BindAddress, NetworkOptions};
+use neuroshard_node::{BindAddress, NetworkOptions};
 use neuroshard_pool::network::PoolEvent;
 use neuroshard_pool::{LocalMachine, MachineOptions, PoolLeader};
 use neuroshard_run::job::command_line;

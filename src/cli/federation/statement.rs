@@ -2,7 +2,7 @@
 
 use neuroshard_base::metrics::SourceEvalRecord;
 use neuroshard_diloco::spool::Spool;
-use neuroshard_node::node::{NodeStatus, SPOOL, StartCommands};
+use neuroshard_node::{NodeStatus, SPOOL, StartCommands};
 use serde_json::{Value, json};
 
 use crate::job::federation::NodeDir;

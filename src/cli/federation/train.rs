@@ -9,7 +9,7 @@ use neuroshard_base::files;
 use neuroshard_base::shell::quote;
 use neuroshard_collective as collective;
 use neuroshard_diloco::member::MemberAttack;
-use neuroshard_node::node::{NodeStatus, access};
+use neuroshard_node::{NodeStatus, access};
 use neuroshard_train::{StopReasons, StopSignal, all_reduce_or};
 
 use super::LeaderArgs;

@@ -7,7 +7,7 @@ use neuroshard_base::event::Notice;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::TrainingEvent;
 use neuroshard_federation::Names;
-use neuroshard_node::node::{NodeStatus, StartCommands};
+use neuroshard_node::{NodeStatus, StartCommands};
 
 use crate::cli::events;
 use crate::cli::terminal::ScreenLine;

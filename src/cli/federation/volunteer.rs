@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 
 use neuroshard_base::shell::quote;
 use neuroshard_kernels::backend::malloc;
-use neuroshard_node::node::{JoinAddress, KEY_FILE};
+use neuroshard_node::{JoinAddress, KEY_FILE};
 use neuroshard_volunteer::{
     HostedAccount, Service, ServiceStart, VolunteerConfig, VolunteerDir, VolunteerLimits, volunteer,
 };

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::event::Notice;
 use neuroshard_base::units::{format_duration, format_si};
-use neuroshard_node::node::{NodeStatus, Severity, round_amount};
+use neuroshard_node::{NodeStatus, Severity, round_amount};
 use neuroshard_protocol::CodeKind;
 use neuroshard_volunteer::{Activity, Costs, Service, VolunteerDir, VolunteerEvent};
 use serde_json::json;

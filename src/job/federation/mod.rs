@@ -33,8 +33,8 @@ pub use neuroshard_federation::{
     OfferConfig, OpenProposal, Predecessor, Publishing, ToleranceChange, ToleratedFaults,
     TrainerConfig, VoteOutcome, Withdrawal,
 };
-pub use neuroshard_node::node::{AutoBack, BindAddress, PUBLIC_CODE, Readiness};
 pub use neuroshard_node::p2p::TrafficMeter;
+pub use neuroshard_node::{AutoBack, BindAddress, PUBLIC_CODE, Readiness};
 #[doc(hidden)]
 pub use neuroshard_pool::Task;
 pub use neuroshard_protocol::participant::{CheckOutcome, CheckResult};
@@ -60,11 +60,11 @@ pub mod errors {
     pub use neuroshard_diloco::spool::Error as SpoolError;
     pub use neuroshard_formats::export::Error as ExportError;
     pub use neuroshard_node::invitation::{InvitationError, InvitationKind};
-    pub use neuroshard_node::node::{
-        AdmissionRefusal, BindAddressError, ChainFileError, Error as NodeError, JoinError,
-    };
     pub use neuroshard_node::p2p::{RequestError, StartError};
     pub use neuroshard_node::pool_error::PoolError;
+    pub use neuroshard_node::{
+        AdmissionRefusal, BindAddressError, ChainFileError, Error as NodeError, JoinError,
+    };
     pub use neuroshard_protocol::consensus::ConsensusError;
     pub use neuroshard_protocol::{
         AmountParseError, MoveError, Refusal, RefusalReason, RulesError, SnapshotError,
@@ -79,7 +79,7 @@ pub mod status {
     pub use neuroshard_diloco::spool::{
         IncidentKind, NextSize, PoolMachine, PoolStatus, TrainerIncident,
     };
-    pub use neuroshard_node::node::{
+    pub use neuroshard_node::{
         ArchiveStatus, AuditsStatus, AwaitedPart, ChecksStatus, CodeStatus, ConvictionStatus,
         EventRecord, Fact, FederationEvent, FundsStatus, HeldoutLoss, HostStatus, Judgment,
         KeptProof, LocalEvent, LossDivergence, LossStatus, LostFile, MarginStatus, MemberStatus,

@@ -3,7 +3,7 @@
 use std::fs;
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_node::node::{ChecksStatus, NodePhase, NodeStatus, read_ledger};
+use neuroshard_node::{ChecksStatus, NodePhase, NodeStatus, read_ledger};
 use neuroshard_page::{RoundCell, Sample, SampleLog};
 use neuroshard_protocol::Amount;
 use neuroshard_view::dashboard::FederationRecord;

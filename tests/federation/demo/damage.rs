@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::{NodePhase, NodeStatus};
+use neuroshard_node::{NodePhase, NodeStatus};
 use rustix::process::Signal;
 
 use crate::damage::{Damage, Damaged, each_damage};

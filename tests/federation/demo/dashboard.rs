@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus, Spool};
-use neuroshard_node::node::{NodeStatus, SPOOL};
+use neuroshard_node::{NodeStatus, SPOOL};
 
 use super::Federation;
 use crate::program::ok;

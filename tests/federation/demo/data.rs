@@ -7,7 +7,7 @@ use neuroshard_base::crypto::{Domain, Hasher};
 use neuroshard_data::{Manifest, Options, TOKENIZER_CONFIG, prepare};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, BundleState};
-use neuroshard_node::node::{NodeStatus, read_ledger};
+use neuroshard_node::{NodeStatus, read_ledger};
 use serde_json::Value;
 
 use super::{Federation, Process, SHORT, ok, program, refused};

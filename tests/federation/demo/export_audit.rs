@@ -7,7 +7,7 @@ use std::process::Command;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::NodePhase;
+use neuroshard_node::NodePhase;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use walkdir::WalkDir;

@@ -4,7 +4,7 @@ use std::fs;
 
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::{InvitationTerms, MemberList, NodeStatus, SPOOL, invite, read_ledger};
+use neuroshard_node::{InvitationTerms, MemberList, NodeStatus, SPOOL, invite, read_ledger};
 
 use super::{Federation, Process, join_and_run_node, ok, program, refused, save_invitation};
 

@@ -1,6 +1,6 @@
 //! What `demo` and a member show on a terminal.
 
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 use rustix::process::Signal;
 
 use super::{SHORT, SMALL, ok, program};

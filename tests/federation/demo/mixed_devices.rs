@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 
 use super::Federation;
 use crate::program::{Process, program};

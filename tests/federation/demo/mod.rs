@@ -34,7 +34,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_node::node::{NodeStatus, RoundWait, read_ledger};
+use neuroshard_node::{NodeStatus, RoundWait, read_ledger};
 use rustix::process::Signal;
 
 use crate::program::{Process, TIMEOUT, join_and_run_node, ok, program};

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use neuroshard_base::metrics::MetricsRecord;
-use neuroshard_node::node::{EventRecord, FederationEvent, LocalEvent, NodePhase, NodeStatus};
+use neuroshard_node::{EventRecord, FederationEvent, LocalEvent, NodePhase, NodeStatus};
 use serde_json::{Value, json};
 
 use super::Federation;

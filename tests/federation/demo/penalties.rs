@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard_node::node::{ConvictionStatus, KeptProof, NodeStatus};
+use neuroshard_node::{ConvictionStatus, KeptProof, NodeStatus};
 use neuroshard_protocol::Offence;
 use neuroshard_view::dashboard::FederationRecord;
 

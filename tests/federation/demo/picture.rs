@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use neuroshard_node::node::ChainFile;
+use neuroshard_node::ChainFile;
 use neuroshard_page::RoundCell;
 use neuroshard_protocol::{Ledger, LedgerEvent, Seat};
 use neuroshard_view::dashboard::FederationRecord;

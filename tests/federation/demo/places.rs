@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use neuroshard::job::StopSignal;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
-use neuroshard_node::node::{
+use neuroshard_node::p2p::TrafficMeter;
+use neuroshard_node::{
     BindAddress, CodeRefusal, HostLink, HostReply, JoinAddress, JoinError, LineProgress,
     NetworkOptions, Pause, load_or_create_key, read_ledger,
 };
-use neuroshard_node::p2p::TrafficMeter;
 use neuroshard_protocol::{CodeKind, Rules};
 use rustix::process::Signal;
 

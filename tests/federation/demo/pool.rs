@@ -4,7 +4,7 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 use neuroshard_protocol::Offence;
 use rustix::process::Signal;
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use neuroshard_node::node::{NodeStatus, read_ledger};
+use neuroshard_node::{NodeStatus, read_ledger};
 use neuroshard_protocol::Seat;
 
 use super::{Federation, ok, refused};

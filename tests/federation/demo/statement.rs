@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 use neuroshard_train::provenance::Statement;
 use serde_json::Value;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::OuterSetup;
 use neuroshard_formats::checkpoint::hash_bytes;
-use neuroshard_node::node::{NodePhase, NodeStatus, read_ledger};
+use neuroshard_node::{NodePhase, NodeStatus, read_ledger};
 
 use super::{Federation, refused};
 use crate::program::{Process, ok, program};

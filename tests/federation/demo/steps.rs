@@ -5,7 +5,7 @@ use std::fs;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::{NodeStatus, read_ledger};
+use neuroshard_node::{NodeStatus, read_ledger};
 
 use super::Federation;
 use crate::program::{Process, ok, program};

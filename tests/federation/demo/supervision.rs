@@ -5,7 +5,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Process, SHORT, SMALL, TIMEOUT, program};

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 use rustix::process::Signal;
 
 use super::SMALL;

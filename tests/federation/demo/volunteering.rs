@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use neuroshard::job::DirectoryKind;
-use neuroshard_node::node::{NodePhase, NodeStatus, read_ledger};
+use neuroshard_node::{NodePhase, NodeStatus, read_ledger};
 use neuroshard_protocol::Amount;
 use rustix::process::Signal;
 use serde_json::Value;

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use neuroshard_node::node::{ChecksStatus, JoinAddress, NodeStatus};
+use neuroshard_node::{ChecksStatus, JoinAddress, NodeStatus};
 use rustix::process::Signal;
 
 use super::{Federation, Process, TIMEOUT, ok, program, refused};

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::{env, thread};
 
-use neuroshard_node::node::MemberStatus;
+use neuroshard_node::MemberStatus;
 use rustix::process::Signal;
 use rustix::thread::move_into_link_name_space;
 

@@ -13,7 +13,7 @@ use neuroshard::config::{GenesisFile, load_genesis};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::spool::IncidentKind;
-use neuroshard_node::node::{NodePhase, NodeStatus};
+use neuroshard_node::{NodePhase, NodeStatus};
 use neuroshard_pool::network::NETWORK_BYTES;
 use neuroshard_train::parallel::{HostState, JobShape, RankMemory, RankPosition};
 use rustix::process::Signal;

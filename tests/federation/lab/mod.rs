@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use neuroshard_base::crypto::{Hash, PeerId};
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 use rustix::process::Signal;
 
 use crate::demo::save_invitation;

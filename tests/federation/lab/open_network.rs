@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use neuroshard_node::node::read_ledger;
+use neuroshard_node::read_ledger;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

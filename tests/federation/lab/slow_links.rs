@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::env;
 
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 use neuroshard_protocol::Offence;
 
 use super::Role::Trainer;

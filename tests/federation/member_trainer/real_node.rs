@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 use rustix::process::Signal;
 
 use crate::member_trainer::{Member, OVERLAP, THREE_BATCHES, slowdown, stop};

@@ -10,7 +10,7 @@ use borsh::BorshSerialize;
 use neuroshard::job::{ChainError, verify_chain};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::history::{History, Locator, ReplayInputs};
-use neuroshard_node::node::{
+use neuroshard_node::{
     AdmissionProgress, AdmissionRefusal, ChainFile, NodeRequest, SignedContact, VolunteerOffer,
     Welcome,
 };

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::Hash;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
-use neuroshard_node::node;
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node as node;
+use neuroshard_node::NodeStatus;
 use neuroshard_protocol::{BlobRef, Seat, SnapshotRef, SpanId};
 use neuroshard_run::job::{
     CHAIN_FILE, Error, FederationError, SignedHistory, check_bundle, check_file, node_history,

@@ -7,7 +7,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
 use neuroshard_node::invitation::{InvitationError, InvitationKind, PoolInvitation};
-use neuroshard_node::node::{Invitation, JoinAddress};
+use neuroshard_node::{Invitation, JoinAddress};
 use neuroshard_run::job::Error;
 
 /// What an invitation says, without its secret.

@@ -12,8 +12,8 @@ use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, OuterSource};
 use neuroshard_federation::NodeDir;
-use neuroshard_node::node;
-use neuroshard_node::node::ChainFile;
+use neuroshard_node as node;
+use neuroshard_node::ChainFile;
 use neuroshard_protocol::Amount;
 use neuroshard_run::config::{GenesisFile, load_genesis};
 use neuroshard_run::job::{

@@ -6,7 +6,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_diloco::dispute::FraudProof;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_node::node::{ChainFile, ChainFileError};
+use neuroshard_node::{ChainFile, ChainFileError};
 use neuroshard_protocol::{Conviction, DisputeId, Ledger, LedgerEvent};
 use neuroshard_run::job::seat_name;
 

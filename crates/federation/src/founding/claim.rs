@@ -6,8 +6,8 @@ use std::{fs, io};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files::DirLock;
 use neuroshard_base::naming::named;
-use neuroshard_node::node;
-use neuroshard_node::node::SPOOL;
+use neuroshard_node as node;
+use neuroshard_node::SPOOL;
 use neuroshard_run::job::{DirectoryKind, Error, FederationError};
 
 use crate::archiving::ARCHIVE_MARKER;

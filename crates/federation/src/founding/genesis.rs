@@ -11,7 +11,7 @@ use neuroshard_base::naming::named;
 use neuroshard_data::TextOptions;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, SlowestMember};
 use neuroshard_diloco::spool::Spool;
-use neuroshard_node::node::SPOOL;
+use neuroshard_node::SPOOL;
 use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
 use neuroshard_run::config::{Founding, Layer};
 use neuroshard_run::job::{

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use neuroshard_base::files;
-use neuroshard_node::{customers, node};
+use neuroshard_node::{self as node, customers};
 use neuroshard_protocol::Ledger;
 use neuroshard_run::job::{DirectoryKind, Error, Inheritance};
 

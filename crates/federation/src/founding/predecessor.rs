@@ -10,7 +10,7 @@ use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::verify_blob;
 use neuroshard_model::optim;
 use neuroshard_model::optim::Schedule;
-use neuroshard_node::node::{MemberList, model_history_in};
+use neuroshard_node::{MemberList, model_history_in};
 use neuroshard_protocol::{
     Amount, ByzantineFraction, DataSource, Ledger, Member, ModelHistory, RestorePoint,
 };

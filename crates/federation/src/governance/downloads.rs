@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_diloco::history::BundleState;
-use neuroshard_node::node;
+use neuroshard_node as node;
 use neuroshard_protocol::{BlobRef, DataChange};
 use neuroshard_run::job::{Error, FederationError, node_history};
 use neuroshard_train::StopSignal;

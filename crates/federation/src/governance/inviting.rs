@@ -5,8 +5,8 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_node::node;
-use neuroshard_node::node::{InvitationTerms, JoinAddress, JoinCodes, MemberList};
+use neuroshard_node as node;
+use neuroshard_node::{InvitationTerms, JoinAddress, JoinCodes, MemberList};
 use neuroshard_protocol::Grant;
 use neuroshard_run::job::{Error, FederationError};
 use neuroshard_train::StopSignal;
@@ -149,7 +149,7 @@ impl NodeDir {
     }
 
     /// The join address of the volunteer with this `name`, which admits the first key that applies
-    /// with it. The name [`PUBLIC_CODE`](neuroshard_node::node::PUBLIC_CODE) admits anybody. Its
+    /// with it. The name [`PUBLIC_CODE`](neuroshard_node::PUBLIC_CODE) admits anybody. Its
     /// users wait until an amendment has granted this member
     /// [places](neuroshard_protocol::MemberChange::places).
     ///

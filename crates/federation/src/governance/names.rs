@@ -5,7 +5,7 @@ use std::path::Path;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_diloco::genesis::{Genesis, is_plain_name};
-use neuroshard_node::node::{MemberList, NodeStatus, short_id};
+use neuroshard_node::{MemberList, NodeStatus, short_id};
 use neuroshard_protocol::{Ledger, Member, Seat};
 use neuroshard_run::job::{Error, FederationError};
 

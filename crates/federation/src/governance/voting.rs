@@ -7,7 +7,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_diloco::aggregate::Clip;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_node::node;
+use neuroshard_node as node;
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
     Amendment, ByzantineFraction, Charter, DEFAULT_VOLUNTEER_PERCENT, DataChange, DataSource,

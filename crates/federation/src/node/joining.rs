@@ -10,8 +10,8 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
-use neuroshard_node::node;
-use neuroshard_node::node::{
+use neuroshard_node as node;
+use neuroshard_node::{
     AdmissionProgress, Invitation, Invitee, KEY_FILE, NetworkOptions, Readiness, TrustCheck,
     Welcome, load_or_create_key, short_id,
 };

@@ -10,7 +10,7 @@ use neuroshard_base::metrics::MetricsRecord;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{BundleState, History};
 use neuroshard_diloco::spool::Spool;
-use neuroshard_node::node::{NodeStatus, RoundWait, SPOOL, corpus_bundle};
+use neuroshard_node::{NodeStatus, RoundWait, SPOOL, corpus_bundle};
 use neuroshard_protocol::BlobRef;
 use neuroshard_run::job::{AgreedModel, Error, node_history};
 use neuroshard_train::StopSignal;

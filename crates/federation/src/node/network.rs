@@ -9,8 +9,8 @@ use std::path::Path;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::naming::named;
-use neuroshard_node::node::{BindAddress, NetworkOptions, NodeStatus, StatusServer};
 use neuroshard_node::p2p::TrafficMeter;
+use neuroshard_node::{BindAddress, NetworkOptions, NodeStatus, StatusServer};
 use neuroshard_run::job::Error;
 
 use super::NodeViews;

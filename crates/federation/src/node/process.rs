@@ -15,10 +15,8 @@ use neuroshard_base::naming::named;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::OuterSetup;
 use neuroshard_kernels::backend;
-use neuroshard_node::node;
-use neuroshard_node::node::{
-    AutoBack, BindAddress, NetworkOptions, NodeSetup, NodeStatus, Readiness,
-};
+use neuroshard_node as node;
+use neuroshard_node::{AutoBack, BindAddress, NetworkOptions, NodeSetup, NodeStatus, Readiness};
 use neuroshard_protocol::Grant;
 use neuroshard_protocol::replica::Pace;
 use neuroshard_run::job::{

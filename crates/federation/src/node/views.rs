@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_node::node::{StartCommands, StatusServer};
+use neuroshard_node::{StartCommands, StatusServer};
 
 use crate::node_dir::NodeDir;
 

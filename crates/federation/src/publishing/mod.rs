@@ -10,7 +10,7 @@ use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files;
 use neuroshard_base::format::Format;
 use neuroshard_base::naming::named;
-use neuroshard_node::node;
+use neuroshard_node as node;
 use neuroshard_run::job::Error;
 use serde::Deserialize;
 

@@ -9,7 +9,7 @@ use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::{files, naming};
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_node::node::access::STATE;
+use neuroshard_node::access::STATE;
 pub use neuroshard_run::job::EpsilonLimit;
 use neuroshard_run::job::{Error, PrivateMember};
 use neuroshard_train::privacy;

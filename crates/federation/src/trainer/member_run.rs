@@ -16,7 +16,7 @@ use neuroshard_diloco::member::{
 };
 use neuroshard_diloco::spool;
 use neuroshard_diloco::spool::Spool;
-use neuroshard_node::node::{BLOBS, SPOOL};
+use neuroshard_node::{BLOBS, SPOOL};
 use neuroshard_protocol::{Grant, MAX_BATCHES};
 use neuroshard_run::config::RunConfig;
 use neuroshard_run::job::{Error, Rank, RankMesh, deadline, missing_dataset};

@@ -1,7 +1,7 @@
 //! The invitations that the first release has written.
 
 use neuroshard_node::invitation::{InvitationError, InvitationKind, PoolInvitation};
-use neuroshard_node::node::{Invitation, JoinAddress};
+use neuroshard_node::{Invitation, JoinAddress};
 
 /// An early build has written these. The first two are from one member.
 const TEXTS: &str = include_str!("invitations.txt");

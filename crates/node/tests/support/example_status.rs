@@ -2,7 +2,7 @@
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
-use neuroshard_node::node::{
+use neuroshard_node::{
     AuditsStatus, AwaitedPart, ChecksStatus, FundsStatus, HeldoutLoss, LossStatus, MarginStatus,
     MemberStatus, NodePhase, NodeProcess, NodeStatus, OwnContribution, OwnWork, RoundStatus,
     RoundWait, Standing, ToleranceStatus, VolunteerEntry, WorkTotals,

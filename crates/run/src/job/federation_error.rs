@@ -8,10 +8,10 @@ use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
 use neuroshard_diloco::{diloco, history, member, spool};
 use neuroshard_formats::export;
+use neuroshard_node as node;
 use neuroshard_node::invitation::InvitationError;
-use neuroshard_node::node;
-use neuroshard_node::node::{ChainFileError, JoinError};
 use neuroshard_node::pool_error::PoolError;
+use neuroshard_node::{ChainFileError, JoinError};
 use neuroshard_protocol::{Refusal, RefusalReason};
 
 use crate::job::Error;

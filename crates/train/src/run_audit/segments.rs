@@ -113,7 +113,7 @@ pub fn read_segment_receipts(
     published: Option<Hash>,
 ) -> Result<SegmentReceiptLog, Error> {
     let path = segment_receipts_file(run);
-    if !path.exists() {
+    if !neuroshard_base::files::exists(&path) {
         return Err(Error::NoReceipts(path));
     }
     let receipts = SegmentReceiptLog::read(&path)?;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use neuroshard_base::files;
 use neuroshard_base::shell::quote;
 use neuroshard_base::units::format_si;
-use neuroshard_node::node::{ConvictionStatus, PROOFS, Standing, describe_narrowing};
+use neuroshard_node::{ConvictionStatus, PROOFS, Standing, describe_narrowing};
 use neuroshard_page::{FraudBanner, PageLink};
 
 use super::FederationRecord;

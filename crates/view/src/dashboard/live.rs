@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper::body::Bytes;
-use neuroshard_node::node::{Fact, LatestStatus, NodeStatus, StartCommands, unix_time};
+use neuroshard_node::{Fact, LatestStatus, NodeStatus, StartCommands, unix_time};
 use neuroshard_page::{Page, PageLink, Refresh};
 use tokio::sync::watch;
 

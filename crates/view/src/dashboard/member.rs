@@ -1,7 +1,7 @@
 //! The page for the operator of a member.
 
 use neuroshard_base::units::format_duration;
-use neuroshard_node::node::{
+use neuroshard_node::{
     EVENTS, Fact, MemberStatus, NodeStatus, RowOwner, StartCommands, Topic, round_amount,
 };
 use neuroshard_page::{Page, PageBlock, PageProgress, PageSection, Table, count};

@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Write};
 
-use neuroshard_node::node::{MemberStatus, NodePhase, NodeStatus, RoundWait, StartCommands};
+use neuroshard_node::{MemberStatus, NodePhase, NodeStatus, RoundWait, StartCommands};
 use neuroshard_protocol::participant::CheckCounts;
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 use neuroshard_train::resident_bytes;

@@ -33,7 +33,7 @@ pub use frauds::ProofFile;
 use live::PageSource;
 use neuroshard_http as http;
 use neuroshard_http::Limits;
-use neuroshard_node::node::{LatestStatus, StartCommands, StatusServer};
+use neuroshard_node::{LatestStatus, StartCommands, StatusServer};
 pub use record::FederationRecord;
 use routes::Site;
 pub(crate) use statement::statement_section;

@@ -1,6 +1,6 @@
 //! The picture of members by rounds.
 
-use neuroshard_node::node::{MemberStatus, RowOwner, Severity, Standing, WorkRow};
+use neuroshard_node::{MemberStatus, RowOwner, Severity, Standing, WorkRow};
 use neuroshard_page::{Picture, PictureRow, RoundCell, count};
 
 use super::FederationRecord;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files;
 use neuroshard_base::json_lines::LineCursor;
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, RunDir};
-use neuroshard_node::node::{
+use neuroshard_node::{
     Curves, Error, HELDOUT_LOSS, LEARNING_RATE, NodeStatus, PROOFS, SOURCE_LOSS, THROUGHPUT,
     TRAINING_LOSS, WORK_FILE, WorkHistory,
 };

@@ -9,7 +9,7 @@ use hyper::header::{ALLOW, CONTENT_SECURITY_POLICY, HOST, HeaderName, HeaderValu
 use hyper::{Method, Request, Response, StatusCode};
 use neuroshard_base::files;
 use neuroshard_http::is_address;
-use neuroshard_node::node::{LatestStatus, NodeStatus, PROOFS, unix_time};
+use neuroshard_node::{LatestStatus, NodeStatus, PROOFS, unix_time};
 use neuroshard_page::content_security_policy;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;

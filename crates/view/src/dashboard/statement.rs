@@ -1,6 +1,6 @@
 //! The statement as a section of a page.
 
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 use neuroshard_page::{PageBlock, PageSection, Table};
 
 /// It ends with a sentence and the command that it introduces, and is left out without a statement.

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::dispute::{DisputedPart, TraceLevel};
-use neuroshard_node::node::{
+use neuroshard_node::{
     ConvictionStatus, FraudStatus, Judgment, KeptProof, NodeStatus, PROOFS, Severity, Standing,
     WORK_FILE, WorkTotals,
 };

@@ -1,7 +1,7 @@
 //! The page for the owner of a volunteer's computer.
 
 use neuroshard_base::units::{format_duration, format_si};
-use neuroshard_node::node::{
+use neuroshard_node::{
     Fact, NodeStatus, RoundWait, RowOwner, Severity, StartCommands, round_amount, shown_name,
 };
 use neuroshard_page::{Answer, Page, PageBlock, PageSection, count};

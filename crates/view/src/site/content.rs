@@ -8,7 +8,7 @@ use std::time::Duration;
 use neuroshard_base::shell::quote;
 use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_federation::SiteSettings;
-use neuroshard_node::node::{
+use neuroshard_node::{
     NodePhase, NodeStatus, RoundWait, StartCommands, VolunteerEntry, WorkTotals, unix_time,
 };
 use neuroshard_page::{

@@ -6,7 +6,7 @@ use neuroshard_base::units::format_si;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 use neuroshard_page::Table;
 use neuroshard_protocol::DataSource;
 

@@ -25,7 +25,7 @@ use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_federation::{NodeDir, SiteDir, SiteSettings, replace_public};
-use neuroshard_node::node::{NodeStatus, PROOFS};
+use neuroshard_node::{NodeStatus, PROOFS};
 use neuroshard_page::Table;
 use neuroshard_protocol::DataSource;
 use neuroshard_run::job::{Error, newest_sources, node_history};

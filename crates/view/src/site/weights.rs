@@ -16,7 +16,7 @@ use neuroshard_base::units::format_bytes;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_federation::{make_public, retain};
-use neuroshard_node::node::{NodeStatus, RoundWait, shown_name};
+use neuroshard_node::{NodeStatus, RoundWait, shown_name};
 use neuroshard_protocol::ModelHistory;
 use neuroshard_run::job::{AgreedModel, Error, ModelWork, last_clean_snapshot, newest_mixture};
 use neuroshard_train::StopSignal;

@@ -12,7 +12,7 @@ use neuroshard_diloco::codec::SLAB;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
 use neuroshard_federation::{FederatedJob, FederationTarget, TextStore, set_dataset};
-use neuroshard_node::node::KEY_FILE;
+use neuroshard_node::KEY_FILE;
 use neuroshard_run::config::{Founding, Layer};
 use neuroshard_run::job::{Request, read_genesis};
 use neuroshard_train::parallel::{self, RankMemory, RankPosition};

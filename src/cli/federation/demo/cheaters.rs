@@ -4,7 +4,7 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::event::Notice;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
-use neuroshard_node::node::{NodeStatus, Standing};
+use neuroshard_node::{NodeStatus, Standing};
 use neuroshard_protocol::Offence;
 
 use super::view::report;

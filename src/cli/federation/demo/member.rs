@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::event::Notice;
 use neuroshard_diloco::genesis::GenesisMember;
-use neuroshard_node::node::{NodePhase, NodeStatus};
+use neuroshard_node::{NodePhase, NodeStatus};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::view::report;

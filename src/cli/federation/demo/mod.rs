@@ -22,7 +22,7 @@ use neuroshard_base::event::Notice;
 use neuroshard_base::units::format_duration;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::MemberAttack;
-use neuroshard_node::node::{NodePhase, NodeStatus, Standing, unix_time};
+use neuroshard_node::{NodePhase, NodeStatus, Standing, unix_time};
 use neuroshard_run::job::AgreedModel;
 use neuroshard_train::StopSignal;
 use outcome::Outcome;

@@ -8,9 +8,7 @@ use neuroshard_base::files;
 use neuroshard_base::metrics::EvalRecord;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_federation::evaluate_model;
-use neuroshard_node::node::{
-    ConvictionStatus, MemberStatus, NodeStatus, RoundWait, Standing, unix_time,
-};
+use neuroshard_node::{ConvictionStatus, MemberStatus, NodeStatus, RoundWait, Standing, unix_time};
 use neuroshard_page::{Sample, SampleLog, format_loss};
 use neuroshard_protocol::Amount;
 use neuroshard_run::hub;

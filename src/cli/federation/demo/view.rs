@@ -9,7 +9,7 @@ use neuroshard_base::units::{format_duration, format_si};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
 use neuroshard_federation::sample_model;
-use neuroshard_node::node::{FederationEvent, NodeStatus, unix_time};
+use neuroshard_node::{FederationEvent, NodeStatus, unix_time};
 use neuroshard_page::Sample;
 use neuroshard_protocol::ByzantineFraction;
 use neuroshard_run::job::{AgreedModel, is_stories};

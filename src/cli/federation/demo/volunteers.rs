@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::event::Notice;
 use neuroshard_base::shell::quote;
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::NodeStatus;
 use neuroshard_protocol::Amount;
 use neuroshard_train::StopSignal;
 use rustix::process::Signal;

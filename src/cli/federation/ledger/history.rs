@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files::{ScratchDir, StagedFile};
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_node::node;
-use neuroshard_node::node::ChainFile;
+use neuroshard_node as node;
+use neuroshard_node::ChainFile;
 use neuroshard_protocol::{Amount, Block, Ledger, LedgerEvent, Payload, Recipient};
 use serde_json::json;
 

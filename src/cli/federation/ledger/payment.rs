@@ -7,7 +7,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::diagnostic::Diagnose;
 use neuroshard_base::files::StagedFile;
 use neuroshard_diloco::history::check_tag;
-use neuroshard_node::node;
+use neuroshard_node as node;
 use neuroshard_protocol::{Amount, Ledger, Payload, Recipient, Seat, Transaction};
 use neuroshard_serve::billing::CustomerKey;
 use neuroshard_volunteer::VolunteerDir;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_node::node;
+use neuroshard_node as node;
 use neuroshard_protocol::{Amount, Conviction, Grant, Ledger, Member};
 use neuroshard_volunteer::VolunteerDir;
 use serde_json::json;

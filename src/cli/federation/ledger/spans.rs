@@ -1,7 +1,7 @@
 //! The unsettled spans in `ledger show`.
 
 use neuroshard_base::units::format_duration;
-use neuroshard_node::node::OpenAudit;
+use neuroshard_node::OpenAudit;
 use neuroshard_protocol::{Amount, AuditLot, Ledger, SpanId, SpanPhase, SpanRecord};
 use serde_json::json;
 

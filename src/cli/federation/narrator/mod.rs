@@ -13,7 +13,7 @@ mod view;
 
 pub use narration::Narration;
 use neuroshard_base::crypto::PeerId;
-use neuroshard_node::node::{EventRecord, NodeStatus, describe_rounds};
+use neuroshard_node::{EventRecord, NodeStatus, describe_rounds};
 pub use samples::ShownSamples;
 pub use view::EventView;
 

@@ -5,7 +5,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use neuroshard_base::files;
-use neuroshard_node::node::{NodePhase, NodeStatus, unix_time};
+use neuroshard_node::{NodePhase, NodeStatus, unix_time};
 
 use super::{Listener, Narrator, ShownSamples, open_matters};
 use crate::cli::output::Stdout;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use neuroshard_base::units::format_si;
-use neuroshard_node::node::{NodePhase, NodeStatus, Severity, StartCommands};
+use neuroshard_node::{NodePhase, NodeStatus, Severity, StartCommands};
 
 use super::Narrator;
 use crate::cli::terminal::{StatusPart, Tone, count};

@@ -1,6 +1,6 @@
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::dispute::{DisputedPart, TraceLevel};
-use neuroshard_node::node::{ConvictionStatus, EventRecord, FederationEvent, KeptProof};
+use neuroshard_node::{ConvictionStatus, EventRecord, FederationEvent, KeptProof};
 use neuroshard_protocol::{Amount, Offence, Seat};
 
 use super::*;

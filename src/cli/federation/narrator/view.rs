@@ -6,7 +6,7 @@ use std::mem::{Discriminant, discriminant};
 use std::path::Path;
 
 use neuroshard_base::event::{Event, Level, Notice};
-use neuroshard_node::node::{FederationEvent, LocalEvent, StateSubject, unix_time};
+use neuroshard_node::{FederationEvent, LocalEvent, StateSubject, unix_time};
 
 use super::{Listener, join_names};
 use crate::cli::events;

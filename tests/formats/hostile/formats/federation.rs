@@ -14,7 +14,7 @@ use neuroshard_diloco::history::{
     self, Bundle, History, InitialOpening, Locator, OuterOpening, OuterReader, OuterSetup,
     ReplayInputs, RoundFiles, WEIGHTS_FILE,
 };
-use neuroshard_node::node::ChainFile;
+use neuroshard_node::ChainFile;
 use neuroshard_protocol::{
     Action, BlobRef, Block, CertifiedLedger, ClosedRound, Ledger, Move, Payload, Rules, Transaction,
 };

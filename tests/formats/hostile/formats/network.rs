@@ -15,11 +15,11 @@ use neuroshard_collective::socket::handshake;
 use neuroshard_collective::socket::handshake::{Hello, Introduction, Nonce, Proven, Reply};
 use neuroshard_data::{ChatTemplate, DataError};
 use neuroshard_node::invitation::PoolInvitation;
-use neuroshard_node::node::{
-    AdmissionProgress, AdmissionRefusal, Invitation, NodeRequest, Readiness, SignedContact, Welcome,
-};
 use neuroshard_node::p2p::{
     NodeIdentity, RangeRequest, RelayPass, Switch, VerifiedFile, read_proxy_response,
+};
+use neuroshard_node::{
+    AdmissionProgress, AdmissionRefusal, Invitation, NodeRequest, Readiness, SignedContact, Welcome,
 };
 use neuroshard_pool::network as pool;
 use neuroshard_pool::network::{FileAccess, FileFailure, wire};

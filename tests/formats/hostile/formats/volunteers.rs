@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
-use neuroshard_node::node::{
+use neuroshard_node::{
     CodeRefusal, HostPurpose, HostRecord, HostReply, HostRequest, JoinAddress, LineProgress, Pause,
 };
 use neuroshard_protocol::participant::Line;

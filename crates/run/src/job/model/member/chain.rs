@@ -2,7 +2,7 @@
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_node::node::ChainFile;
+use neuroshard_node::ChainFile;
 use neuroshard_protocol::consensus::verify_certificate;
 use neuroshard_protocol::{Block, CertifiedLedger, Ledger, LedgerEvent, Seat};
 

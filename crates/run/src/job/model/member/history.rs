@@ -9,7 +9,7 @@ use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
 use neuroshard_diloco::spool::Spool;
 use neuroshard_formats::checkpoint::Attachment;
-use neuroshard_node::node::SPOOL;
+use neuroshard_node::SPOOL;
 use neuroshard_protocol::{BlobRef, DataSource, VolunteerTotals};
 use neuroshard_train::provenance::{FederationOrigin, Lineage, TrainingTexts};
 

@@ -16,8 +16,8 @@ use neuroshard_diloco::history;
 use neuroshard_diloco::history::{
     History, OuterReader, OuterSetup, OuterSource, SignedRounds, verify_blob,
 };
-use neuroshard_node::node;
-use neuroshard_node::node::{ChainFile, ChainFileError, NodeStatus, SPOOL, model_history_in};
+use neuroshard_node as node;
+use neuroshard_node::{ChainFile, ChainFileError, NodeStatus, SPOOL, model_history_in};
 use neuroshard_protocol::{BlobRef, ClosedRound, Ledger, ModelHistory, SnapshotRef};
 
 use super::chain::verify_chain;

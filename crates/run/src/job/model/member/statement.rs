@@ -9,7 +9,7 @@ use neuroshard_base::metrics::SourceEvalRecord;
 use neuroshard_data::{self as data, Batch, Corpus, Dataset};
 use neuroshard_kernels::backend;
 use neuroshard_model::MicroBatch;
-use neuroshard_node::node::{MemberList, NodeStatus, corpus_bundle, short_id};
+use neuroshard_node::{MemberList, NodeStatus, corpus_bundle, short_id};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::provenance::{ChainSummary, CorpusCredit, Statement};
 use neuroshard_train::weights::ModelFiles;

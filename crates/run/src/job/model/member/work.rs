@@ -9,8 +9,8 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files::ScratchDir;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_node::node;
-use neuroshard_node::node::ChainFile;
+use neuroshard_node as node;
+use neuroshard_node::ChainFile;
 use neuroshard_protocol::{
     Amendment, BlobRef, Block, CodeKind, Conviction, DataSource, Ledger, LedgerEvent, ModelHistory,
     Payload, Seat, SpanId, UpdateScale, VolunteerTotals, rounds_in_model,
