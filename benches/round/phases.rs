@@ -13,12 +13,12 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::rng::{Address, Purpose, fill_normal};
 use neuroshard_diloco::aggregate::DriftSampler;
 use neuroshard_diloco::codec::{self, SLAB};
-use neuroshard_diloco::diloco::{Cluster, InnerTrainer, OuterState, RankPlace};
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint};
 use neuroshard_diloco::history::{
     History, Locator, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob,
 };
 use neuroshard_diloco::member::JobFailure;
+use neuroshard_diloco::outer::{Cluster, InnerTrainer, OuterState, RankPlace};
 use neuroshard_diloco::spool::{Spool, UpdateWork};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, elementwise};

@@ -9,7 +9,7 @@ use std::f32::consts::LN_2;
 use std::sync::Arc;
 
 use neuroshard_data::{Batch, Dataset, Loader};
-use neuroshard_diloco::diloco::SlabPartition;
+use neuroshard_diloco::outer::SlabPartition;
 use neuroshard_diloco::simulate::attack::{self, Attack, AttackKind, CheaterOutput, CheaterView};
 use neuroshard_diloco::simulate::{FaultyMembers, MemberFault, Scenario, final_weights};
 use neuroshard_kernels::backend;

@@ -1,7 +1,7 @@
 //! Training between clusters that do not trust each other.
 //!
 //! * [`member`]: a member's trainer process. [`spool`]: its interface to the node.
-//! * [`diloco`]: a cluster's spans, its updates, and the outer optimizer.
+//! * [`outer`]: a cluster's spans, its updates, and the outer optimizer.
 //! * [`codec`]: compression of updates and of the outer step, and their layout in slabs.
 //! * [`aggregate`]: Byzantine-robust aggregation rules, and the drift limit.
 //! * [`history`]: closed rounds, snapshots, coded steps and bundles; the replay that derives any
@@ -16,10 +16,10 @@
 
 pub mod aggregate;
 pub mod codec;
-pub mod diloco;
 pub mod dispute;
 pub mod genesis;
 pub mod history;
 pub mod member;
+pub mod outer;
 pub mod simulate;
 pub mod spool;

@@ -53,10 +53,10 @@ pub mod errors {
     pub use neuroshard_base::files::Error as FileError;
     pub use neuroshard_collective::Error as CollectiveError;
     pub use neuroshard_diloco::codec::Error as CodecError;
-    pub use neuroshard_diloco::diloco::Error as DilocoError;
     pub use neuroshard_diloco::dispute::Error as DisputeError;
     pub use neuroshard_diloco::history::Error as HistoryError;
     pub use neuroshard_diloco::member::{Error as MemberError, JobFailure};
+    pub use neuroshard_diloco::outer::Error as DilocoError;
     pub use neuroshard_diloco::spool::Error as SpoolError;
     pub use neuroshard_formats::export::Error as ExportError;
     pub use neuroshard_node::invitation::{InvitationError, InvitationKind};

@@ -10,11 +10,11 @@ use std::time::Duration;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_collective::{Communicator, thread_ranks};
 use neuroshard_data::{Dataset, Loader};
-use neuroshard_diloco::diloco::Cluster;
 use neuroshard_diloco::member::{
     Behavior, EngineSetup, Error, JobFailure, JobSource, JobSpec, MemberEnding, MemberJob,
     MemberSetup, MemberTrainer, SpanEngine, TrainerRole, TrainingEvent,
 };
+use neuroshard_diloco::outer::Cluster;
 use neuroshard_diloco::spool::IncidentKind;
 use neuroshard_formats::checkpoint;
 use neuroshard_kernels::backend;

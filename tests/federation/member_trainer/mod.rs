@@ -24,9 +24,9 @@ use std::time::{Duration, Instant};
 
 use neuroshard::config::{GenesisFile, load_genesis};
 use neuroshard_base::crypto::PeerId;
-use neuroshard_diloco::diloco::{OuterState, RankPlace};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{OuterModel, OuterSetup, SnapshotWriter};
+use neuroshard_diloco::outer::{OuterState, RankPlace};
 use neuroshard_diloco::spool::{self, Spool};
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder, WorkAssignment};
 use neuroshard_protocol::{

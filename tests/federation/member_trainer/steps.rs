@@ -3,8 +3,8 @@
 use std::fs;
 
 use neuroshard::job::federation::NodeDir;
-use neuroshard_diloco::diloco::RankPlace;
 use neuroshard_diloco::history::{OuterSource, RoundFiles};
+use neuroshard_diloco::outer::RankPlace;
 use neuroshard_protocol::BlobRef;
 use neuroshard_run::job::{AgreedModel, MemberWeights};
 

@@ -7,10 +7,10 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_data::Loader;
 use neuroshard_diloco::aggregate::{Aggregator, RoundLimits};
 use neuroshard_diloco::codec::{Codec, CodecKind};
-use neuroshard_diloco::diloco::{
+use neuroshard_diloco::outer::{
     Cluster, InnerTrainer, OuterState, Received, Settings, StepAssignment, aggregate_round,
 };
-use neuroshard_diloco::{aggregate, codec, diloco};
+use neuroshard_diloco::{aggregate, codec, outer};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_protocol::{SchedulePosition, SpanId, UpdateScale};
@@ -102,8 +102,8 @@ pub fn flat_weights(trainer: &Trainer) -> Vec<f32> {
 }
 
 /// Plain averaging of every `inner_steps` steps.
-pub fn averaging(inner_steps: u64) -> diloco::Config {
-    diloco::Config { inner_steps, lr: 1.0, momentum: Some(0.0), overlap_steps: 0 }
+pub fn averaging(inner_steps: u64) -> outer::Config {
+    outer::Config { inner_steps, lr: 1.0, momentum: Some(0.0), overlap_steps: 0 }
 }
 
 /// What a cluster has computed in a round.
@@ -133,11 +133,11 @@ pub struct Federation<'a> {
 }
 
 impl<'a> Federation<'a> {
-    pub fn new(job: &'a Job, outer: &diloco::Config, peers: u64) -> Self {
+    pub fn new(job: &'a Job, outer: &outer::Config, peers: u64) -> Self {
         Self::on(job, outer, peers, &Mesh::single(job.plan.parallel.shards))
     }
 
-    pub fn on(job: &'a Job, outer: &diloco::Config, peers: u64, mesh: &Mesh) -> Self {
+    pub fn on(job: &'a Job, outer: &outer::Config, peers: u64, mesh: &Mesh) -> Self {
         let kernels = backend::select(&job.device).unwrap();
         let settings = Settings::new(outer).unwrap();
         let cluster = |_| {

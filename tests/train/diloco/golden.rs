@@ -1,7 +1,7 @@
 //! Bits of outer steps, computed once by another program that rounds every operation by itself
 //! (docs/internals/arithmetic.md, section 17).
 
-use neuroshard_diloco::diloco::{Config, OuterState, Settings};
+use neuroshard_diloco::outer::{Config, OuterState, Settings};
 
 const WEIGHTS: [f32; 6] = [1.0, -0.7, 0.33, 1e-3, 123.456, -5e3];
 const AGGREGATES: [[f32; 6]; 3] = [

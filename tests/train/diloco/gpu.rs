@@ -6,7 +6,7 @@ use std::thread;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_collective as collective;
 use neuroshard_diloco::codec::{self, BLOCK, CHUNK, CodecKind};
-use neuroshard_diloco::diloco::{Cluster, InnerTrainer, OuterState};
+use neuroshard_diloco::outer::{Cluster, InnerTrainer, OuterState};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::backend::cuda::driver::detect_gpus;
 use neuroshard_kernels::ops::{Kernels, elementwise};

@@ -4,8 +4,8 @@ use std::thread;
 
 use neuroshard_collective as collective;
 use neuroshard_diloco::codec::CodecKind;
-use neuroshard_diloco::diloco;
-use neuroshard_diloco::diloco::weights_layout;
+use neuroshard_diloco::outer;
+use neuroshard_diloco::outer::weights_layout;
 use neuroshard_formats::checkpoint::TensorGroup;
 use neuroshard_train::parallel::Mesh;
 
@@ -14,7 +14,7 @@ use crate::flat_weights::FlatWeights;
 
 /// The work of two spans with overlap and a changing number of batches, by rank.
 fn on_ranks(job: &Job, ranks: usize) -> Vec<Vec<Vec<Work>>> {
-    let outer = diloco::Config { overlap_steps: 1, ..averaging(2) };
+    let outer = outer::Config { overlap_steps: 1, ..averaging(2) };
     let rank = |world| {
         let mesh = Mesh::new(world, job.plan.parallel.stages, job.plan.parallel.shards).unwrap();
         let mut federation = Federation { span: 3, ..Federation::on(job, &outer, 1, &mesh) };

@@ -4,7 +4,7 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::aggregate::{Input, RoundLimits};
 use neuroshard_diloco::codec;
 use neuroshard_diloco::codec::{Update, UpdateId};
-use neuroshard_diloco::diloco::{OuterRates, Settings, weights_layout};
+use neuroshard_diloco::outer::{OuterRates, Settings, weights_layout};
 use neuroshard_protocol::UpdateScale;
 use neuroshard_train::{StopReasons, Trainer};
 

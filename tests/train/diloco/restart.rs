@@ -1,6 +1,6 @@
 //! AdamW in a span, against the formulas of docs/internals/arithmetic.md, section 17.6.
 
-use neuroshard_diloco::diloco::weights_layout;
+use neuroshard_diloco::outer::weights_layout;
 use neuroshard_formats::checkpoint::TensorGroup;
 use neuroshard_train::{StopReasons, Trainer};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use neuroshard_diloco::aggregate::{self, RoundLimits};
 use neuroshard_diloco::codec::CodecKind::{F32, Int2, Sign};
 use neuroshard_diloco::codec::Update;
-use neuroshard_diloco::diloco::{self, Received, aggregate_round};
+use neuroshard_diloco::outer::{self, Received, aggregate_round};
 use neuroshard_train::StopReasons;
 
 use crate::diloco::federation::{Federation, Job, averaging, codec_of, flat_weights};
@@ -14,10 +14,10 @@ use crate::flat_weights::FlatWeights;
 
 #[test]
 fn plain_and_overlapped_spans_match_the_reference_bitwise() {
-    let plain = diloco::Config { lr: 0.7, momentum: Some(0.9), ..averaging(6) };
-    let default = diloco::Config { momentum: None, ..averaging(6) };
-    let overlap = diloco::Config { overlap_steps: 1, ..plain.clone() };
-    let late = diloco::Config { overlap_steps: 5, ..averaging(6) };
+    let plain = outer::Config { lr: 0.7, momentum: Some(0.9), ..averaging(6) };
+    let default = outer::Config { momentum: None, ..averaging(6) };
+    let overlap = outer::Config { overlap_steps: 1, ..plain.clone() };
+    let late = outer::Config { overlap_steps: 5, ..averaging(6) };
     let guarded = ["numerics.profile=grid", "train.guard_deviations=1.0", "train.guard_after=3"];
     for (name, sets, outer, codec) in [
         ("plain", &["numerics.profile=f32", "optim.kind=adamw"][..], &plain, F32),
@@ -29,7 +29,7 @@ fn plain_and_overlapped_spans_match_the_reference_bitwise() {
         let steps = outer.inner_steps;
         let mut federation = Federation { span: 3, ..Federation::new(&job, outer, 2) };
         federation.run(5);
-        let settings = diloco::Settings::new(outer).unwrap();
+        let settings = outer::Settings::new(outer).unwrap();
         let expected = reference::train(&job, &settings, 2, 3 * steps, 5 * steps);
         let found = &federation.outer.weights;
         let off = found.iter().zip(&expected).position(|(a, b)| a.to_bits() != b.to_bits());
@@ -41,7 +41,7 @@ fn plain_and_overlapped_spans_match_the_reference_bitwise() {
 #[test]
 fn updates_carry_earlier_quantization_errors_and_overlapped_steps() {
     let job = Job { codec: codec_of(Sign), ..Job::new(&[]) };
-    let outer = diloco::Config { overlap_steps: 2, momentum: Some(0.5), ..averaging(4) };
+    let outer = outer::Config { overlap_steps: 2, momentum: Some(0.5), ..averaging(4) };
     let mut federation = Federation::new(&job, &outer, 2);
     let mut sent = vec![0.0; federation.outer.weights.len()];
     federation.progress = Some(sent.clone());
@@ -100,7 +100,7 @@ fn the_execution_key_depends_on_every_step_of_the_span() {
 fn clusters_learn_across_restarts_with_every_codec() {
     for (kind, bits) in [(F32, 33.0), (Int2, 2.5), (Sign, 1.5)] {
         let job = Job { codec: codec_of(kind), ..Job::new(&["numerics.profile=grid"]) };
-        let outer = diloco::Config { inner_steps: 10, ..Default::default() };
+        let outer = outer::Config { inner_steps: 10, ..Default::default() };
         let mut federation = Federation { span: 4, ..Federation::new(&job, &outer, 2) };
         federation.run(8);
         let mean = |losses: &[f64]| losses.iter().sum::<f64>() / losses.len() as f64;
@@ -156,7 +156,7 @@ fn aggregation_ignores_order_and_names_the_author_of_an_invalid_update() {
         ("another's", a.bytes.to_vec()),
     ] {
         let bad = Received { bytes: bytes.into(), ..c.clone() };
-        let Err(diloco::Error::Aggregate { source, .. }) = aggregate(&[&a, &bad, &b]) else {
+        let Err(outer::Error::Aggregate { source, .. }) = aggregate(&[&a, &bad, &b]) else {
             panic!("{what}: the update is accepted");
         };
         assert!(matches!(*source, aggregate::Error::Update { peer, .. } if peer == c.peer));

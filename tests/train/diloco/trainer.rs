@@ -1,7 +1,7 @@
 //! A trainer's state as flat vectors.
 
 use neuroshard_collective as collective;
-use neuroshard_diloco::diloco::{SlabPartition, weights_layout};
+use neuroshard_diloco::outer::{SlabPartition, weights_layout};
 use neuroshard_kernels::tensor::ViewMut;
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::{StopReasons, Trainer, WeightRange};

@@ -18,8 +18,6 @@ use neuroshard::config::{GenesisFile, load_genesis};
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_collective as collective;
 use neuroshard_data::{Dataset, Loader, Options, prepare};
-use neuroshard_diloco::diloco;
-use neuroshard_diloco::diloco::{Cluster, StepAssignment};
 use neuroshard_diloco::dispute::{
     self, Interpreter, InterpreterSetup, Need, NextMove, OperationId, Replayed, TraceProgram,
     TraceState, Turn,
@@ -30,6 +28,8 @@ use neuroshard_diloco::member::{
     Behavior, Byzantine, EngineSetup, Honest, JobFailure, JobSource, JobSpec, MemberAttack,
     MemberJob, MoveOutcome, SpanEngine,
 };
+use neuroshard_diloco::outer;
+use neuroshard_diloco::outer::{Cluster, StepAssignment};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::tensor::Tensor;
@@ -273,7 +273,7 @@ impl Span {
     }
 
     /// Trains `rounds` as one span with a [`Cluster`], and closes them.
-    fn train(&self, rounds: &[RoundSpec]) -> Result<Vec<ClaimedRound>, diloco::Error> {
+    fn train(&self, rounds: &[RoundSpec]) -> Result<Vec<ClaimedRound>, outer::Error> {
         let Some(first) = rounds.first() else { return Ok(Vec::new()) };
         let span = SpanId { first: first.plan.round, author: self.key.public_key() };
         let settings = self.genesis.outer_settings().unwrap();
@@ -466,7 +466,7 @@ impl Span {
     }
 }
 
-fn plan_of(settings: &diloco::Settings, round: u64) -> RoundPlan {
+fn plan_of(settings: &outer::Settings, round: u64) -> RoundPlan {
     let first_step = round * settings.inner_steps;
     let batches_before = 3 * first_step;
     let total_batches = 1800;

@@ -179,8 +179,8 @@ impl Case {
         let trained = span.train(earlier);
         match trained.and_then(|_| span.train(disputed)) {
             Ok(rounds) => span.transcript.rounds = rounds,
-            Err(diloco::Error::NonFinite { .. }) => return None,
-            Err(diloco::Error::Train(train::Error::NonFinite { .. })) => return None,
+            Err(outer::Error::NonFinite { .. }) => return None,
+            Err(outer::Error::Train(train::Error::NonFinite { .. })) => return None,
             Err(error) => panic!("{error}"),
         }
         Some(span)
@@ -420,8 +420,8 @@ fn train_one_round(sets: &[String], scenario: Scenario) -> (Span, bool) {
             span.transcript.rounds = rounds;
             return (span, false);
         }
-        Err(diloco::Error::NonFinite { .. }) => {}
-        Err(diloco::Error::Train(train::Error::NonFinite { .. })) => {}
+        Err(outer::Error::NonFinite { .. }) => {}
+        Err(outer::Error::Train(train::Error::NonFinite { .. })) => {}
         Err(error) => panic!("{error}"),
     }
     let RoundSpec { plan, data, .. } = spec(round, 1);

@@ -17,7 +17,7 @@ use super::optimizer::{SpanProgress, key_hasher};
 use super::program::Slot;
 use super::value::{Format, Window, bytes, bytes_mut, covering, crop, scaled, shifted_down};
 use crate::codec::{self, BLOCK, Codec};
-use crate::diloco::execution_hasher;
+use crate::outer::execution_hasher;
 
 /// The bytes of an update so far.
 #[derive(BorshSerialize, BorshDeserialize)]

@@ -13,9 +13,9 @@ use super::Error;
 use super::cell::Cell;
 use super::model::{MicroBatchCell, MicroBatchIndex};
 use super::value::Format;
-use crate::diloco::{Settings, StepAssignment, scheduled_lr};
 use crate::genesis::Genesis;
 use crate::history::OuterSetup;
+use crate::outer::{Settings, StepAssignment, scheduled_lr};
 
 /// The computation that a dispute is about: a span up to the challenged receipt.
 ///

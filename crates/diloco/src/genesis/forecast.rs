@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::Genesis;
 use crate::codec::{self, BLOCK};
-use crate::diloco::OuterSource;
+use crate::outer::OuterSource;
 
 /// The latency of a round's blocks, measured with four members and round trips of 50 ms.
 const BLOCKS_S: f64 = 0.7;

@@ -33,7 +33,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 pub use update_format::UpdateFormat;
 
-use crate::{aggregate, codec, diloco};
+use crate::{aggregate, codec, outer};
 
 /// The contents of a genesis file. Its hash is the identity of the federation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ pub struct Genesis {
     #[serde(skip_serializing_if = "train::PrivacyConfig::is_empty")]
     pub privacy: train::PrivacyConfig,
     /// The outer loop.
-    pub outer: diloco::Config,
+    pub outer: outer::Config,
     /// The encoding of updates.
     pub codec: codec::Config,
     /// The rule that makes one aggregate from all updates.
@@ -259,8 +259,8 @@ impl Genesis {
     }
 
     /// The validated settings of the outer loop.
-    pub fn outer_settings(&self) -> Result<diloco::Settings, ValidationErrors> {
-        diloco::Settings::new(&self.outer)
+    pub fn outer_settings(&self) -> Result<outer::Settings, ValidationErrors> {
+        outer::Settings::new(&self.outer)
     }
 }
 

@@ -12,7 +12,7 @@ use super::Genesis;
 use crate::aggregate::{DriftSampler, UpdateSample};
 use crate::codec;
 use crate::codec::{Codec, Layout, UpdateId, UpdateReader};
-use crate::diloco::SlabPartition;
+use crate::outer::SlabPartition;
 
 /// The format of updates. A model's *size* is the number of times it has grown.
 #[derive(Clone, Debug)]

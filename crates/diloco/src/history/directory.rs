@@ -16,7 +16,7 @@ use neuroshard_protocol::{AcceptedUpdate, BlobRef, ClosedRound, VolunteerTotals}
 use super::replay::{Replay, ReplayInputs};
 use super::round::Locator;
 use super::{Error, OuterModel, OuterSetup, OuterSource};
-use crate::diloco::RankPlace;
+use crate::outer::RankPlace;
 
 /// A directory with `rounds/N`, `updates/HASH` and `snapshots/N`. One node writes it, while any
 /// number of processes read it. A round's record exists only while all its updates do.

@@ -45,5 +45,5 @@ pub use setup::OuterSetup;
 pub use snapshot::SnapshotWriter;
 pub use tag::check_tag;
 
-pub use crate::diloco::OuterSource;
 pub use crate::genesis::frozen_file_bytes;
+pub use crate::outer::OuterSource;

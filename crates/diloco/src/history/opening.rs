@@ -11,7 +11,7 @@ use super::replay::CachedReplay;
 use super::setup::{combine_hashes, slab_hash};
 use super::{Error, History, OuterSetup};
 use crate::codec::Layout;
-use crate::diloco::RankPlace;
+use crate::outer::RankPlace;
 
 /// The outer weights before a round. It derives slabs on demand, and keeps only the last.
 pub struct OuterReader {

@@ -14,7 +14,7 @@ use super::replay::Replay;
 use super::round::{Locator, OpenRound};
 use super::setup::{combine_hashes, slab_hash};
 use super::{Error, OuterSetup, OuterSource};
-use crate::diloco::{OuterPart, OuterState, RankPlace, SlabPartition};
+use crate::outer::{OuterPart, OuterState, RankPlace, SlabPartition};
 
 /// A rank's slice of the outer weights and momentum, before a round. Nothing here
 /// communicates: the ranks only have to combine their `SlabHashes`.

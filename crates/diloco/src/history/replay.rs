@@ -15,7 +15,7 @@ use super::slab_file::SlabWriter;
 use super::snapshot::SnapshotFile;
 use super::step_file::StepFile;
 use super::{Error, OuterSetup, OuterSource, OuterStep, SnapshotWriter};
-use crate::diloco::{OuterState, RankPlace};
+use crate::outer::{OuterState, RankPlace};
 
 /// The files from which an outer state follows.
 #[derive(Clone, Copy)]

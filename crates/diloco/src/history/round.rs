@@ -14,7 +14,7 @@ use super::{Error, OuterSetup};
 use crate::aggregate::{self, AggregationStats, Input, RoundLimits};
 use crate::codec;
 use crate::codec::{Slab, UpdateFile};
-use crate::diloco::{OuterPart, OuterRates, OuterSource, RankPlace};
+use crate::outer::{OuterPart, OuterRates, OuterSource, RankPlace};
 
 /// Finds the file of an update.
 pub(super) type Locate<'a> = &'a (dyn Fn(BlobRef) -> PathBuf + Sync);

@@ -11,8 +11,8 @@ use neuroshard_train::Plan;
 
 use super::Error;
 use crate::aggregate::{Aggregator, RoundLimits};
-use crate::diloco::{Settings, lr_sum};
 use crate::genesis::{Genesis, UpdateFormat};
+use crate::outer::{Settings, lr_sum};
 
 /// The parameters that define a federation's outer states, without any weights. Clones are cheap.
 #[derive(Clone, Debug)]

@@ -16,8 +16,8 @@ use neuroshard_protocol::SnapshotRef;
 
 use super::slab_file::{SlabWriter, checksum};
 use super::{Error, OuterSetup, OuterSource};
-use crate::diloco::OuterState;
 use crate::genesis::UpdateFormat;
+use crate::outer::OuterState;
 
 #[derive(BorshSerialize, BorshDeserialize)]
 struct Header {

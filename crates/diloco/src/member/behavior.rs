@@ -5,8 +5,8 @@ use neuroshard_kernels::tensor::Tensor;
 use neuroshard_protocol::{RoundPlan, Transcript, UpdateReceipt};
 
 use super::{Error, MoveOutcome, ReplayOutcome};
-use crate::diloco::Cluster;
 use crate::dispute::{OperationId, TraceProgram};
+use crate::outer::Cluster;
 
 /// Hooks for testing a federation with a [`Byzantine`](super::Byzantine) member. The defaults do
 /// nothing, and audit replay never calls them.

@@ -12,9 +12,9 @@ use neuroshard_protocol::{Action, AuditFinding, RoundPlan, Transcript, UpdateRec
 
 use super::engine::blob_ref;
 use super::{Behavior, Bluff, Error, MoveOutcome, OutgoingUpdate, ReplayOutcome};
-use crate::diloco::{Cluster, StepAssignment};
 use crate::dispute::{ATTENTION_BACKWARD, OperationId, TraceProgram};
 use crate::genesis::Genesis;
+use crate::outer::{Cluster, StepAssignment};
 use crate::simulate::attack::{AttackKind, forge_update, updates_in};
 
 /// An attack by a member, as `--cheat` names it.

@@ -23,10 +23,10 @@ use super::rank_zero::concatenate;
 use super::resume::ReplayStore;
 use super::{Behavior, Error, JobSource, JobSpec, MemberJob, from_rank_zero};
 use crate::codec::Codec;
-use crate::diloco::{Cluster, OuterState, Settings, StepAssignment};
 use crate::genesis::Genesis;
 use crate::history::{History, OuterSetup};
-use crate::{diloco, history};
+use crate::outer::{Cluster, OuterState, Settings, StepAssignment};
+use crate::{history, outer};
 
 /// The inputs of a [`SpanEngine`].
 pub struct EngineSetup<'a> {
@@ -93,7 +93,7 @@ pub(super) enum Advance {
     /// It has encoded the update, whose bytes only rank 0 has.
     Done(WorkResult, Vec<u8>),
     /// A value is not finite, on all ranks alike. The result has an empty update.
-    Diverged(WorkResult, diloco::Error),
+    Diverged(WorkResult, outer::Error),
 }
 
 impl<'a> SpanEngine<'a> {
@@ -309,10 +309,10 @@ impl<'a> SpanEngine<'a> {
                 run.losses.push((loss as f32).to_bits());
                 Ok(Advance::Stepped)
             }
-            Err(diloco::Error::Train(train::Error::Interrupted(stop))) => {
+            Err(outer::Error::Train(train::Error::Interrupted(stop))) => {
                 Ok(Advance::Interrupted(stop))
             }
-            Err(error @ diloco::Error::Train(train::Error::NonFinite { .. })) => {
+            Err(error @ outer::Error::Train(train::Error::NonFinite { .. })) => {
                 Ok(Advance::Diverged(worker.result(run, blob_ref(&[])), error))
             }
             Err(error) => Err(error.into()),
@@ -322,7 +322,7 @@ impl<'a> SpanEngine<'a> {
 
 impl Worker<'_> {
     /// One inner step. Returns its loss.
-    fn step(&mut self, setup: &mut EngineSetup<'_>) -> Result<f64, diloco::Error> {
+    fn step(&mut self, setup: &mut EngineSetup<'_>) -> Result<f64, outer::Error> {
         let begun = Instant::now();
         let timeout = setup.timeouts.step_timeout();
         setup.world.set_timeout(timeout);
@@ -345,11 +345,11 @@ impl Worker<'_> {
     ) -> Result<Advance, Error> {
         let round = run.work.plan.round;
         let part = match self.cluster.contribute(round, outer) {
-            Err(diloco::Error::NonFinite { .. }) => None,
+            Err(outer::Error::NonFinite { .. }) => None,
             part => Some(part?),
         };
         let Some(bytes) = concatenate(world, part)? else {
-            let error = diloco::Error::NonFinite { round };
+            let error = outer::Error::NonFinite { round };
             return Ok(Advance::Diverged(self.result(run, blob_ref(&[])), error));
         };
         let update = from_rank_zero(world, || Ok(blob_ref(&bytes)))?;

@@ -11,7 +11,7 @@ use neuroshard_protocol::SpanId;
 use neuroshard_train as train;
 
 use super::JobFailure;
-use crate::{diloco, dispute, spool};
+use crate::{dispute, outer, spool};
 
 /// Why a member's trainer stops.
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +56,7 @@ pub enum Error {
     /// The spool cannot be used.
     Spool(#[from] spool::Error),
     /// An inner step or an update failed.
-    Outer(#[from] diloco::Error),
+    Outer(#[from] outer::Error),
     /// The ranks cannot communicate.
     Collective(#[from] collective::Error),
     /// A rank has failed, and all ranks have this error.
@@ -112,7 +112,7 @@ impl Error {
     /// The hardware fault that this is, on all ranks alike.
     pub fn hardware_fault(&self) -> Option<&train::HardwareFault> {
         match self {
-            Self::Outer(diloco::Error::Train(train::Error::Hardware(fault))) => Some(fault),
+            Self::Outer(outer::Error::Train(train::Error::Hardware(fault))) => Some(fault),
             _ => None,
         }
     }

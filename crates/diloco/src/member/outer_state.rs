@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Error;
 use super::rank_zero::from_all_ranks;
-use crate::diloco::{OuterState, RankPlace};
 use crate::history::{self, History, OuterModel, OuterSetup, SlabHashes};
+use crate::outer::{OuterState, RankPlace};
 
 /// This rank's slice of the outer state, and the hash of all of it.
 pub(super) struct ShardedOuterState {

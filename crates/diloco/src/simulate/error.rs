@@ -5,7 +5,7 @@ use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::DataError;
 use neuroshard_train as train;
 
-use crate::diloco;
+use crate::outer;
 
 /// Why a simulation has no final loss.
 #[derive(Debug, thiserror::Error)]
@@ -15,7 +15,7 @@ pub enum Error {
     Scenario(#[from] ValidationErrors),
     /// The outer loop failed.
     #[error(transparent)]
-    Outer(#[from] diloco::Error),
+    Outer(#[from] outer::Error),
     /// The inner training failed.
     #[error(transparent)]
     Train(#[from] train::Error),

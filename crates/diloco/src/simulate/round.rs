@@ -14,7 +14,7 @@ use super::run::{InnerSetup, Record, SimulationOutcome};
 use super::{Error, FaultyMembers, MemberFault, Scenario};
 use crate::aggregate::{Aggregator, DriftSampler, RoundLimits};
 use crate::codec::{self, Codec, Update, UpdateId, UpdateReader};
-use crate::diloco::{
+use crate::outer::{
     self, Cluster, OuterRates, OuterState, Received, Settings, SlabPartition, StepAssignment,
 };
 
@@ -257,11 +257,11 @@ impl<'a> Simulation<'a> {
         let received = received.collect::<Vec<_>>();
         let id = self.update_id(&closed.plan, 0);
         let rule = Aggregator::new(&self.scenario.genesis.aggregate);
-        let lr_sum = diloco::lr_sum(&self.setup.plan, &closed.plan);
+        let lr_sum = outer::lr_sum(&self.setup.plan, &closed.plan);
         let limits = RoundLimits { byzantine_weight: closed.byzantine_weight, lr_sum };
         let codec = self.codec.as_ref();
         let layout = &self.partition.layout;
-        let aggregated = diloco::aggregate_round(&rule, limits, &id, codec, layout, &received)?;
+        let aggregated = outer::aggregate_round(&rule, limits, &id, codec, layout, &received)?;
         let is_coded = self.scenario.has_places;
         let rates = OuterRates { is_coded, ..self.settings.round_rates(closed) };
         for slab in layout.slabs() {

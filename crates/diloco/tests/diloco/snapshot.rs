@@ -8,12 +8,12 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::rng::{Address, Purpose, fill_normal};
 use neuroshard_diloco::aggregate::{Aggregator, RoundLimits};
 use neuroshard_diloco::codec::{self, CodecKind, SLAB};
-use neuroshard_diloco::diloco::{OuterState, RankPlace, Received, aggregate_round, weights_layout};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::{
     Bundle, Error, History, Locator, OuterOpening, OuterReader, OuterSetup, ReplayInputs,
     StreamedStates, WEIGHTS_FILE, verify_blob, write_initial_weights,
 };
+use neuroshard_diloco::outer::{OuterState, RankPlace, Received, aggregate_round, weights_layout};
 use neuroshard_model as model;
 use neuroshard_model::{GrownState, Growth};
 use neuroshard_protocol::{

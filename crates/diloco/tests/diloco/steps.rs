@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_diloco::codec::{SLAB, step};
-use neuroshard_diloco::diloco::{OuterRates, OuterState, RankPlace};
 use neuroshard_diloco::genesis::{Genesis, VolunteerForecast};
 use neuroshard_diloco::history::{
     Error, History, Locator, OuterSource, ReplayInputs, RoundFiles, StreamedStates,
 };
+use neuroshard_diloco::outer::{OuterRates, OuterState, RankPlace};
 use neuroshard_protocol::{Amount, BlobRef, Charter};
 
 use crate::federation::{Federation, rules, with_charter};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_data as data;
 use neuroshard_diloco::genesis::{Encoding, Genesis};
-use neuroshard_diloco::{aggregate, codec, diloco, genesis};
+use neuroshard_diloco::{aggregate, codec, genesis, outer};
 use neuroshard_model::optim;
 use neuroshard_protocol::{Amount, Economy};
 use neuroshard_train::{self as train, parallel};
@@ -25,7 +25,7 @@ pub(super) const GENESIS_SECTIONS: &[Section] = &[
     section::<train::Config>("train"),
     section::<optim::Config>("optim"),
     section::<train::PrivacyConfig>("privacy"),
-    section::<diloco::Config>("outer"),
+    section::<outer::Config>("outer"),
     section::<codec::Config>("codec"),
     section::<aggregate::Config>("aggregate"),
     section::<Economy>("economy"),

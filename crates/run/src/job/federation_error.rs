@@ -6,7 +6,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::diagnostic::{Blame, Diagnose, Diagnostic};
 use neuroshard_base::naming::named;
 use neuroshard_base::shell::quote;
-use neuroshard_diloco::{diloco, history, member, spool};
+use neuroshard_diloco::{history, member, outer, spool};
 use neuroshard_formats::export;
 use neuroshard_node as node;
 use neuroshard_node::invitation::InvitationError;
@@ -288,7 +288,7 @@ impl From<history::Error> for Error {
 impl From<member::Error> for Error {
     fn from(error: member::Error) -> Self {
         match error {
-            member::Error::Outer(diloco::Error::Train(error)) => error.into(),
+            member::Error::Outer(outer::Error::Train(error)) => error.into(),
             member::Error::Collective(error) => error.into(),
             member::Error::Rank(failure) => failure.into(),
             member::Error::Job(error) => match error.downcast() {

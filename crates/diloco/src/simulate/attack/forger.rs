@@ -9,7 +9,7 @@ use neuroshard_protocol::UpdateScale;
 use super::{AttackKind, CheaterOutput, CheaterView, Config, KnownUpdate};
 use crate::codec;
 use crate::codec::{Codec, Layout, Update, UpdateId};
-use crate::diloco::Received;
+use crate::outer::Received;
 
 /// The bytes that a cheater publishes in place of `own`, the update `id`; `None` for nothing at
 /// all. `number` is its index, which seeds its noise. `others` are the updates of this round that

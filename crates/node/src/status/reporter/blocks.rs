@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::metrics::MetricsRecord;
-use neuroshard_diloco::diloco::scheduled_lr;
 use neuroshard_diloco::history::OuterStep;
+use neuroshard_diloco::outer::scheduled_lr;
 use neuroshard_model::Dims;
 use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::replica::Replica;

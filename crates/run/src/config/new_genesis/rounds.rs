@@ -7,7 +7,7 @@ use neuroshard_diloco::codec::CodecKind;
 use neuroshard_diloco::genesis::{
     ENOUGH_ROUNDS, FederationConfig, Genesis, RoundTimes, SHORTEST_ROUND, SlowestMember,
 };
-use neuroshard_diloco::{codec, diloco};
+use neuroshard_diloco::{codec, outer};
 use neuroshard_train::defaults::{Choice, Choices};
 
 use crate::config::defaults::RunLength;
@@ -71,7 +71,7 @@ fn inner_steps(
     slowest: SlowestMember,
     length: RunLength,
 ) -> Choice<u64> {
-    let usual = diloco::Config::default().inner_steps;
+    let usual = outer::Config::default().inner_steps;
     let mut steps = times.inner_steps();
     // Members may be much faster than assumed, so rounds are only short if the run needs more.
     if slowest.tokens_per_s.is_none() {

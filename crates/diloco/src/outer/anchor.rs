@@ -10,7 +10,7 @@ use neuroshard_kernels::ops::{Kernels, OpError, blas, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 use neuroshard_train::{Checksums, Error};
 
-use super::outer::parallel_checksum;
+use super::optimizer::parallel_checksum;
 use super::partition::SlabGroup;
 use super::{InnerTrainer, SlabPartition};
 
