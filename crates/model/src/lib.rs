@@ -11,36 +11,23 @@
 mod activations;
 mod bucket;
 mod buffer_plan;
-mod choices;
 mod config;
-mod decoder;
-mod decoding_batch;
-mod decoding_buffers;
-mod decoding_request;
+mod decode;
 mod executor;
-mod generate;
 mod growth;
-mod guesses;
 mod head;
-mod logprobs;
 mod lora;
 mod memory;
 mod neurollm;
 pub mod optim;
-mod packed;
 mod params;
 mod pass;
-mod pipeline;
-mod prefix_cache;
 mod program;
 mod qkv;
 mod rope_scaling;
-mod sampling;
 mod size_line;
 mod target_rows;
-mod token_rules;
 mod token_sums;
-mod turn_queue;
 mod weight_cache;
 mod workspace;
 
@@ -48,13 +35,9 @@ pub use activations::{
     ActivationMode, ActivationSpec, Activations, BF16_LOGIT_ROWS, MicroBatchActivations, Scratch,
 };
 pub use bucket::{Bucket, TiedHead};
-pub use choices::ChoiceScore;
 pub use config::{Config, Dims, PRESETS, shortest_decimal};
-pub use decoding_batch::{DecodingBatch, DecodingWork};
-pub use decoding_request::DecodingRequest;
-pub use generate::{KvCache, NewTokens};
+pub use decode::*;
 pub use growth::{GrownState, Growth};
-pub use logprobs::TokenLogprobs;
 pub use lora::{
     AdaptedMatrix, LORA_FACTORS, Lora, MergeLoss, TokenSet, add_token_deltas, is_lora_a,
     is_lora_factor, merge_adapter, select_rows, untrained_rows,
@@ -63,21 +46,15 @@ pub use memory::{ActivationSizes, WeightSizes, page_padding};
 pub use neurollm::{MicroBatch, NeuroLlm};
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_kernels::ops::OpError;
-pub use packed::{PackedModel, RowReader, UnpackedWeight, WeightOpener};
 pub use params::{
     BlockMatrix, BlockParams, HeadParams, Initialization, Params, compute_dtype,
     fill_initial_weight, is_block_matrix, is_embedding, is_table, is_vector, to_compute_dtype,
 };
 pub use pass::{ModelContext, Pass, rotary_tables};
-pub use pipeline::{DecodingPipeline, DecodingStage, StageBatch, StageRing, WeightReader};
-pub use prefix_cache::CacheScope;
 pub use program::{
     BackwardOp, ModelProgram, Op, OpGradient, OpKind, OpList, StackedFactors, ValueId, WeightId,
 };
 pub use rope_scaling::{RopeScaling, RopeType, Yarn};
-pub(crate) use sampling::sample_token;
-pub use sampling::{LogitBias, Sampling};
-pub use token_rules::{BANNED_LOGIT, TokenRules};
 pub use weight_cache::{BlockOrder, CachedLayers, WeightCache};
 
 /// Errors of the model.

@@ -231,7 +231,7 @@ impl Pass<'_> {
     ) -> Result<Vec<u32>, OpError> {
         let mut tokens = Vec::new();
         self.visit_logits(lm_head, acts, scratch, &mut |rows| {
-            tokens.extend(rows.chunks(self.dims.vocab).map(super::logprobs::likeliest));
+            tokens.extend(rows.chunks(self.dims.vocab).map(crate::decode::logprobs::likeliest));
         })?;
         Ok(tokens)
     }

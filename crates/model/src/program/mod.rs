@@ -7,7 +7,7 @@
 //! | executor | file | runs |
 //! |---|---|---|
 //! | training | `model/executor.rs` | forward and backward, in preallocated buffers |
-//! | decoding | `model/decoder.rs` | forward, with packed weights and a KV cache |
+//! | decoding | `model/decode/decoder.rs` | forward, with packed weights and a KV cache |
 //! | the judge of disputes | `dispute/model.rs` | forward and backward, any tile on its own |
 //!
 //! Buffers, recomputation and the memory forecast also follow from the lists

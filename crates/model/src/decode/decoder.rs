@@ -9,16 +9,16 @@ use neuroshard_kernels::ops::{
 };
 use neuroshard_kernels::tensor::{Tensor, View, ViewMut};
 
-use super::buffer_plan::BufferId;
-use super::decoding_buffers::{DecodingScratch, DecodingTensors};
+use super::buffers::{DecodingScratch, DecodingTensors};
 use super::generate::KvCache;
-use super::head::to_host;
-use super::lora::LoraScratch;
 use super::packed::{PackedModel, PackedParam};
-use super::program::{Op, OpKind, OpList};
-use super::qkv::QkNormActivations;
-use super::workspace::Workspace;
-use super::{ModelError, WithContext};
+use crate::buffer_plan::BufferId;
+use crate::head::to_host;
+use crate::lora::LoraScratch;
+use crate::program::{Op, OpKind, OpList};
+use crate::qkv::QkNormActivations;
+use crate::workspace::Workspace;
+use crate::{ModelError, WithContext};
 
 /// New tokens that are computed together with those of other sequences.
 pub(super) struct Piece<'a> {

@@ -17,7 +17,7 @@ use stage::{StagePiece, download, upload};
 
 use super::decoder::{Decoder, Piece};
 use super::generate::MAX_ROWS;
-use super::{Dims, ModelContext, ModelError, PackedModel, Params, UnpackedWeight};
+use crate::{Dims, ModelContext, ModelError, PackedModel, Params, UnpackedWeight};
 
 /// Reads the f32 weight with this canonical name and shape onto the device.
 pub type WeightReader<'a, E> = &'a dyn Fn(&str, &[usize]) -> Result<Tensor, E>;

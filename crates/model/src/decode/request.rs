@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use neuroshard_base::rng::{Address, Purpose};
 
-use super::{CacheScope, LogitBias, Sampling, TokenLogprobs, TokenRules, sample_token};
+use crate::{CacheScope, LogitBias, Sampling, TokenLogprobs, TokenRules, sample_token};
 
 /// A prompt to complete.
 #[derive(Clone, Debug, Default)]

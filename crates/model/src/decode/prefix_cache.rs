@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use neuroshard_kernels::ops::Kernels;
 
-use super::{KvCache, ModelError, PackedModel, TokenLogprobs};
+use crate::{KvCache, ModelError, PackedModel, TokenLogprobs};
 
 /// Whose a request is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -6,14 +6,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use neuroshard_kernels::ops::{Kernels, OpError};
 use neuroshard_kernels::tensor::Tensor;
 
-use super::activations::allocate;
-use super::buffer_plan::{BufferPlan, SharedBuffers};
-use super::lora::LoraScratch;
-use super::pass::ModelContext;
-use super::program::{OpList, ValueShape};
-use super::qkv::QkvScratch;
-use super::workspace::{CallFrame, Storage, Workspace};
-use super::{ModelError, WithContext};
+use crate::activations::allocate;
+use crate::buffer_plan::{BufferPlan, SharedBuffers};
+use crate::lora::LoraScratch;
+use crate::pass::ModelContext;
+use crate::program::{OpList, ValueShape};
+use crate::qkv::QkvScratch;
+use crate::workspace::{CallFrame, Storage, Workspace};
+use crate::{ModelError, WithContext};
 
 /// The buffers for decoding with one [`OpList`].
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-use super::DecodingRequest;
+use crate::DecodingRequest;
 
 /// Which tokens may follow a text. The default allows all.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

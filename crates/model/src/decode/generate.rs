@@ -8,8 +8,8 @@ use neuroshard_kernels::tensor::Tensor;
 use super::decoder::{Piece, decode};
 use super::packed::PackedModel;
 use super::pipeline::RemoteSequence;
-use super::program::OpKind;
-use super::{Dims, ModelError, WithContext};
+use crate::program::OpKind;
+use crate::{Dims, ModelError, WithContext};
 
 /// The KV cache of one sequence.
 #[derive(Debug)]

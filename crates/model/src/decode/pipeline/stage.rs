@@ -10,9 +10,9 @@ use neuroshard_kernels::tensor::{DType, Tensor};
 use serde::{Deserialize, Serialize};
 
 use super::WeightReader;
-use crate::decoder::{Decoder, Piece};
-use crate::generate::MAX_ROWS;
-use crate::packed::pack;
+use crate::decode::decoder::{Decoder, Piece};
+use crate::decode::generate::MAX_ROWS;
+use crate::decode::packed::pack;
 use crate::{
     BlockParams, Dims, KvCache, ModelContext, ModelError, PackedModel, UnpackedWeight, WithContext,
 };

@@ -9,12 +9,12 @@ use neuroshard_kernels::ops::packing::{
 use neuroshard_kernels::ops::{Kernels, Profile, elementwise};
 use neuroshard_kernels::tensor::{Tensor, ViewMut};
 
-use super::decoding_buffers::DecodingBuffers;
-use super::neurollm::NeuroLlm;
-use super::params::{HeadParams, Params, compute_dtype, is_embedding, to_compute_dtype};
-use super::pass::ModelContext;
+use super::buffers::DecodingBuffers;
 use super::pipeline::DecodingPipeline;
-use super::{Dims, ModelError, WithContext};
+use crate::neurollm::NeuroLlm;
+use crate::params::{HeadParams, Params, compute_dtype, is_embedding, to_compute_dtype};
+use crate::pass::ModelContext;
+use crate::{Dims, ModelError, WithContext};
 
 /// A model whose weights are packed for matmuls of few rows. Any number of sequences can use it.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub struct PackedModel {
     pub(super) context: ModelContext,
     /// `(V, C)`: a row per token. A pipeline stage has neither this nor the head.
     pub(super) embedding: Option<PackedWeight>,
-    /// The weights of each block, by [`WeightId`](super::WeightId).
+    /// The weights of each block, by [`WeightId`](crate::WeightId).
     pub(super) blocks: Vec<Vec<PackedParam>>,
     /// The weights of the head. They include the LM head, also if it is tied.
     pub(super) head: Vec<PackedParam>,

@@ -24,7 +24,7 @@ impl TokenLogprobs {
 }
 
 /// The first token with the largest logit.
-pub(super) fn likeliest(logits: &[f32]) -> u32 {
+pub(crate) fn likeliest(logits: &[f32]) -> u32 {
     let best = largest(logits);
     logits.iter().position(|logit| *logit == best).unwrap_or(0) as u32
 }

@@ -19,7 +19,7 @@ use super::decoder::{Piece, decode};
 use super::guesses::Guesser;
 use super::prefix_cache::{CachedSequence, PrefixCache, PrefixQuery};
 use super::turn_queue::{Place, TurnQueue, make_room};
-use super::{DecodingRequest, KvCache, ModelError, PackedModel, TokenLogprobs};
+use crate::{DecodingRequest, KvCache, ModelError, PackedModel, TokenLogprobs};
 
 /// What a [`DecodingBatch`] has computed so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use rayon::prelude::*;
 
 use super::decoder::{Piece, decode};
 use super::logprobs::{likeliest, log_softmax};
-use super::{KvCache, ModelError, NewTokens, PackedModel};
+use crate::{KvCache, ModelError, NewTokens, PackedModel};
 
 /// How a model rates one choice.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
