@@ -58,7 +58,8 @@ make_federation() {
     --set federation.byzantine_fraction=0.3333 --set=balances.{"$BERN_KEY","$JENA_KEY"}='"1000"'
   neuroshard federation start member --set device.threads=1
   neuroshard join federation.toml --dir jena --threads 1
-  await 'round +4 +loss'
+  # A page rolls back to round 10.
+  await 'round +[1-9][0-9]+ +loss'
   # From here on, a page needs only one of them.
   neuroshard federation propose --set federation.byzantine_fraction=0 --yes
   close_terminals
