@@ -245,7 +245,7 @@ fn only_the_servers_have_an_async_runtime() {
 /// The crates that are one system at their top, and the modules that stand beside that.
 const SIDE_MODULES: &[(&str, &[&str])] = &[
     ("crates/train/src", &["bench", "defaults", "parallel", "privacy", "run_audit"]),
-    ("crates/node/src", &["customers", "invitation", "p2p", "pool_error"]),
+    ("crates/node/src", &["customers", "invitation", "p2p"]),
 ];
 
 /// The crates that are not named here are each one system.

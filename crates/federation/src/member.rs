@@ -71,10 +71,10 @@ impl Node {
 
     /// Runs `work` on a thread, and calls `watch` with a test of whether that and the node both
     /// still run. When `watch` returns, `work` is stopped through its signal.
-    pub fn supervise<E: From<Error> + Send>(
+    pub fn supervise<E: From<Error> + From<W> + Send, W>(
         &self,
         work: impl FnOnce(&StopSignal) -> Result<MemberEnding, E> + Send,
-        watch: impl FnOnce(&dyn Fn() -> bool) -> Result<(), Error>,
+        watch: impl FnOnce(&dyn Fn() -> bool) -> Result<(), W>,
     ) -> Result<MemberEnding, E> {
         let stop = StopSignal::new();
         thread::scope(|scope| {

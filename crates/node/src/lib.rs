@@ -3,7 +3,6 @@
 //! * [`p2p`]: QUIC messages and blob transfer, over UDP or a member's TCP relay.
 //! * [`invitation`]: the text of an invitation for a member, a volunteer or a pool's machine.
 //! * [`customers`]: the accounts of a member that sells completions, which a successor inherits.
-//! * [`pool_error`]: why a machine cannot lead or join a pool.
 //!
 //! It does not train, renders no page, and makes no protocol decisions.
 //!
@@ -37,7 +36,6 @@ mod local_request;
 mod member_list;
 mod network_options;
 pub mod p2p;
-pub mod pool_error;
 mod request;
 mod runtime;
 mod status;

@@ -12,7 +12,7 @@ use neuroshard_diloco::spool::Spool;
 use neuroshard_node::invitation::PoolInvitation;
 use neuroshard_node::p2p;
 use neuroshard_protocol::participant::AuditOrder;
-use neuroshard_run::job::{Error, FederationError, Rank};
+use neuroshard_run::job::{Error, Rank};
 use neuroshard_train::{Plan, StopSignal};
 
 use super::Task;
@@ -67,7 +67,7 @@ impl PoolLeader {
         let probe = probe_on(local.kernels.clone());
         let leader = Leader::start(dir, network, local.offer.clone(), probe, answer, observer);
         Ok(Self {
-            leader: leader.map_err(FederationError::from)?,
+            leader: leader?,
             local,
             stop: stop.clone(),
             dir: dir.to_owned(),
@@ -93,7 +93,7 @@ impl PoolLeader {
         let mut first = Some(demand().inspect_err(|error| self.report_failure(error))?);
         let mut form = || {
             let (demand, input) = first.take().map_or_else(&mut demand, Ok)?;
-            self.leader.check_own_health().map_err(FederationError::from)?;
+            self.leader.check_own_health()?;
             self.leader.set_access(demand.access.clone());
             let Some((placed, detour)) = self.await_machines(&demand, &detours) else {
                 return Ok(ControlFlow::Break(None));
@@ -173,7 +173,7 @@ impl PoolLeader {
     /// Starts a formation of `placed`, and sends its machines the `task`.
     pub(super) fn begin(&self, placed: &[Candidate], task: &Task) -> Result<Formation, Error> {
         let task = serde_json::to_value(task).map_err(|why| Error::invalid("pool start", why))?;
-        Ok(self.leader.begin(placed, task).map_err(FederationError::from)?)
+        Ok(self.leader.begin(placed, task)?)
     }
 
     /// Runs one formation. `None` if another should follow. Without `detours` it is a detour

@@ -14,7 +14,7 @@ use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{Kernels, Profile, matmul};
 use neuroshard_node::invitation::PoolInvitation;
 use neuroshard_run::config::RunConfig;
-use neuroshard_run::job::{Error, FederationError, JobOptions, PoolSeat, Rank};
+use neuroshard_run::job::{Error, JobOptions, PoolSeat, Rank};
 use neuroshard_train::StopSignal;
 use neuroshard_train::parallel::{MemoryBudget, available_bytes};
 
@@ -100,12 +100,12 @@ impl LocalMachine {
                 self.rank_in(formation).and_then(|rank| work(formation, rank, &mut held, stop));
             worked.err().map(|error| failure(formation, &error))
         };
-        Ok(machine.run(&mut work).map_err(FederationError::from)?)
+        Ok(machine.run(&mut work)?)
     }
 
     /// Connects to the other ranks of a formation. Collective.
     pub(super) fn rank_in(&self, formation: &Formation) -> Result<Rank, Error> {
-        let (world, pipeline) = formation.connect().map_err(FederationError::from)?;
+        let (world, pipeline) = formation.connect()?;
         let kernels = self.kernels.clone();
         let name = self.offer.name.clone();
         Ok(Rank::in_pool(world, PoolSeat { pipeline, kernels, name }))

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::network::PoolError;
 use neuroshard_base::crypto::{Hash, random_bytes};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_collective as collective;
@@ -10,8 +11,7 @@ use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::ops::Profile;
 use neuroshard_model as model;
-use neuroshard_node::pool_error::PoolError;
-use neuroshard_run::job::{Error, FederationError, trial_plan};
+use neuroshard_run::job::{Error, trial_plan};
 use neuroshard_train as train;
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::{Numerics, Plan, StopReasons, Trainer};
@@ -21,7 +21,7 @@ use crate::network::{KnownAnswer, ProbeFn};
 /// Draws a seed, and computes its answer both with the leader's `kernels` and with the portable
 /// CPU kernels, so that a faulty leader does not condemn the others.
 pub(super) fn known_answer(kernels: &Arc<dyn Kernels>) -> Result<KnownAnswer, Error> {
-    let random = random_bytes().map_err(PoolError::System).map_err(FederationError::from)?;
+    let random = random_bytes().map_err(PoolError::System)?;
     let seed = bytemuck::pod_read_unaligned(&random[..4]);
     let portable =
         backend::Config { level: "portable".into(), threads: 1, ..backend::Config::cpu() };
@@ -34,7 +34,7 @@ pub(super) fn known_answer(kernels: &Arc<dyn Kernels>) -> Result<KnownAnswer, Er
         }
     }
     let reason = format!("{} does not reproduce the portable kernels", kernels.describe());
-    Err(FederationError::from(PoolError::FaultyLeader(reason)).into())
+    Err(PoolError::FaultyLeader(reason).into())
 }
 
 pub(super) fn probe_on(kernels: Arc<dyn Kernels>) -> ProbeFn {

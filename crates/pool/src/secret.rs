@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use crate::network::PoolError;
 use neuroshard_base::crypto::{Domain, Hash, KEY_FILE, PeerId, SigningKey};
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
-use neuroshard_node::pool_error::PoolError;
-use neuroshard_run::job::{Error, FederationError};
+use neuroshard_run::job::Error;
 
 use crate::network::MachineId;
 
@@ -20,7 +20,7 @@ pub(super) fn machine_secret(leader: PeerId, id: MachineId) -> Result<Hash, Erro
         );
         SigningKey::generate()
     });
-    let key = key.map_err(PoolError::System).map_err(FederationError::from)?;
+    let key = key.map_err(PoolError::System)?;
     Ok(key.derive(Domain::Invitation, &[&leader.0[..], &id.0.to_le_bytes()].concat()))
 }
 

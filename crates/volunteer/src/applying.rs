@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use crate::VolunteerError;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::error_chain::one_line;
@@ -14,7 +15,7 @@ use neuroshard_kernels::backend;
 use neuroshard_node as node;
 use neuroshard_node::{HostLink, HostReply, JoinError, LineProgress, Readiness, Welcome};
 use neuroshard_protocol::{Ledger, Rules};
-use neuroshard_run::job::{Error, FederationError, node_history, open_device};
+use neuroshard_run::job::{Error, node_history, open_device};
 use neuroshard_train::StopSignal;
 
 use super::costs::Checks;
@@ -44,7 +45,7 @@ struct Host {
 impl Volunteer<'_> {
     /// Contacts the host, waits for a place, and works. Returns when anything has changed that
     /// calls for a new look at the limits, the machine or the run.
-    pub(super) fn visit(&mut self) -> Result<(), Error> {
+    pub(super) fn visit(&mut self) -> Result<(), VolunteerError> {
         self.presence.open_page();
         if self.run.is_none() && self.silence.is_new() {
             self.presence.show_waiting("contacting the host");
@@ -81,10 +82,10 @@ impl Volunteer<'_> {
     }
 
     /// The run of `reply`, with the host's latest offer. Prepares the directory for it.
-    fn describe(&mut self, host: &mut Host, reply: &HostReply) -> Result<Run, Error> {
+    fn describe(&mut self, host: &mut Host, reply: &HostReply) -> Result<Run, VolunteerError> {
         let federation = reply.federation;
         let welcome = self.call(host, |link| link.welcome(federation))?;
-        let unusable = |error: Error| FederationError::UnusableRun(one_line(&error));
+        let unusable = |error: Error| VolunteerError::UnusableRun(one_line(&error));
         let genesis = received_genesis(&welcome, federation, None).map_err(unusable)?;
         let costs = Costs::new(&genesis, &welcome, reply).map_err(unusable)?;
         self.prepare_directory(federation)?;
@@ -130,7 +131,7 @@ impl Volunteer<'_> {
         host: &mut Host,
         run: &mut Run,
         mut reply: HostReply,
-    ) -> Result<bool, Error> {
+    ) -> Result<bool, VolunteerError> {
         let mut checked_at: Option<Instant> = None;
         let mut has_model = false;
         let mut is_connected = true;
@@ -138,7 +139,7 @@ impl Volunteer<'_> {
             let is_finished = reply.progress == LineProgress::Finished;
             let is_stale = checked_at.is_none_or(|time| time.elapsed() >= CHECK_INTERVAL);
             match reply.progress {
-                LineProgress::Revoked => return Err(FederationError::Revoked.into()),
+                LineProgress::Revoked => return Err(VolunteerError::Revoked),
                 LineProgress::Finished if !has_model => self.collect_model(host, run)?,
                 LineProgress::Finished => {}
                 _ if is_stale && !self.wait_for_machine(host, run)? => return Ok(false),
@@ -187,7 +188,7 @@ impl Volunteer<'_> {
 
     /// Returns whether this machine can work now. If not, it leaves the line, and first waits until
     /// that changes or the host is worth asking again.
-    fn wait_for_machine(&mut self, host: &mut Host, run: &mut Run) -> Result<bool, Error> {
+    fn wait_for_machine(&mut self, host: &mut Host, run: &mut Run) -> Result<bool, VolunteerError> {
         let begun = Instant::now();
         let Some(mut why) = self.find_obstacle(run)? else { return Ok(true) };
         host.link.leave_line();
@@ -209,7 +210,7 @@ impl Volunteer<'_> {
     }
 
     /// Measures this machine, and says why it cannot work now, if it cannot.
-    fn find_obstacle(&mut self, run: &mut Run) -> Result<Option<String>, Error> {
+    fn find_obstacle(&mut self, run: &mut Run) -> Result<Option<String>, VolunteerError> {
         let config = self.config;
         let threads = config.limits.threads.map_or(0, usize::from);
         let kernels = open_device(&backend::Config { threads, ..Default::default() })?;
@@ -231,7 +232,7 @@ impl Volunteer<'_> {
             self.presence.report(VolunteerEvent::Checked(&checks.results));
         }
         if std::mem::take(&mut self.is_new) && checks.is_hopeless {
-            return Err(FederationError::CannotVolunteer(failed).into());
+            return Err(VolunteerError::CannotVolunteer(failed));
         }
         let obstacle = checks.results.iter().find_map(|(name, check)| match check {
             Readiness::Bad(what, remedy) => Some(format!("waiting for {name}: {what}; {remedy}")),
@@ -241,7 +242,7 @@ impl Volunteer<'_> {
         Ok(obstacle.or_else(|| self.presence.limiter.reason_to_postpone(bytes)))
     }
 
-    fn take_place(&mut self, mut host: Host, run: &Run) -> Result<(), Error> {
+    fn take_place(&mut self, mut host: Host, run: &Run) -> Result<(), VolunteerError> {
         let dir = &self.config.dir;
         // A damaged file can end the process, which no error reports.
         if dir.count_crashes() >= MAX_CRASHES {
@@ -260,7 +261,12 @@ impl Volunteer<'_> {
         outcome
     }
 
-    fn fetch_ledger(&mut self, host: &mut Host, run: &Run, rules: &Rules) -> Result<(), Error> {
+    fn fetch_ledger(
+        &mut self,
+        host: &mut Host,
+        run: &Run,
+        rules: &Rules,
+    ) -> Result<(), VolunteerError> {
         let dir = self.config.dir.node();
         let _lock = node::access::claim(dir.path())?;
         dir.set_genesis(&run.genesis)?;
@@ -268,13 +274,13 @@ impl Volunteer<'_> {
             self.call(host, |link| link.fetch_ledger(&run.genesis, rules, &run.welcome))?;
         let own = ledger.members().by_key(&dir.signing_key()?.public_key());
         if own.is_some_and(|own| own.place.is_none()) {
-            return Err(FederationError::InvitedKey(dir.path().into()).into());
+            return Err(VolunteerError::InvitedKey(dir.path().into()));
         }
         Ok(())
     }
 
     /// Downloads what is missing of the finished model.
-    fn collect_model(&mut self, host: &mut Host, run: &Run) -> Result<(), Error> {
+    fn collect_model(&mut self, host: &mut Host, run: &Run) -> Result<(), VolunteerError> {
         let dir = self.config.dir.node();
         let _lock = node::access::claim(dir.path())?;
         dir.set_genesis(&run.genesis)?;

@@ -13,6 +13,7 @@ mod account;
 mod applying;
 mod costs;
 mod directory;
+mod error;
 mod limits;
 mod own_files;
 mod presence;
@@ -26,6 +27,7 @@ pub use account::HostedAccount;
 use applying::Run;
 pub use costs::Costs;
 pub use directory::VolunteerDir;
+pub use error::VolunteerError;
 pub use limits::{Condition, VolunteerLimits};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
@@ -73,7 +75,7 @@ pub fn volunteer(
     config: &VolunteerConfig,
     stop: &StopSignal,
     observer: impl Fn(VolunteerEvent<'_>),
-) -> Result<(), Error> {
+) -> Result<(), VolunteerError> {
     // A retry would wait silently for a full disk. This thread says what it waits for instead.
     files::without_retries(|| {
         let Some(_lock) = claim(config, stop, &observer)? else { return Ok(()) };
@@ -115,7 +117,7 @@ fn claim(
 }
 
 impl Volunteer<'_> {
-    fn follow_host(&mut self) -> Result<(), Error> {
+    fn follow_host(&mut self) -> Result<(), VolunteerError> {
         while self.presence.wait_while_paused() {
             if let Err(error) = recovery::catch_panic(|| self.visit()) {
                 self.recover(error)?;

@@ -6,6 +6,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use std::{fmt, panic, thread};
 
+use crate::VolunteerError;
 use neuroshard_base::event::{Event, Level, Notice};
 use neuroshard_base::files;
 use neuroshard_base::units::format_si;
@@ -13,7 +14,6 @@ use neuroshard_federation::node::DASHBOARD_ADDRESS;
 use neuroshard_federation::sleep;
 use neuroshard_node::{Readiness, round_amount, unix_time};
 use neuroshard_protocol::{Amount, CodeKind};
-use neuroshard_run::job::Error;
 use neuroshard_train::StopSignal;
 use neuroshard_view::dashboard::{VolunteerPageServer, VolunteerState, VolunteerView};
 
@@ -226,7 +226,7 @@ impl<'a> Presence<'a> {
     }
 
     /// Writes the last status.
-    pub fn end(&mut self, failure: Option<&Error>) {
+    pub fn end(&mut self, failure: Option<&VolunteerError>) {
         self.status.activity = "stopped".into();
         self.status.failure = failure.map(ToString::to_string);
         self.status.month_bytes = self.limiter.month_bytes();

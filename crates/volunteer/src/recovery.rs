@@ -4,6 +4,7 @@
 use std::panic::{self, AssertUnwindSafe};
 use std::time::Duration;
 
+use crate::VolunteerError;
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
@@ -35,7 +36,7 @@ enum Remedy {
 
 impl Volunteer<'_> {
     /// Waits until the next attempt is due, or returns `error` if none could succeed.
-    pub(super) fn recover(&mut self, error: Error) -> Result<(), Error> {
+    pub(super) fn recover(&mut self, error: VolunteerError) -> Result<(), VolunteerError> {
         let why = explain(&error);
         let remedy = remedy(&error);
         let pause = match remedy {
@@ -70,7 +71,17 @@ impl Volunteer<'_> {
     }
 }
 
-fn remedy(error: &Error) -> Remedy {
+fn remedy(error: &VolunteerError) -> Remedy {
+    match error {
+        VolunteerError::CannotVolunteer(_) | VolunteerError::InvitedKey(_) => Remedy::GiveUp,
+        // A host that has lost its codes looks like one that has revoked them.
+        VolunteerError::UnusableRun(_) | VolunteerError::Revoked => Remedy::WaitForOwner,
+        VolunteerError::MemoryLimit => Remedy::WaitForMachine,
+        VolunteerError::Job(error) => job_remedy(error),
+    }
+}
+
+fn job_remedy(error: &Error) -> Remedy {
     if files::is_transient(error) {
         return Remedy::WaitForMachine;
     }
@@ -85,16 +96,7 @@ fn remedy(error: &Error) -> Remedy {
             _ => Remedy::WaitForHost,
         },
         Error::Federation(FederationError::Node(error)) => node_remedy(error),
-        Error::Federation(FederationError::CannotVolunteer(_) | FederationError::InvitedKey(_)) => {
-            Remedy::GiveUp
-        }
-        // A host that has lost its codes looks like one that has revoked them.
-        Error::Federation(FederationError::UnusableRun(_) | FederationError::Revoked) => {
-            Remedy::WaitForOwner
-        }
-        Error::Federation(FederationError::Outgrown(..) | FederationError::MemoryLimit) => {
-            Remedy::WaitForMachine
-        }
+        Error::Federation(FederationError::Outgrown(..)) => Remedy::WaitForMachine,
         _ => Remedy::ClearCache,
     }
 }
@@ -113,11 +115,12 @@ fn node_remedy(error: &node::Error) -> Remedy {
 }
 
 /// The remedies of a node and a trainer are for an invited member's operator.
-fn explain(error: &Error) -> String {
+fn explain(error: &VolunteerError) -> String {
     let failure = error.diagnose();
     let text = failure.to_string();
     // Further lines are tables and lists.
     let summary = failure.summary().lines().next().unwrap_or_default().to_owned();
+    let VolunteerError::Job(error) = error else { return text };
     match error {
         Error::Federation(FederationError::Join(error)) => match &**error {
             JoinError::Unreachable { source, .. } => {
@@ -132,13 +135,14 @@ fn explain(error: &Error) -> String {
         {
             "another volunteer works with a copy of this key; give each machine its own".into()
         }
-        Error::Federation(FederationError::UnusableRun(_) | FederationError::Revoked) => text,
         _ => summary,
     }
 }
 
 /// The database library panics on some damaged files. Nothing that a panic has left is used again.
-pub(super) fn catch_panic(run: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
+pub(super) fn catch_panic(
+    run: impl FnOnce() -> Result<(), VolunteerError>,
+) -> Result<(), VolunteerError> {
     panic::catch_unwind(AssertUnwindSafe(run))
         .unwrap_or_else(|_| Err(Diagnostic::new("the node or the trainer has crashed").into()))
 }
@@ -175,7 +179,7 @@ mod tests {
         let file = |errno: Errno| files::Error::new("write", "x".as_ref())(errno.into());
         let damaged = || node::Error::Damaged { source: io::Error::other("garbage") };
         for (error, expected) in [
-            (Error::from(damaged()), Remedy::ClearCache),
+            (VolunteerError::from(damaged()), Remedy::ClearCache),
             (JoinError::Node(damaged()).into(), Remedy::ClearCache),
             (file(Errno::ACCESS).into(), Remedy::ClearCache),
             (catch_panic(|| panic!("a damaged page")).unwrap_err(), Remedy::ClearCache),
@@ -183,7 +187,7 @@ mod tests {
             (node::Error::Files(file(Errno::DQUOT)).into(), Remedy::WaitForMachine),
             (node::Error::KeyElsewhere.into(), Remedy::WaitForMachine),
             (JoinError::NoLedger.into(), Remedy::WaitForHost),
-            (FederationError::Revoked.into(), Remedy::WaitForOwner),
+            (VolunteerError::Revoked, Remedy::WaitForOwner),
         ] {
             assert_eq!(remedy(&error), expected, "{error}");
         }

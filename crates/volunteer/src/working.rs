@@ -5,6 +5,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::VolunteerError;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::naming::named;
 use neuroshard_base::units::format_si;
@@ -47,7 +48,7 @@ struct SeatWatch {
 impl Volunteer<'_> {
     /// Works for as long as it has its place and may use it. Then it gives the place up, also after
     /// a failure, and frees its memory.
-    pub(super) fn work(&mut self, run: &Run) -> Result<(), Error> {
+    pub(super) fn work(&mut self, run: &Run) -> Result<(), VolunteerError> {
         self.config.dir.tidy();
         self.presence.show_waiting("seated; connecting to the validators");
         // The volunteer's own page shows this node, and outlasts it.
@@ -55,7 +56,7 @@ impl Volunteer<'_> {
         let worked = self.run_node(run, network);
         malloc::release_free_pages();
         match worked {
-            Err(Error::Federation(FederationError::Node(error)))
+            Err(VolunteerError::Job(Error::Federation(FederationError::Node(error))))
                 if matches!(
                     *error,
                     node::Error::MembershipEnded | node::Error::NotMember { .. }
@@ -68,13 +69,13 @@ impl Volunteer<'_> {
         }
     }
 
-    fn run_node(&mut self, run: &Run, network: NodeNetwork) -> Result<(), Error> {
+    fn run_node(&mut self, run: &Run, network: NodeNetwork) -> Result<(), VolunteerError> {
         let config = self.config;
         let node_config = NodeConfig { network, ..NodeConfig::new(config.dir.node()) };
         // The node outlasts a stop request, to send the request to leave.
         let node = Node::start(&node_config, NODE_VIEWS, &StopSignal::new(), |_| ())?;
         let worked = node.supervise(
-            |stop| keep_training(config, run, stop),
+            |stop| keep_training(config, run, stop).map_err(VolunteerError::Job),
             |is_running| self.watch(run, is_running),
         );
         if node.is_running() && !matches!(worked, Ok(MemberEnding::NoMember)) {
@@ -87,7 +88,7 @@ impl Volunteer<'_> {
     }
 
     /// Reports the node's status, until there is a reason to give up the place.
-    fn watch(&mut self, run: &Run, is_running: &dyn Fn() -> bool) -> Result<(), Error> {
+    fn watch(&mut self, run: &Run, is_running: &dyn Fn() -> bool) -> Result<(), VolunteerError> {
         let now = Instant::now();
         let mut watch = SeatWatch {
             heard_at: now,
@@ -126,7 +127,7 @@ impl Volunteer<'_> {
         run: &Run,
         status: Option<&NodeStatus>,
         watch: &mut SeatWatch,
-    ) -> Result<Option<&'static str>, Error> {
+    ) -> Result<Option<&'static str>, VolunteerError> {
         if watch.disk_checked_at.elapsed() >= DISK_PERIOD {
             watch.disk_checked_at = Instant::now();
             let used = self.config.dir.used_bytes();
@@ -140,7 +141,7 @@ impl Volunteer<'_> {
             }
         }
         if self.config.limits.memory_bytes.is_some_and(|limit| own_memory_bytes() > Some(limit)) {
-            return Err(FederationError::MemoryLimit.into());
+            return Err(VolunteerError::MemoryLimit);
         }
         if available_bytes().is_some_and(|free| free < run.costs.forecast.host_bytes() / 10) {
             return Ok(Some("other programs need the memory"));

@@ -61,10 +61,10 @@ pub mod errors {
     pub use neuroshard_formats::export::Error as ExportError;
     pub use neuroshard_node::invitation::{InvitationError, InvitationKind};
     pub use neuroshard_node::p2p::{RequestError, StartError};
-    pub use neuroshard_node::pool_error::PoolError;
     pub use neuroshard_node::{
         AdmissionRefusal, BindAddressError, ChainFileError, Error as NodeError, JoinError,
     };
+    pub use neuroshard_pool::network::PoolError;
     pub use neuroshard_protocol::consensus::ConsensusError;
     pub use neuroshard_protocol::{
         AmountParseError, MoveError, Refusal, RefusalReason, RulesError, SnapshotError,

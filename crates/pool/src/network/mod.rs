@@ -17,6 +17,7 @@
 
 mod access;
 mod admission;
+mod error;
 mod file_service;
 mod health;
 mod leader;
@@ -34,6 +35,7 @@ pub mod wire;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+pub use error::PoolError;
 pub use file_service::{FileAccess, FileFailure, answer_file_request};
 pub use leader::{Candidate, Leader};
 pub use link::{Formation, read_messages};
@@ -41,7 +43,6 @@ pub use machine::{Machine, MachineEnding};
 use neuroshard_base::event::{Event, Notice};
 use neuroshard_base::units::format_si;
 use neuroshard_node::invitation::PoolInvitation;
-use neuroshard_node::pool_error::PoolError;
 pub use probe::{KnownAnswer, ProbeFn};
 pub use reliability::{describe_unreliable, without_unreliable};
 pub use status::{LeaderStatus, OperatorRequest, Removal};

@@ -10,7 +10,6 @@ use neuroshard_diloco::{history, member, outer, spool};
 use neuroshard_formats::export;
 use neuroshard_node as node;
 use neuroshard_node::invitation::InvitationError;
-use neuroshard_node::pool_error::PoolError;
 use neuroshard_node::{ChainFileError, JoinError};
 use neuroshard_protocol::{Refusal, RefusalReason};
 
@@ -77,27 +76,6 @@ pub enum FederationError {
     /// The members cannot be reached, or do not admit the node.
     #[error(transparent)]
     Join(Box<JoinError>),
-    /// This machine has failed these checks for a volunteer.
-    #[error("this machine cannot volunteer for this run: {}; see above", .0.join(", "))]
-    CannotVolunteer(Vec<&'static str>),
-    /// A volunteer trusts its host with its key's seat, so that must not be an invited member's.
-    #[error(
-        "the key in {0} is that of an invited member; volunteer with a new {dir}",
-        dir = named("dir")
-    )]
-    InvitedKey(PathBuf),
-    /// The host has revoked a volunteer's personal code.
-    #[error("the host has revoked this volunteer's address; ask it for a new one")]
-    Revoked,
-    /// A volunteer cannot read what its host says about the run, for this reason.
-    #[error("this release cannot take part in the host's run; install the host's: {0}")]
-    UnusableRun(String),
-    /// A volunteer uses more memory than its limit, although the forecast was below it.
-    #[error(
-        "this run needs more memory than {memory} allows",
-        memory = named("memory_bytes")
-    )]
-    MemoryLimit,
     /// The node has failed, is not running, or has rejected a transaction.
     #[error(transparent)]
     Node(Box<node::Error>),
@@ -147,9 +125,6 @@ pub enum FederationError {
         .0.join("; ")
     )]
     OtherSettings(Vec<String>),
-    /// A pool cannot be led or joined.
-    #[error(transparent)]
-    Pool(#[from] PoolError),
     /// A private dataset was not prepared with the federation's tokenizer file.
     #[error(
         "{}: prepared with another tokenizer than the federation's; prepare it again with \
@@ -201,7 +176,6 @@ impl Diagnose for FederationError {
             Self::InvalidChain(path, error) => error.diagnose().at(path.display()),
             Self::Join(error) => error.diagnose(),
             Self::Node(error) => error.diagnose(),
-            Self::Pool(error) => error.diagnose(),
             Self::History(error) => error.diagnose(),
             Self::Export(error) => error.diagnose(),
             Self::Spool(error) => error.diagnose(),

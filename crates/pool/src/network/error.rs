@@ -1,4 +1,4 @@
-//! The errors of a pool's network. They are here so that the error of a job can hold one.
+//! The errors of a pool's network.
 
 use std::io;
 
@@ -7,8 +7,8 @@ use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::naming::named;
 use neuroshard_collective as collective;
-
-use crate::p2p;
+use neuroshard_node::p2p;
+use neuroshard_run::job::Error;
 
 /// Why a machine cannot lead or join a pool.
 #[derive(Debug, thiserror::Error)]
@@ -67,5 +67,11 @@ impl Diagnose for PoolError {
             Self::State(why) => why.clone(),
             _ => Diagnostic::from_error(self),
         }
+    }
+}
+
+impl From<PoolError> for Error {
+    fn from(error: PoolError) -> Self {
+        Self::Other(error.diagnose())
     }
 }
