@@ -36,19 +36,12 @@ const CFG: &[&str] = &[
     "crates/audit/src/lib.rs",
     "crates/base/src/crypto/mod.rs",
     "crates/run/src/config/mod.rs",
-    "crates/run/src/config/reference/mod.rs",
-    "crates/run/src/job/conversion.rs",
-    "crates/run/src/job/error.rs",
-    "crates/run/src/job/inspect/kind.rs",
     "crates/run/src/job/mod.rs",
     "crates/run/src/job/model/mod.rs",
-    "crates/run/src/job/model/source.rs",
-    "crates/run/src/job/model/store.rs",
     "crates/run/src/lib.rs",
     "crates/serve/src/lib.rs",
     "crates/view/src/lib.rs",
     "src/cli/mod.rs",
-    "src/cli/plan/mod.rs",
     "src/cli/serve.rs",
     "src/cli/train.rs",
     "src/config.rs",
@@ -128,7 +121,7 @@ fn unsafe_and_cfg_stay_where_they_belong() {
             if unsafe_code && !inside(&path, UNSAFE) {
                 wrong.push(format!("{}:{}: unsafe", path.display(), i + 1));
             }
-            let cfg = (has("cfg") && has("feature = ")) || has("target_arch");
+            let cfg = has("feature = \"federation") || has("feature = \"mpi") || has("target_arch");
             if cfg && !inside(&path, CFG) {
                 wrong.push(format!("{}:{}: cfg", path.display(), i + 1));
             }

@@ -11,16 +11,9 @@ mod completions;
 mod dataset_report;
 mod dataset_summary;
 mod doctor;
-#[cfg(all(test, feature = "federation"))]
-mod documented;
 mod eval;
 mod events;
 mod export;
-#[cfg(feature = "federation")]
-mod federation;
-#[cfg(not(feature = "federation"))]
-#[path = "no_federation.rs"]
-mod federation;
 mod flags;
 mod guesses;
 mod help;
@@ -54,6 +47,21 @@ mod verify;
 mod volunteer_dir;
 mod warnings;
 
+cfg_select! {
+    feature = "federation" => {
+        mod federation;
+        #[cfg(test)]
+        mod documented;
+        /// Whether this build has the commands of federations.
+        const HAS_FEDERATION: bool = true;
+    }
+    _ => {
+        #[path = "no_federation.rs"]
+        mod federation;
+        const HAS_FEDERATION: bool = false;
+    }
+}
+
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -84,7 +92,6 @@ struct Cli {
 enum Command {
     /// Train a model on your text, or fine-tune one.
     Train(Box<train::Args>),
-    #[cfg(feature = "federation")]
     #[command(flatten)]
     Federation(federation::Command),
     /// Tokenize a large corpus once, for many runs.
@@ -132,7 +139,6 @@ enum CommandStatus {
     /// No verdict, because the inputs are unusable. The reason has been reported.
     Unusable,
     /// A health check has failed, with this exit code.
-    #[cfg(feature = "federation")]
     Unhealthy(u8),
 }
 
@@ -151,7 +157,6 @@ pub fn run() -> ExitCode {
     };
     terminal::choose_mode(cli.output_mode());
     warnings::print_to_stderr(match cli.command {
-        #[cfg(feature = "federation")]
         Command::Federation(ref command) if command.is_daemon() => WarningStyle::Daemon,
         _ => WarningStyle::Once,
     });
@@ -167,7 +172,6 @@ pub fn run() -> ExitCode {
         Ok(CommandStatus::Stopped) => STOPPED,
         Ok(CommandStatus::Failed) => FAILED,
         Ok(CommandStatus::Unusable) => USAGE,
-        #[cfg(feature = "federation")]
         Ok(CommandStatus::Unhealthy(code)) => code,
         // The reader closed the pipe, as `head` does.
         Err(error) if output::is_broken_pipe(&error) => return ExitCode::SUCCESS,
@@ -186,8 +190,7 @@ impl Cli {
             Command::Prepare(_) | Command::Prove(_) | Command::Export(_) | Command::Key(_) => true,
             Command::Status(_) | Command::Verify(_) | Command::Audit(_) => true,
             Command::Bench(_) | Command::Eval(_) => true,
-            #[cfg(feature = "federation")]
-            Command::Federation(command) => matches!(command, federation::Command::Ledger(_)),
+            Command::Federation(command) => command.writes_drafts(),
             _ => false,
         }
     }
@@ -197,7 +200,6 @@ impl Cli {
         match &self.command {
             _ if self.verbose => OutputMode::Log,
             Command::Train(_) => OutputMode::Live,
-            #[cfg(feature = "federation")]
             Command::Federation(command) if command.is_live() => OutputMode::Live,
             _ => OutputMode::Progress,
         }
@@ -227,7 +229,6 @@ fn parse(line: &[OsString]) -> Result<Cli, ExitCode> {
 fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Train(args) => train::run(&args, out),
-        #[cfg(feature = "federation")]
         Command::Federation(command) => federation::run(command, out),
         Command::Prepare(args) => prepare::run(&args, out),
         Command::Prove(args) => prove::run(&args, out),
@@ -280,9 +281,6 @@ fn error_text(failure: &Failure, notes: &[&str]) -> String {
     let notes: String = notes.iter().map(|note| format!("\n  {note}")).collect();
     failure.report() + &notes
 }
-
-/// Whether this build has the commands of federations.
-const HAS_FEDERATION: bool = cfg!(feature = "federation");
 
 /// An error; details are on stderr.
 const FAILED: u8 = 1;

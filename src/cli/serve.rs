@@ -49,7 +49,6 @@ pub struct Args {
     #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = parse_origin,
           help_heading = "Advanced")]
     origins: Vec<String>,
-    #[cfg(feature = "federation")]
     #[command(flatten)]
     federation: super::federation::ServeArgs,
 }
@@ -140,7 +139,6 @@ fn serve(
         charge_all: false,
         key: None,
     };
-    #[cfg(feature = "federation")]
     let options = args.federation.configure(options)?;
     if options.key.is_some() {
         saved.check_is_grid("signed receipts")?;
@@ -161,7 +159,6 @@ fn serve(
     out.line(format_args!("hash     {}", model.hash))?;
     out.line(format_args!("profile  {} on {}", saved.profile(), saved.device()))?;
     let server = Server::start(model, options)?;
-    #[cfg(feature = "federation")]
     let server = args.federation.expose(server, out)?;
     // In one write, because a script may close the pipe once it has the address.
     out.line(format_args!("serves   http://{address}/v1\ntry      {example}"))?;

@@ -12,18 +12,8 @@
 //! * [`run_worker`] belongs first in `main`. It lets GPU tests and parsers run in child processes.
 
 mod api;
-#[cfg(feature = "federation")]
-pub mod federation;
 
 pub use api::{Job, JobEvent, run_worker};
-#[cfg(feature = "federation")]
-pub use federation::FederationError;
-#[cfg(feature = "federation")]
-#[doc(hidden)]
-pub use federation::errors::ChainError;
-#[cfg(feature = "federation")]
-#[doc(hidden)]
-pub use federation::{Task as PoolTask, verify_chain};
 pub use neuroshard_audit::{
     AuditClaim, AuditFact, AuditInput, AuditReport, AuditSubject, AuditVerdict, Check, ClaimResult,
     ExportAudit, ExportAuditOptions, InputBasis, NamedInputs, RunAudit, RunAuditOptions,
@@ -61,3 +51,15 @@ pub use neuroshard_train::{
 };
 
 pub use crate::config::{Error as ConfigError, RunConfig};
+
+cfg_select! {
+    feature = "federation" => {
+        pub mod federation;
+        pub use federation::FederationError;
+        #[doc(hidden)]
+        pub use federation::errors::ChainError;
+        #[doc(hidden)]
+        pub use federation::{Task as PoolTask, verify_chain};
+    }
+    _ => {}
+}

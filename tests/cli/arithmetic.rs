@@ -49,7 +49,6 @@ fn a_model_in_f32_is_served_but_not_audited() {
     audit.refused(2);
 }
 
-#[cfg(feature = "federation")]
 #[test]
 fn a_new_federation_names_the_devices_that_can_join() {
     let _transcript = Transcript::start();

@@ -178,7 +178,6 @@ fn epochs_count_the_training_sequences_and_may_be_repeated_on_resume() {
         .refused(1);
 }
 
-#[cfg(feature = "federation")]
 #[test]
 fn a_federation_takes_the_same_options_and_keeps_the_report_to_itself() {
     use neuroshard::config::{GenesisFile, load_genesis};

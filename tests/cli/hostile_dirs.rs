@@ -183,14 +183,10 @@ fn linked_private_weights_are_neither_adopted_nor_served() {
     let ran = run(dir, &format!("train --out tuned {TUNE}"));
     assert!(!dir.join("tuned/lora-base").exists());
     ran.failed(1);
-    if cfg!(feature = "federation") {
-        fs::write(&private, original).unwrap();
-        run(dir, "pool start --dir pool --listen 127.0.0.1:0 serve r --address 127.0.0.1:0")
-            .failed(1);
-    }
+    fs::write(&private, original).unwrap();
+    run(dir, "pool start --dir pool --listen 127.0.0.1:0 serve r --address 127.0.0.1:0").failed(1);
 }
 
-#[cfg(feature = "federation")]
 #[test]
 fn pool_rejects_linked_files_before_it_starts() {
     let _transcript = Transcript::start();
@@ -208,7 +204,6 @@ fn pool_rejects_linked_files_before_it_starts() {
     }
 }
 
-#[cfg(feature = "federation")]
 #[test]
 fn no_command_continues_a_member_or_a_pool_with_a_link_out() {
     let temp = tempfile::tempdir().unwrap();

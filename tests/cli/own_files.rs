@@ -81,7 +81,6 @@ fn a_run_on_the_working_directory_resumes_and_is_not_data_for_others() {
     run(dir, "eval runs/a .").shown();
 }
 
-#[cfg(feature = "federation")]
 #[test]
 fn a_founder_does_not_publish_its_key() {
     let temp = with_book();

@@ -54,7 +54,6 @@ fn hits_are_private_and_leave_tokens_and_receipts_unchanged() {
     assert_eq!(ask(&server, "", stopped).0, 4);
 }
 
-#[cfg(feature = "federation")]
 #[test]
 fn clients_of_proxies_share_nothing() {
     let server = Server::start(Path::new(RUN), &["--encrypted", "127.0.0.1:0"]);

@@ -82,7 +82,6 @@ fn a_private_run_is_closed_even_on_a_public_text() {
     assert_eq!(["public", "private"].map(|name| site.mode(name)), [0o755, 0o700]);
 }
 
-#[cfg(feature = "federation")]
 #[test]
 fn a_member_stays_closed_to_a_project_that_cannot_read_its_text() {
     let site = Site::new();

@@ -57,8 +57,7 @@ fn all_commands_refuse_a_job_in_the_same_words() {
     let dir = temp.path();
     make_inputs(dir);
     prepare(dir, "other", &["quite", "different", "words"]);
-    let mut commands = vec!["plan", "launch train", "launch --dry-run train"];
-    commands.extend(cfg!(feature = "federation").then_some("pool start train"));
+    let commands = ["plan", "launch train", "launch --dry-run train", "pool start train"];
     // A federation has no run, and its own rules for most settings.
     let of_inputs = [
         "text.txt --lora 4",
@@ -85,8 +84,7 @@ fn all_commands_refuse_a_job_in_the_same_words() {
     ];
     for arguments in of_inputs.into_iter().chain(of_runs) {
         let expected = run(dir, &format!("train {arguments}")).refused(1).stderr;
-        let has_federation = cfg!(feature = "federation") && of_inputs.contains(&arguments);
-        let create = has_federation.then_some(&"federation create --no-start");
+        let create = of_inputs.contains(&arguments).then_some(&"federation create --no-start");
         for command in commands.iter().chain(create) {
             let found = run(dir, &format!("{command} {arguments}")).exited(1).stderr;
             let error = |text: &str| text[text.find("error: ").unwrap()..].to_owned();
@@ -143,11 +141,9 @@ fn plan_and_the_real_command_resolve_every_request_alike() {
         let of_run = format!("{request} --out run-{index} {short}");
         let mut pairs = vec![(plan(&of_run), format!("run-{index}/config.toml"))];
         run(dir, &format!("train {of_run}")).ok();
-        if cfg!(feature = "federation") {
-            let planned = plan(&format!("{request} --members 1"));
-            pairs.push((planned, format!("member-{index}/genesis.toml")));
-            run(dir, &format!("federation create {request} --no-start --dir member-{index}")).ok();
-        }
+        let planned = plan(&format!("{request} --members 1"));
+        pairs.push((planned, format!("member-{index}/genesis.toml")));
+        run(dir, &format!("federation create {request} --no-start --dir member-{index}")).ok();
         for (planned, file) in pairs {
             let mut real = read(file.clone());
             // A forecast reads no weights, and keeps no dataset.
@@ -164,7 +160,6 @@ fn plan_and_the_real_command_resolve_every_request_alike() {
     }
 }
 
-#[cfg(feature = "federation")]
 #[test]
 fn a_federation_refuses_the_flags_that_train_refuses() {
     let temp = tempfile::tempdir().unwrap();
@@ -181,7 +176,6 @@ fn a_federation_refuses_the_flags_that_train_refuses() {
     assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
 }
 
-#[cfg(feature = "federation")]
 #[test]
 fn a_federation_fine_tunes_for_two_epochs_and_names_no_path_of_its_founder() {
     let temp = tempfile::tempdir().unwrap();

@@ -17,11 +17,6 @@ mod choices;
 mod claimed_job;
 mod datasets;
 mod export;
-#[cfg(feature = "federation")]
-mod federation;
-#[cfg(not(feature = "federation"))]
-#[path = "no_federation.rs"]
-mod federation;
 mod hub;
 mod parent;
 mod report;
@@ -34,9 +29,18 @@ use std::path::{Path, PathBuf};
 
 pub(crate) use choices::changed_values;
 pub(crate) use datasets::{ClaimedDataset, check_datasets, report_reading};
+cfg_select! {
+    feature = "federation" => {
+        mod federation;
+        pub use federation::InvitationSummary;
+    }
+    _ => {
+        #[path = "no_federation.rs"]
+        mod federation;
+    }
+}
+
 pub use export::{ExportAudit, ExportAuditOptions};
-#[cfg(feature = "federation")]
-pub use federation::InvitationSummary;
 pub use federation::audit_archive;
 pub(crate) use hub::check_is_unambiguous;
 use neuroshard_run::job::{PathKind, Rank};

@@ -23,8 +23,6 @@
 mod access;
 mod api;
 mod audit;
-#[cfg(feature = "federation")]
-pub mod billing;
 mod blocking;
 mod capacity;
 mod client_id;
@@ -43,9 +41,15 @@ mod response;
 mod saved_completion;
 mod server;
 mod transport;
-#[cfg(feature = "federation")]
-pub mod tunnel;
 mod verify;
+
+cfg_select! {
+    feature = "federation" => {
+        pub mod billing;
+        pub mod tunnel;
+    }
+    _ => {}
+}
 
 pub use access::{AccessPolicy, parse_origin};
 pub use api::{Billing, Charge, EVENT_STREAM, JSON, error_response, read_body, response};

@@ -10,8 +10,12 @@
 // Helpers that only the federation calls are unused without it. The default build checks them all.
 #![cfg_attr(not(feature = "federation"), allow(dead_code, unused_imports))]
 
-#[cfg(feature = "federation")]
-pub mod dashboard;
 pub mod report;
-#[cfg(feature = "federation")]
-pub mod site;
+
+cfg_select! {
+    feature = "federation" => {
+        pub mod dashboard;
+        pub mod site;
+    }
+    _ => {}
+}

@@ -99,6 +99,10 @@ pub enum MemberCommand {
 }
 
 impl Command {
+    pub fn writes_drafts(&self) -> bool {
+        matches!(self, Self::Ledger(_))
+    }
+
     /// Whether it shows events and a status line on a terminal. For `pool start`, that depends on
     /// the command that it runs.
     pub fn is_live(&self) -> bool {

@@ -35,7 +35,6 @@ pub struct Args {
     #[arg(long, value_name = "N", conflicts_with = "data", help_heading = "Advanced")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     sequences: Option<u64>,
-    #[cfg(feature = "federation")]
     #[command(flatten)]
     federation: super::federation::ForecastArgs,
     /// Also list the sizes through which the model would grow to 70B parameters.
@@ -80,7 +79,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut job = args.run.job_config()?;
     let auto = job.overrides.extract_if(.., |set| is_auto(set));
     let auto = Vec::from_iter(auto.map(|set| key_of(&set).to_owned()));
-    #[cfg(feature = "federation")]
     if args.federation.is_given() {
         return run_for_federation(args, &job, &auto, out);
     }
@@ -123,7 +121,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 
 /// Plans the trainer of one member, and the nodes of the whole federation. Other members have other
 /// machines, so a model that does not fit this one is not an error.
-#[cfg(feature = "federation")]
 fn run_for_federation(
     args: &Args,
     job: &JobConfig,

@@ -7,15 +7,9 @@
 mod defaults;
 mod error;
 mod fields;
-#[cfg(feature = "federation")]
-mod genesis;
-#[cfg(feature = "federation")]
-mod genesis_file;
 mod given;
 pub mod keys;
 mod layer;
-#[cfg(feature = "federation")]
-mod new_genesis;
 mod paths;
 mod reference;
 mod sections;
@@ -29,10 +23,6 @@ use std::path::Path;
 pub use defaults::{Context, Devices, Hardware, Origin, least_tokens};
 pub(crate) use defaults::{Fit, ParentRun};
 pub use error::{Error, SettingError};
-#[cfg(feature = "federation")]
-pub use genesis::load_genesis;
-#[cfg(feature = "federation")]
-pub use genesis_file::GenesisFile;
 pub use given::GivenSettings;
 pub use layer::{Layer, changes, key_of};
 use neuroshard_base::{files, metrics};
@@ -41,14 +31,28 @@ use neuroshard_kernels::backend;
 use neuroshard_model as model;
 use neuroshard_model::optim;
 use neuroshard_train::{self as train, parallel};
-#[cfg(feature = "federation")]
-pub use new_genesis::{Founding, GenesisText, NewGenesis, TrainedModel, load_new_genesis};
 pub use reference::reference;
 pub use sections::settings_named;
 use serde::{Deserialize, Serialize};
 pub use settings::Settings;
 pub(crate) use size::shape_of;
 pub use size::{parse_count, preset_name, size_settings};
+
+cfg_select! {
+    feature = "federation" => {
+        mod genesis;
+        mod genesis_file;
+        mod new_genesis;
+        pub use genesis::load_genesis;
+        pub use genesis_file::GenesisFile;
+        pub use new_genesis::{Founding, GenesisText, NewGenesis, TrainedModel, load_new_genesis};
+        mod genesis_reference;
+        use genesis_reference::describe_files;
+    }
+    _ => {
+        fn describe_files(_reference: &mut String) {}
+    }
+}
 
 /// The settings of a run: `[run] [model] [data] [numerics] [device] [parallel] [train] [optim]
 /// [privacy] [metrics]`.

@@ -66,13 +66,12 @@ impl ParentModel {
     }
 
     /// A member's model changes with every round, so it is written at once, or else never.
-    #[cfg(feature = "federation")]
     fn open_member(
         dir: &Path,
         weights: super::MemberWeights,
         child: Option<&RunDir>,
     ) -> Result<Self, Error> {
-        let model = super::model::member::AgreedModel::open(dir, weights)?;
+        let model = super::model::member::open(dir, weights)?;
         let absolute = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
         let origin = format!("{} after {} rounds", absolute.display(), model.rounds());
         if let Some(child) = child {
@@ -81,11 +80,6 @@ impl ParentModel {
             return Ok(Self { origin, conversion: Conversion::new(run), ..parent });
         }
         Self::without_tensors(model.describe()?, origin)
-    }
-
-    #[cfg(not(feature = "federation"))]
-    fn open_member(dir: &Path, _: super::MemberWeights, _: Option<&RunDir>) -> Result<Self, Error> {
-        Err(super::PathKind::Member.needs_federation(dir).into())
     }
 
     fn without_tensors(saved: SavedCheckpoint, origin: String) -> Result<Self, Error> {

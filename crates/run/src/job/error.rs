@@ -69,7 +69,6 @@ pub enum Error {
     /// Training failed.
     Train(#[from] train::Error),
     /// A federation cannot be founded, or one of its members has failed.
-    #[cfg(feature = "federation")]
     Federation(#[from] super::FederationError),
     /// Any other failure. With several ranks, that includes any failure of one rank that the others
     /// have learned of; [`Diagnostic::origin`] then names it.
@@ -115,7 +114,6 @@ impl Diagnose for Error {
             Self::Data(error) => error.diagnose(),
             Self::OutOfMemory(error) => error.diagnose(),
             Self::Train(error) => error.diagnose(),
-            #[cfg(feature = "federation")]
             Self::Federation(error) => error.diagnose(),
             Self::Other(diagnostic) => diagnostic.clone(),
         }

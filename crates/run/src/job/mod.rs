@@ -14,8 +14,6 @@ mod data_checks;
 mod device;
 mod device_links;
 mod error;
-#[cfg(feature = "federation")]
-mod federation_error;
 mod inherit;
 mod inputs;
 mod inspect;
@@ -62,11 +60,6 @@ pub use data::{
 };
 pub use device::{open_device, select_device, verify_device};
 pub use error::Error;
-#[cfg(feature = "federation")]
-#[doc(hidden)]
-pub use federation_error::ChainError;
-#[cfg(feature = "federation")]
-pub use federation_error::FederationError;
 pub use inherit::{config_name, parent_settings, warn_of_short_context};
 pub use inputs::{free_name, newest_checkpoint};
 pub use inspect::{
@@ -75,17 +68,6 @@ pub use inspect::{
 };
 pub use lasting::{DirectoryKind, Inheritance, LastingEntry};
 pub use lora_tokens::{TokenSearch, announce};
-#[cfg(feature = "federation")]
-#[doc(hidden)]
-pub use model::member::verify_chain;
-#[cfg(feature = "federation")]
-pub use model::member::{
-    AgreedModel, CHAIN_FILE, GENESIS_FILE, ModelWork, RoundMixture, SignedHistory, check_bundle,
-    check_file, federation_settings, genesis_in, last_clean_point, last_clean_snapshot, lineage_of,
-    lineage_with_history, missing_dataset, model_files, newest_mixture, newest_sources,
-    node_history, note_later_corpora, origin_of, read_genesis, read_model_history, seat_name,
-    training_texts, with_local_data,
-};
 pub use model::{
     AnswerEnding, ChatAnswer, Completion, Conversation, ConversationEvent, ConversationOptions,
     ConvertedRun, DEFAULT_CONTEXT, EvalObserver, EvalOptions, EvalReport, GenerateOptions,
@@ -118,6 +100,31 @@ pub use trained_text::{ModelReading, TrainedText};
 pub use weights_view::WeightsView;
 
 pub use crate::config::{Error as ConfigError, RunConfig};
+
+cfg_select! {
+    feature = "federation" => {
+        mod federation_error;
+        #[doc(hidden)]
+        pub use federation_error::ChainError;
+        pub use federation_error::FederationError;
+        #[doc(hidden)]
+        pub use model::member::verify_chain;
+        pub use model::member::{
+            AgreedModel, CHAIN_FILE, GENESIS_FILE, ModelWork, RoundMixture, SignedHistory, check_bundle,
+            check_file, federation_settings, genesis_in, last_clean_point, last_clean_snapshot, lineage_of,
+            lineage_with_history, missing_dataset, model_files, newest_mixture, newest_sources,
+            node_history, note_later_corpora, origin_of, read_genesis, read_model_history, seat_name,
+            training_texts, with_local_data,
+        };
+    }
+    _ => {
+        /// No federation fails in a build without one.
+        #[derive(Debug, thiserror::Error)]
+        pub enum FederationError {}
+
+        impl neuroshard_base::diagnostic::Diagnose for FederationError {}
+    }
+}
 
 /// A command of the `neuroshard` program, with every word quoted for the shell.
 pub fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) -> String {

@@ -4,8 +4,6 @@
 //! A default that is not a value of the field's type (because it depends on the preset or the
 //! machine) is given in the last sentence of the doc comment, after `Default: `.
 
-#[cfg(feature = "federation")]
-mod federation;
 mod key;
 
 use key::{Key, described};
@@ -29,8 +27,7 @@ pub fn reference() -> String {
             presets(&mut text);
         }
     }
-    #[cfg(feature = "federation")]
-    federation::describe_files(&mut text);
+    super::describe_files(&mut text);
     link_pages(&text)
 }
 
@@ -53,12 +50,12 @@ fn link_pages(text: &str) -> String {
 }
 
 /// The table of contents.
-fn contents<'a>(sections: impl Iterator<Item = &'a Section>) -> String {
+pub(super) fn contents<'a>(sections: impl Iterator<Item = &'a Section>) -> String {
     sections.map(|s| format!("[`{}`](#{})", s.heading(), s.name())).collect::<Vec<_>>().join(" ")
 }
 
 /// Writes the reference of one table: its summary, keys and keywords.
-fn describe(
+pub(super) fn describe(
     text: &mut String,
     heading: &str,
     section: &Section,

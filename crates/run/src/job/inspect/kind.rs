@@ -11,8 +11,6 @@ use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_formats::export::{HfListing, HfPart};
-#[cfg(feature = "federation")]
-use neuroshard_node::invitation::InvitationKind;
 use serde::Serialize;
 
 use crate::job::model::{ModelSource, StoredModel, checkpoints_of, did_you_mean, similar_run};
@@ -336,8 +334,7 @@ fn file_kind(path: &Path, size_bytes: u64) -> io::Result<PathKind> {
 /// Whether a line begins an invitation of any kind.
 fn is_invitation(line: &str) -> bool {
     let is_code = |text: &str| text.len() > 32 && text.bytes().all(|it| it.is_ascii_alphanumeric());
-    #[cfg(feature = "federation")]
-    if line.split_whitespace().count() == 1 && InvitationKind::detect(line).is_ok() {
+    if line.split_whitespace().count() == 1 && crate::job::model::member::is_invitation(line) {
         return true;
     }
     line.trim().strip_prefix("neuroshard").is_some_and(is_code)

@@ -25,8 +25,6 @@ mod heldout;
 pub(super) mod initial_state;
 mod loader;
 mod locate;
-#[cfg(feature = "federation")]
-pub(super) mod member;
 mod member_weights;
 mod pretrained;
 mod prompt;
@@ -36,6 +34,16 @@ mod source;
 mod store;
 mod stored;
 mod text_settings;
+
+cfg_select! {
+    feature = "federation" => {
+        pub(super) mod member;
+    }
+    _ => {
+        #[path = "no_member.rs"]
+        pub(super) mod member;
+    }
+}
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};

@@ -66,10 +66,7 @@ pub fn tokenizer_file(model: &Path) -> Result<PathBuf, ModelError> {
     match ModelSource::resolve(model)? {
         ModelSource::Run if own.is_file() && checkpoints_of(model)?.is_none() => Ok(own),
         ModelSource::Run => Ok(find_checkpoint(model)?.path().join(TOKENIZER_FILE)),
-        #[cfg(feature = "federation")]
         ModelSource::Member => Ok(super::member::tokenizer_dir(model)?.join(TOKENIZER_FILE)),
-        #[cfg(not(feature = "federation"))]
-        ModelSource::Member => Err(crate::job::PathKind::Member.needs_federation(model).into()),
         ModelSource::HuggingFace(files) => {
             let locations = files.adapter.iter().chain([&files.base]);
             let found = locations.map(|it| it.dir().join(TOKENIZER_FILE)).find(|it| it.exists());

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use neuroshard_formats::checkpoint;
 use neuroshard_formats::checkpoint::SavedCheckpoint;
+use neuroshard_train::Plan;
 use neuroshard_train::weights::{CheckpointWeights, StoredWeights};
 
 use super::locate::{checkpoints_of, find_checkpoint, run_of};
-#[cfg(feature = "federation")]
-use super::member::AgreedModel;
+use super::member;
 use super::pretrained::{Pretrained, PretrainedWeights};
 use super::source::ModelSource;
 use super::{MemberWeights, ModelError};
@@ -19,8 +19,22 @@ use crate::job::Error;
 pub enum ModelStore {
     Run(Box<CheckpointWeights>),
     HuggingFace(Box<PretrainedWeights>),
-    #[cfg(feature = "federation")]
-    Member(Box<AgreedModel>),
+    Member(Box<dyn MemberModel>),
+}
+
+/// The weights of a federation, as all code outside of `member/` sees them.
+pub trait MemberModel: StoredWeights + Send + Sync {
+    fn config(&self) -> &RunConfig;
+    fn plan(&self) -> &Plan;
+    /// The number of rounds that the weights include.
+    fn rounds(&self) -> u64;
+    /// See [`ModelStore::check_still_clean`].
+    fn check_still_clean(&self) -> Result<(), Error>;
+    fn corpus_name(&self, corpus: &neuroshard_data::Corpus) -> String;
+    /// The checkpoint that [`Self::write_run`] would write, without its tensors.
+    fn describe(&self) -> Result<SavedCheckpoint, Error>;
+    /// Writes them as a run without steps, and returns the directory of its checkpoint.
+    fn write_run(&self, out: &Path) -> Result<PathBuf, Error>;
 }
 
 impl ModelStore {
@@ -38,16 +52,10 @@ impl ModelStore {
                 let config = weights.model.config().clone();
                 Ok((Self::HuggingFace(Box::new(weights)), config))
             }
-            #[cfg(feature = "federation")]
             ModelSource::Member => {
-                let model = AgreedModel::open(name, weights)?;
+                let model = member::open(name, weights)?;
                 let config = model.config().clone();
-                Ok((Self::Member(Box::new(model)), config))
-            }
-            #[cfg(not(feature = "federation"))]
-            ModelSource::Member => {
-                _ = weights;
-                Err(crate::job::PathKind::Member.needs_federation(name).into())
+                Ok((Self::Member(model), config))
             }
         }
     }
@@ -74,7 +82,6 @@ impl ModelStore {
         match self {
             Self::Run(weights) => &**weights,
             Self::HuggingFace(weights) => &**weights,
-            #[cfg(feature = "federation")]
             Self::Member(model) => &**model,
         }
     }
@@ -83,7 +90,6 @@ impl ModelStore {
     pub fn check_still_clean(&self) -> Result<(), Error> {
         match self {
             Self::Run(_) | Self::HuggingFace(_) => Ok(()),
-            #[cfg(feature = "federation")]
             Self::Member(model) => model.check_still_clean(),
         }
     }
@@ -97,17 +103,14 @@ impl ModelStore {
     pub fn rounds(&self) -> Option<u64> {
         match self {
             Self::Run(_) | Self::HuggingFace(_) => None,
-            #[cfg(feature = "federation")]
             Self::Member(model) => Some(model.rounds()),
         }
     }
 
     /// Only a federation has a name for one of its corpora, other than that of its directory.
-    #[cfg_attr(not(feature = "federation"), expect(unused_variables))]
     pub(super) fn corpus_name(&self, corpus: &neuroshard_data::Corpus) -> Option<String> {
         match self {
             Self::Run(_) | Self::HuggingFace(_) => None,
-            #[cfg(feature = "federation")]
             Self::Member(model) => Some(model.corpus_name(corpus)),
         }
     }
@@ -116,7 +119,6 @@ impl ModelStore {
         match self {
             Self::Run(weights) => weights.saved().manifest().plan.get(key),
             Self::HuggingFace(_) => None,
-            #[cfg(feature = "federation")]
             Self::Member(model) => model.plan().hashed_settings.get(key),
         }
     }
@@ -126,7 +128,6 @@ impl ModelStore {
         match self {
             Self::Run(weights) => Ok(weights.saved().path().to_owned()),
             Self::HuggingFace(weights) => weights.write_run(dir),
-            #[cfg(feature = "federation")]
             Self::Member(model) => model.write_run(dir),
         }
     }
@@ -134,9 +135,6 @@ impl ModelStore {
 
 /// Where the run or the member of the model in `path` keeps its datasets.
 pub(in crate::job) fn dataset_folder(path: &Path) -> PathBuf {
-    #[cfg(feature = "federation")]
-    if path.join(crate::job::GENESIS_FILE).is_file() {
-        return crate::job::node_history(path).bundles_dir();
-    }
-    crate::job::data::cache_beside(run_of(path).unwrap_or(path))
+    let of_run = || crate::job::data::cache_beside(run_of(path).unwrap_or(path));
+    member::dataset_folder(path).unwrap_or_else(of_run)
 }

@@ -8,7 +8,7 @@ use neuroshard_base::crypto::Hash;
 use neuroshard_base::diagnostic::Diagnostic;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
-use neuroshard_data::{Dataset, WeightedDir};
+use neuroshard_data::{Corpus, Dataset, WeightedDir};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, InitialWeights, OuterReader, OuterSetup};
 use neuroshard_formats::checkpoint::{Attachment, SavedCheckpoint};
@@ -31,6 +31,7 @@ use super::signed::{LoadedModel, ModelLoader, read_model_history, read_status};
 use super::work::ModelWork;
 use crate::config::RunConfig;
 use crate::job::model::initial_state::{step_zero, write_base, write_step_zero};
+use crate::job::model::store::MemberModel;
 use crate::job::{Error, FederationError, MemberWeights, attachments};
 
 /// The weights of a federation after some rounds. Its files stay readable even if the node prunes
@@ -263,6 +264,36 @@ impl AgreedModel {
 
     fn outer(&self) -> MutexGuard<'_, OuterReader> {
         self.outer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl MemberModel for AgreedModel {
+    fn config(&self) -> &RunConfig {
+        self.config()
+    }
+
+    fn plan(&self) -> &Plan {
+        self.plan()
+    }
+
+    fn rounds(&self) -> u64 {
+        self.rounds()
+    }
+
+    fn check_still_clean(&self) -> Result<(), Error> {
+        self.check_still_clean()
+    }
+
+    fn corpus_name(&self, corpus: &Corpus) -> String {
+        self.corpus_name(corpus)
+    }
+
+    fn describe(&self) -> Result<SavedCheckpoint, Error> {
+        self.describe()
+    }
+
+    fn write_run(&self, out: &Path) -> Result<PathBuf, Error> {
+        self.write_run(out)
     }
 }
 

@@ -20,6 +20,8 @@ mod statement;
 mod tokenizer;
 mod work;
 
+use std::path::{Path, PathBuf};
+
 pub use agreed::AgreedModel;
 pub use chain::{seat_name, verify_chain};
 pub use clean::{last_clean_point, last_clean_snapshot, lineage_with_history};
@@ -31,3 +33,21 @@ pub use history::{
 pub use signed::{CHAIN_FILE, SignedHistory, check_bundle, check_file, read_model_history};
 pub(super) use tokenizer::tokenizer_dir;
 pub use work::ModelWork;
+
+use super::MemberWeights;
+use super::store::MemberModel;
+use crate::job::Error;
+
+/// Opens these `weights` of the archive or the member in `dir`.
+pub fn open(dir: &Path, weights: MemberWeights) -> Result<Box<dyn MemberModel>, Error> {
+    Ok(Box::new(AgreedModel::open(dir, weights)?))
+}
+
+/// Where `dir` keeps its datasets, if it is a member's.
+pub fn dataset_folder(dir: &Path) -> Option<PathBuf> {
+    dir.join(GENESIS_FILE).is_file().then(|| node_history(dir).bundles_dir())
+}
+
+pub fn is_invitation(word: &str) -> bool {
+    neuroshard_node::invitation::InvitationKind::detect(word).is_ok()
+}

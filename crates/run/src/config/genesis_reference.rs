@@ -1,6 +1,6 @@
 //! The reference of genesis files.
 
-use super::{contents, describe};
+use super::reference::{contents, describe};
 use crate::config::genesis::GENESIS_SECTIONS;
 use crate::config::sections::{RUN_SECTIONS, Section};
 
