@@ -1,4 +1,4 @@
-//! Compiles each file of `kernels/*.cu` to a fatbin, which `neuroshard-kernels` embeds.
+//! Compiles each file of `kernels/*/*.cu` to a fatbin, which `neuroshard-kernels` embeds.
 //!
 //! The target folder keeps every fatbin under a hash of its sources and flags. So another profile,
 //! feature or branch compiles only kernels that have never been compiled.

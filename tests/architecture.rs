@@ -260,10 +260,16 @@ fn long_running_code_retries_file_errors() {
 fn kernels_have_the_constants_of_the_contract() {
     let chunks = SUBTREE_BYTES / 1024;
     for (file, copy) in [
-        ("kernels/rmsnorm.cu", format!("GROUP = {GROUP_ROWS}, PARTIALS = {GROUP_PARTIALS};")),
-        ("kernels/attention_tc.cuh", format!("KEYS = {KEY_TILE}, QUERIES = {QUERY_TILE};")),
-        ("kernels/grid.cuh", format!("GROUP = {GRID_GROUP};")),
-        ("kernels/digest.cu", format!("CHUNKS = {chunks},")),
+        (
+            "kernels/layers/rmsnorm.cu",
+            format!("GROUP = {GROUP_ROWS}, PARTIALS = {GROUP_PARTIALS};"),
+        ),
+        (
+            "kernels/attention/attention_tc.cuh",
+            format!("KEYS = {KEY_TILE}, QUERIES = {QUERY_TILE};"),
+        ),
+        ("kernels/common/grid.cuh", format!("GROUP = {GRID_GROUP};")),
+        ("kernels/checks/digest.cu", format!("CHUNKS = {chunks},")),
     ] {
         let text = read(Path::new(file));
         assert!(text.contains(&copy), "{file} lacks `{copy}`");

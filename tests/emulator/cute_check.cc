@@ -1,4 +1,4 @@
-// Compares our wgmma descriptors (kernels/descriptor.cuh) and the interpreter's operand layouts
+// Compares our wgmma descriptors (kernels/common/descriptor.cuh) and the interpreter's operand layouts
 // (sass/layouts.h) with NVIDIA's CuTe, compiled for the host. The kernels and the interpreter could
 // otherwise share a misreading of the manual. `cargo xtask check-cute` runs it.
 #include <cstdio>
@@ -7,7 +7,7 @@
 #include <cute/atom/mma_traits_sm80.hpp>
 #include <cute/atom/mma_traits_sm90_gmma.hpp>
 
-#include "../../kernels/descriptor.cuh"
+#include "../../kernels/common/descriptor.cuh"
 #include "sass/layouts.h"
 
 namespace {

@@ -19,7 +19,9 @@ impl Workspace {
         workspace.write("Cargo.toml", "workspace = { members = ['crates/*'], resolver = '3' }");
         let package = "package = { name = 'kernels', edition = '2024', build = '../../build.rs' }";
         workspace.write("crates/kernels/Cargo.toml", package);
-        for file in ["kernels/rope.cu", "crates/kernels/src/lib.rs", "crates/kernels/tests/a.rs"] {
+        for file in
+            ["kernels/layers/rope.cu", "crates/kernels/src/lib.rs", "crates/kernels/tests/a.rs"]
+        {
             workspace.write(file, "");
         }
         workspace
@@ -68,13 +70,14 @@ fn an_old_nvcc_is_used_only_if_it_is_named_and_profiles_share_their_fatbins() {
     assert!(workspace.run("cargo build", 0).contains(NO_KERNELS));
 
     workspace.write("target/cuda/nvrtc-compiler", COMPILER);
-    let text = workspace.run("touch kernels/rope.cu; cargo build && cargo build --release", 0);
+    let text =
+        workspace.run("touch kernels/layers/rope.cu; cargo build && cargo build --release", 0);
     assert!(!text.contains("warning"), "{text}");
     assert_eq!(workspace.compilations(), 1);
     workspace.run("ls target/fatbins/rope-*.fatbin", 0);
 
     let text = workspace.run("NVCC=nvcc cargo build", 101);
-    assert!(text.contains("kernels/rope.cu does not compile"), "{text}");
+    assert!(text.contains("kernels/layers/rope.cu does not compile"), "{text}");
     assert!(text.contains("Unsupported gpu architecture"), "{text}");
 
     // The scripts also depend on the layout of cargo's target folder.

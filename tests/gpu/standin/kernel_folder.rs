@@ -17,7 +17,7 @@ pub fn copy_kernels(host: &Host) {
 /// Changes the code of a file, but not its results.
 pub fn add_kernel(host: &Host, name: &str) {
     let kernel = format!("extern \"C\" __global__ void {name}() {{}}");
-    host.run(&format!("echo '{kernel}' >>mine/swiglu.cu")).expect(0, &[]);
+    host.run(&format!("echo '{kernel}' >>mine/layers/swiglu.cu")).expect(0, &[]);
 }
 
 #[test]
@@ -28,8 +28,8 @@ fn bench_compiles_only_what_has_changed_and_only_once() {
     host.run(&format!("NVCC=none {check}")).expect(0, &["no file differs", "0 of them wrong"]);
 
     // A header that only this file includes.
-    let header = "mine/extra.cuh";
-    host.run(&format!("echo >{header}; sed -i '1i #include \"extra.cuh\"' mine/swiglu.cu"));
+    let header = "mine/layers/extra.cuh";
+    host.run(&format!("echo >{header}; sed -i '1i #include \"extra.cuh\"' mine/layers/swiglu.cu"));
     let said = ["warning: using the kernels in", "): swiglu.cu, compiled with", "0 of them wrong"];
     let first = host.run(&check).expect(0, &said).text;
     let fatbin = first.lines().find_map(|line| line.strip_prefix("compiled")).unwrap().trim();
@@ -40,7 +40,8 @@ fn bench_compiles_only_what_has_changed_and_only_once() {
     fs::write(fatbin, &fs::read(fatbin).unwrap()[..100]).unwrap();
     host.run(&check).expect(2, &["is no complete fatbin; delete it"]);
 
-    host.run(&format!("printf '#include \"exact.cuh\"\\n#define fmaf(a, b, c) 1.0f\\n' >{header}"));
+    let text = "#include \"common/exact.cuh\"\n#define fmaf(a, b, c) 1.0f\n";
+    fs::write(host.dir.path().join(header), text).unwrap();
     host.run(&check).expect(1, &["DIFFERS     swiglu/backward"]);
     host.run(CHECK).expect(0, &["0 of them wrong"]).without("warning");
 }
@@ -53,13 +54,14 @@ fn a_folder_that_cannot_be_used_is_an_error() {
         ran.expect(1, &["error: NEUROSHARD_KERNELS: ", why]);
     };
     refused("", "mine: No such file");
-    refused("mkdir mine;", "mine has no .cu file");
-    refused("echo '#include \"lost.cuh\"' >mine/rope.cu;", "lost.cuh: No such file");
-    refused("echo nonsense >mine/rope.cu; NVCC=", "rope.cu must be compiled, but");
+    refused("mkdir -p mine/layers;", "mine has no .cu file");
+    refused("echo '#include \"lost.cuh\"' >mine/layers/rope.cu;", "lost.cuh: No such file");
+    refused("echo nonsense >mine/layers/rope.cu; NVCC=", "rope.cu must be compiled, but");
     refused("NVCC=./lost", "lost does not start");
     copy_kernels(&host);
-    refused("", "mine/rope.cu does not compile");
+    refused("", "mine/layers/rope.cu does not compile");
     refused("XDG_CACHE_HOME= HOME=", "no place for compiled kernels");
+    refused("touch mine/rope.cu;", "rope.cu have the same name");
 }
 
 /// The compiler changes a file that the job has already read, and that its worker is yet to read.
@@ -77,6 +79,6 @@ fn an_edit_during_the_self_test_gives_no_verdict() {
         let variables = format!("REAL=$NVCC NVCC=./editing STANDIN_DRY=1 {FROM_FOLDER}");
         host.run(&format!("rm -f once; chmod +x editing; {variables} {TRAIN} --out run"))
     };
-    train("swiglu.cu").expect(1, &["swiglu.cu has changed while it was compiled"]);
-    train("cut.cu").expect(1, &["the kernels have changed since the test began"]);
+    train("layers/swiglu.cu").expect(1, &["swiglu.cu has changed while it was compiled"]);
+    train("codecs/cut.cu").expect(1, &["the kernels have changed since the test began"]);
 }

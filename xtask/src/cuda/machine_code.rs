@@ -155,7 +155,7 @@ pub fn run(arguments: &[String]) -> Result {
         let report = read_file(fatbin.with_extension("report"))?;
         let mut found = check_report(&report);
         found.extend(check_ptx(&cmd!(tools.join("cuobjdump"), "--dump-ptx", &fatbin).read()?));
-        problems.extend(found.iter().map(|problem| format!("kernels/{stem}.cu: {problem}")));
+        problems.extend(found.iter().map(|problem| format!("{stem}.cu: {problem}")));
         for architecture in ARCHITECTURES {
             let listing = cmd!("scripts/cuda/disassemble.sh", &fatbin, architecture).read()?;
             kernels.extend(parse_sass(&listing, architecture));
@@ -181,16 +181,25 @@ fn build_output() -> Result<PathBuf> {
     Err("the program has no CUDA kernels; run scripts/setup-cuda.sh and build again".into())
 }
 
-/// Returns the names of `kernels/*.cu` without the extension, sorted.
+/// Returns the names of the `.cu` files, without their folders and extensions, sorted.
 fn source_stems() -> Result<Vec<String>> {
-    let mut stems = Vec::new();
-    for entry in fs::read_dir("kernels")? {
-        if let Some(stem) = entry?.file_name().to_string_lossy().strip_suffix(".cu") {
-            stems.push(stem.to_owned());
-        }
-    }
+    let files = kernel_files()?;
+    let names = files.iter().filter_map(|file| file.file_name()?.to_str()?.strip_suffix(".cu"));
+    let mut stems = Vec::from_iter(names.map(str::to_owned));
     stems.sort();
     Ok(stems)
+}
+
+/// Returns the files in the folders of `kernels/`, relative to that.
+pub(super) fn kernel_files() -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for folder in fs::read_dir("kernels")? {
+        let folder = folder?;
+        for file in fs::read_dir(folder.path())? {
+            files.push(PathBuf::from(folder.file_name()).join(file?.file_name()));
+        }
+    }
+    Ok(files)
 }
 
 /// Prints each kernel's resources, and returns the compiler's notes that indicate slow code.

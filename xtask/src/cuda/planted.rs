@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use std::{env, fmt, fs, process, thread};
 
 use super::emulator::on_emulator;
-use super::machine_code::{ARCHITECTURES, is_empty, is_performance_note};
+use super::machine_code::{ARCHITECTURES, is_empty, is_performance_note, kernel_files};
 use crate::process::{TempDir, read_file};
 use crate::{Result, workspace};
 
@@ -90,7 +90,7 @@ impl Bug {
         let dir = TempDir::new()?;
         let kernels = dir.path().join("kernels");
         self.plant(&kernels)?;
-        let stem = self.compiled.trim_end_matches(".cu");
+        let stem = self.compiled.trim_end_matches(".cu").rsplit('/').next().unwrap_or_default();
         let [ampere, hopper] = ARCHITECTURES;
         let architecture = if is_empty(stem, ampere) { hopper } else { ampere };
         // The tests look for the compiler beside the folder.
@@ -118,12 +118,11 @@ impl Bug {
 
     /// Writes a folder with the headers and the one file to recompile. The others stay as embedded.
     fn plant(&self, folder: &Path) -> Result {
-        fs::create_dir(folder)?;
-        for entry in fs::read_dir("kernels")? {
-            let entry = entry?;
-            let name = entry.file_name();
-            if name == self.compiled || name.to_string_lossy().ends_with(".cuh") {
-                fs::copy(entry.path(), folder.join(name))?;
+        for file in kernel_files()? {
+            if file == Path::new(self.compiled) || file.extension().is_some_and(|it| it != "cu") {
+                let copy = folder.join(&file);
+                fs::create_dir_all(copy.parent().unwrap_or(folder))?;
+                fs::copy(Path::new("kernels").join(file), copy)?;
             }
         }
         let path = folder.join(self.file);

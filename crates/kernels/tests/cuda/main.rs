@@ -1,4 +1,4 @@
-//! Compares the kernels of `kernels/*.cu` with the CPU kernels, bit for bit, or with f64 where
+//! Compares the kernels of `kernels/*/*.cu` with the CPU kernels, bit for bit, or with f64 where
 //! only GPUs have the kernel. They run in the emulator, and on a GPU if there is one.
 //!
 //! `scripts/cuda/build-emulator.sh` builds the emulator. The variable NEUROSHARD_EMULATOR can name

@@ -7,7 +7,7 @@ use crate::ops::adamw::{Kernel, RunningChecksum, Scalars, Tensors};
 use crate::ops::{OpError, norm};
 use crate::tensor::DType;
 
-/// An entry of the table: `Tensors` of kernels/adamw.cu.
+/// An entry of the table: `Tensors` of kernels/vectors/adamw.cu.
 #[derive(Clone, Copy, bytemuck::Pod, bytemuck::Zeroable)]
 #[repr(C)]
 struct Entry {

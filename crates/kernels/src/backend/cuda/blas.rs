@@ -58,6 +58,6 @@ impl Kernel for Cuda {
     }
 }
 
-/// `PER_THREAD` of kernels/blas.cu.
+/// `PER_THREAD` of kernels/vectors/blas.cu.
 const PER_THREAD: usize = 4;
 const THREADS: usize = 256;

@@ -40,7 +40,7 @@ impl Cuda {
 /// Eight blocks for each multiprocessor of an H200.
 const BLOCKS: usize = 1056;
 const THREADS: usize = 128;
-/// `CHAINS` of kernels/ceiling.cu.
+/// `CHAINS` of kernels/checks/ceiling.cu.
 const CHAINS: usize = 8;
 /// FLOPs of one m16n8k16 matmul.
 const MMA_FLOPS: usize = 2 * 16 * 8 * 16;

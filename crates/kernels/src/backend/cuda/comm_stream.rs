@@ -127,7 +127,7 @@ pub struct InPlaceAdd {
     pub count: usize,
 }
 
-/// An entry of the table: `Part` of kernels/elementwise.cu.
+/// An entry of the table: `Part` of kernels/vectors/elementwise.cu.
 #[derive(Clone, Copy, bytemuck::Pod, bytemuck::Zeroable)]
 #[repr(C)]
 struct Part {
@@ -139,7 +139,7 @@ struct Part {
     unused: u32,
 }
 
-/// `BLOCK` of kernels/table.cuh.
+/// `BLOCK` of kernels/common/table.cuh.
 const PART_BLOCK: usize = 4096;
 const THREADS: usize = 256;
 const OP: &str = "elementwise::add";

@@ -32,31 +32,31 @@ const FLAGS: &[&str] = &[
 
 /// A `.cu` file.
 pub struct Source {
-    /// Without the extension.
+    /// Without its folder and its extension.
     pub name: String,
     dir: PathBuf,
+    /// Relative to `dir`.
+    file: PathBuf,
     /// Its text, and that of every header of ours that it includes, directly or not. The paths
     /// begin with `kernels` wherever the files are, so that a copy has the same hash.
     texts: BTreeMap<PathBuf, String>,
 }
 
 impl Source {
-    /// The files of the absolute path `dir`, sorted.
+    /// The files of the absolute path `dir` and of its folders, sorted by their names.
     pub fn read_all(dir: &Path) -> io::Result<Vec<Self>> {
-        let mut names = Vec::new();
-        for entry in fs::read_dir(dir).map_err(at(dir))? {
-            let file = entry.map_err(at(dir))?.file_name();
-            // Editors leave hidden files beside those that are open.
-            let file = file.to_str().filter(|file| !file.starts_with('.'));
-            names.extend(file.and_then(|file| file.strip_suffix(".cu")).map(str::to_owned));
+        let mut files = find_files(dir, "cu")?;
+        files.sort_by(|a, b| a.file_name().cmp(&b.file_name()));
+        if let Some([a, b]) = files.array_windows().find(|[a, b]| a.file_name() == b.file_name()) {
+            let [a, b] = [a, b].map(|file| dir.join(file).display().to_string());
+            return Err(io::Error::other(format!("{a} and {b} have the same name; remove one")));
         }
-        names.sort();
-        names.iter().map(|name| Self::read(dir, name)).collect()
+        files.iter().map(|file| Self::read(dir, file)).collect()
     }
 
-    fn read(dir: &Path, name: &str) -> io::Result<Self> {
+    fn read(dir: &Path, source: &Path) -> io::Result<Self> {
         let mut texts = BTreeMap::new();
-        let mut unread = vec![PathBuf::from(format!("{name}.cu"))];
+        let mut unread = vec![source.to_owned()];
         while let Some(file) = unread.pop() {
             let key = Path::new("kernels").join(&file);
             if texts.contains_key(&key) {
@@ -66,10 +66,16 @@ impl Source {
             let text = fs::read_to_string(&path).map_err(at(&path))?;
             let includes = text.lines().filter(|line| line.trim_start().starts_with("#include"));
             let names = includes.filter_map(|line| line.split('"').nth(1));
-            unread.extend(names.map(|name| file.with_file_name(name)));
+            // The compiler looks beside the file first, and then in `dir`.
+            let find = |name: &str| {
+                let beside = file.with_file_name(name);
+                if dir.join(&beside).is_file() { beside } else { PathBuf::from(name) }
+            };
+            unread.extend(names.map(find));
             texts.insert(key, text);
         }
-        Ok(Self { name: name.to_owned(), dir: dir.to_owned(), texts })
+        let name = source.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+        Ok(Self { name, dir: dir.to_owned(), file: source.to_owned(), texts })
     }
 
     /// Changes with the file, and with any of its headers.
@@ -150,10 +156,10 @@ impl Compiler {
         // A fatbin contains the path of its source, which must not depend on the checkout.
         let parent = source.dir.parent().unwrap_or(&source.dir);
         let folder = Path::new(source.dir.file_name().unwrap_or_default());
-        let file = folder.join(format!("{}.cu", source.name));
+        let file = folder.join(&source.file);
         let mut command = Command::new(&self.program);
         command.current_dir(parent).args(FLAGS).arg("-fatbin").arg("-o").arg(&unfinished);
-        command.arg(&file);
+        command.arg(format!("-I{}", folder.display())).arg(&file);
         for (virtual_machine, code) in architectures {
             command.arg(format!("-gencode=arch={virtual_machine},code={code}"));
         }
@@ -163,7 +169,7 @@ impl Compiler {
         let problem = if !output.status.success() {
             let said = String::from_utf8_lossy(&output.stderr);
             format!("does not compile ({}):\n{}", output.status, said.trim_end())
-        } else if !Source::read(&source.dir, &source.name).is_ok_and(|it| it.texts == source.texts)
+        } else if !Source::read(&source.dir, &source.file).is_ok_and(|it| it.texts == source.texts)
         {
             "has changed while it was compiled; try again".to_owned()
         } else {
@@ -173,6 +179,29 @@ impl Compiler {
         _ = fs::remove_file(unfinished);
         Err(io::Error::other(format!("{} {problem}", file.display())))
     }
+}
+
+/// The files with this `extension` in `dir` and in its folders, relative to `dir` and sorted.
+pub fn find_files(dir: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
+    let list = |folder: &Path| -> io::Result<Vec<PathBuf>> {
+        let path = PathBuf::from_iter(dir.join(folder).components());
+        let mut found = Vec::new();
+        for entry in fs::read_dir(&path).map_err(at(&path))? {
+            let name = entry.map_err(at(&path))?.file_name();
+            // Editors leave hidden files beside those that are open.
+            if name.to_str().is_some_and(|name| !name.starts_with('.')) {
+                found.push(folder.join(name));
+            }
+        }
+        Ok(found)
+    };
+    let mut files = Vec::new();
+    for entry in list(Path::new(""))? {
+        files.extend(if dir.join(&entry).is_dir() { list(&entry)? } else { vec![entry] });
+    }
+    files.retain(|file| file.extension().is_some_and(|own| own == extension));
+    files.sort();
+    Ok(files)
 }
 
 fn hash(value: &impl Hash) -> u64 {

@@ -43,7 +43,7 @@ pub enum Arg {
     U64(u64),
     /// `float`.
     F32(f32),
-    /// `TensorMap` of kernels/hopper.cuh, which the device encodes when it launches the kernel.
+    /// `TensorMap` of kernels/common/hopper.cuh, which the device encodes when it launches the kernel.
     TensorMap(Matrix),
 }
 
@@ -115,7 +115,7 @@ pub trait CudaDevice: Debug + Send + Sync {
     fn describe(&self) -> String;
     /// Major and minor version: (9, 0) is Hopper.
     fn compute_capability(&self) -> (u32, u32);
-    /// Whether it can run the kernels of kernels/*_wgmma.cu.
+    /// Whether it can run the kernels of kernels/*/*_wgmma.cu.
     fn has_warp_groups(&self) -> bool {
         self.compute_capability() == (9, 0)
     }

@@ -55,5 +55,5 @@ impl Cuda {
     }
 }
 
-/// The input of one block, as in kernels/digest.cu.
+/// The input of one block, as in kernels/checks/digest.cu.
 const CHECKSUM_BYTES: usize = 32768;

@@ -1,4 +1,4 @@
-//! NVIDIA GPUs: launchers of the kernels in `kernels/*.cu`, one file per operation.
+//! NVIDIA GPUs: launchers of the kernels in `kernels/*/*.cu`, one file per operation.
 //!
 //! A launcher checks tensor types and devices, and passes addresses and sizes to a [`CudaDevice`]:
 //! the GPU driver, or the emulator, which runs the same kernels on a CPU.

@@ -5,7 +5,7 @@ use crate::ops::OpError;
 use crate::ops::norm::{Kernel, block_count};
 use crate::tensor::{DType, View};
 
-/// An entry of the table: `Summands` of kernels/adamw.cu.
+/// An entry of the table: `Summands` of kernels/vectors/adamw.cu.
 #[derive(Clone, Copy, bytemuck::Pod, bytemuck::Zeroable)]
 #[repr(C)]
 struct Entry {

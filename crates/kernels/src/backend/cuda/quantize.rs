@@ -48,5 +48,5 @@ impl Kernel for Cuda {
     }
 }
 
-/// `THREADS` of kernels/quantize.cu.
+/// `THREADS` of kernels/codecs/quantize.cu.
 const THREADS: usize = 128;

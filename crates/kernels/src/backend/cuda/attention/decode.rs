@@ -32,7 +32,7 @@ pub(super) fn decode(cuda: &Cuda, mut args: Decode<'_>) -> Result<(), OpError> {
     })
 }
 
-/// The entries that `find_chunk` of kernels/attention_tables.cuh reads.
+/// The entries that `find_chunk` of kernels/attention/attention_tables.cuh reads.
 fn chunks(args: &Decode<'_>) -> Vec<[u32; 4]> {
     let mut chunks = Vec::new();
     let mut row = 0;

@@ -1,5 +1,5 @@
 //! Attention in the `grid` profile. Its inputs are first rounded into scratch memory, with heads
-//! padded to 64 or 128 elements (kernels/attention_round.cu).
+//! padded to 64 or 128 elements (kernels/attention/attention_round.cu).
 
 use super::tensor_cores::{all_rows, forward_mma_blocks, forward_wgmma_blocks};
 use super::tiles::{Tiles, line_len};

@@ -34,17 +34,17 @@ impl Cuda {
     }
 }
 
-/// Sets the blocks of a training kernel of kernels/attention_forward_tc.cu.
+/// Sets the blocks of a training kernel of kernels/attention/attention_forward_tc.cu.
 pub(super) fn forward_mma_blocks(kernel: Call<'_>, e: Extents, tiles: Tiles) -> Call<'_> {
     tiles.grid(kernel, 2 * e.heads).block([128, 1, 1]).shared(forward_mma_shared(e))
 }
 
-/// The bytes of the queries, keys and values of a block in kernels/attention_forward_tc.cu.
+/// The bytes of the queries, keys and values of a block in kernels/attention/attention_forward_tc.cu.
 pub(super) fn forward_mma_shared(e: Extents) -> usize {
     (QUERY_TILE + 2 * KEY_TILE) * e.head_dim * 2
 }
 
-/// Sets the blocks of a kernel of kernels/attention_forward_wgmma.cu.
+/// Sets the blocks of a kernel of kernels/attention/attention_forward_wgmma.cu.
 pub(super) fn forward_wgmma_blocks(kernel: Call<'_>, e: Extents, tiles: Tiles) -> Call<'_> {
     // The queries, two stages of keys and values, and space to align to 1,024 bytes.
     let shared = (2 * QUERY_TILE + 2 * 2 * KEY_TILE) * e.head_dim * 2 + 1024;

@@ -72,7 +72,7 @@ pub(super) fn forward_packed(
     })
 }
 
-/// A kernel of kernels/matmul_round.cu.
+/// A kernel of kernels/matmul/matmul_round.cu.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct RoundKernel {
     name: &'static str,

@@ -152,7 +152,7 @@ impl Operand {
     }
 }
 
-/// A kernel of kernels/matmul_round.cu that rounds by rows and by columns.
+/// A kernel of kernels/matmul/matmul_round.cu that rounds by rows and by columns.
 #[derive(Clone, Copy)]
 struct TwoWayKernel {
     name: &'static str,
@@ -184,5 +184,5 @@ impl TwoWayKernel {
 
 const NEAREST: TwoWayKernel = TwoWayKernel { name: "round_both", rows: ROWS };
 const DITHERED: TwoWayKernel = TwoWayKernel { name: "round_both_dithered", rows: ROWS_DITHERED };
-/// A `HalfTile` of kernels/matmul_round.cu: padded rows of bf16, and two f32 values per column.
+/// A `HalfTile` of kernels/matmul/matmul_round.cu: padded rows of bf16, and two f32 values per column.
 const HALF_TILE_BYTES: usize = GRID_GROUP / 2 * (GRID_GROUP + 8) * 2 + 2 * GRID_GROUP * 4;

@@ -25,7 +25,7 @@ macro_rules! names {
 }
 
 impl TileKernels {
-    /// Those of kernels/matmul_tc.cu, for rows that consist of whole runs of 16 bytes.
+    /// Those of kernels/matmul/matmul_tc.cu, for rows that consist of whole runs of 16 bytes.
     pub fn mma(launches: Launches, precision: Profile) -> Self {
         match (precision, launches.matmul_mma_tile) {
             (Profile::Grid, 1) => Self::with_stages(names!("deep_grid"), 128, 256, 4),
@@ -37,7 +37,7 @@ impl TileKernels {
         }
     }
 
-    /// Those of kernels/matmul_tc.cu for any rows, in `bf16`.
+    /// Those of kernels/matmul/matmul_tc.cu for any rows, in `bf16`.
     pub fn unaligned() -> Self {
         Self::with_stages(names!("tc_any"), 128, 128, 3)
     }
@@ -47,7 +47,7 @@ impl TileKernels {
         Self { names, tile: [rows, 128], threads, shared_bytes: stages * (rows + 128) * 32 * 2 }
     }
 
-    /// Those of kernels/matmul_wgmma.cu.
+    /// Those of kernels/matmul/matmul_wgmma.cu.
     pub fn wgmma(launches: Launches, precision: Profile) -> Self {
         let columns = launches.matmul_wgmma_columns;
         // The stages, or the two rings of `grid`, in slots of 128 by 64 elements.
