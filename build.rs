@@ -13,9 +13,9 @@ mod compiler;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
-use std::{env, fs, path};
+use std::{env, fs, io, path};
 
-use compiler::{ARCHITECTURES, Compiler, Source};
+use compiler::{ARCHITECTURES, Compiler, Source, find_files};
 
 /// The top of the workspace, relative to the package that this script builds.
 const WORKSPACE: &str = "../..";
@@ -35,6 +35,7 @@ fn build() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-env-changed=NVCC");
     let out = PathBuf::from(env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?).join("kernels");
     fs::create_dir_all(&out)?;
+    fs::write(out.join("blocks.rs"), blocks()?)?;
     let target = target_folder(&out).ok_or("OUT_DIR is not within a target folder")?;
     let Some(compiler) = find_compiler(target).or_else(|| install_compiler(target)) else {
         println!(
@@ -54,6 +55,13 @@ fn build() -> Result<(), Box<dyn Error>> {
         }
     }
     Ok(fs::write(out.join("embedded.rs"), embedded(&sources, &out, &compiler.version))?)
+}
+
+/// The tables of thread blocks, as a call of the macro in `backend/cuda/blocks.rs`.
+fn blocks() -> io::Result<String> {
+    let dir = Path::new("kernels");
+    let tables = find_files(dir, "inc")?.into_iter().map(|file| fs::read_to_string(dir.join(file)));
+    Ok(format!("blocks! {{\n{}}}\n", tables.collect::<io::Result<String>>()?))
 }
 
 /// The folder that has those of all profiles.

@@ -12,8 +12,10 @@ using namespace attention_tc;
 namespace {
 
 constexpr int THREADS = 256;
+static_assert(blocks::BACKWARD_GRID_MMA.threads == THREADS);
 // A stage has the three `Operands` of a tile, from these rows on.
 constexpr int SCORES = 0, DP = TILE_ROWS, PRODUCT = 2 * TILE_ROWS, STAGE_ROWS = 3 * TILE_ROWS;
+static_assert(blocks::BACKWARD_GRID_MMA.head_rows == 2 * STAGE_ROWS);
 
 // Starts to load 64 tokens of a head of `matrix`, from token `first` on.
 template <int D, Gradient G>
@@ -102,7 +104,6 @@ __device__ __forceinline__ void backward(Task<G> task, const bf16* by_rows, cons
 
 }  // namespace
 
-// Shared memory: two stages.
 #define BACKWARD(NAME, GRADIENT, D)                                                               \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_backward_##NAME##_grid_##D(  \
       const bf16* by_rows, const bf16* by_columns, bf16* dqkv, const float2* lines,               \

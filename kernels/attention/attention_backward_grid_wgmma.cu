@@ -12,6 +12,7 @@ using namespace attention_grid;
 namespace {
 
 constexpr int THREADS = 3 * 128;
+static_assert(blocks::BACKWARD_GRID_WGMMA.threads == THREADS);
 
 #ifdef HOPPER
 
@@ -19,6 +20,7 @@ using namespace attention_wgmma;
 
 // Shared memory has two tiles of each computing warpgroup, then stages with the three `Operands`.
 constexpr int OWN_TILES = 4, STAGES = 3;
+static_assert(blocks::BACKWARD_GRID_WGMMA.head_rows == (OWN_TILES + STAGES * 3) * 64);
 
 struct Barriers {
   uint64_t own;
@@ -127,7 +129,6 @@ __device__ __forceinline__ void backward(const Task<G>& task, const TensorMap& b
 
 }  // namespace
 
-// Shared memory: 4 + 3·3 tiles of 64 rows of D, and 1,024 bytes.
 #define BACKWARD(NAME, GRADIENT, D)                                                               \
   extern "C" __global__ void __launch_bounds__(THREADS, 1)                                        \
       attention_backward_##NAME##_grid_wgmma_##D(                                                 \

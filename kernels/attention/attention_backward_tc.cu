@@ -47,6 +47,7 @@ __device__ __forceinline__ void delta(float* deltas, const bf16* dout, const bf1
 }
 
 constexpr int THREADS = 256;
+static_assert(blocks::BACKWARD_MMA.threads == THREADS);
 // Rows in a stage. A block owns twice as many.
 constexpr int STAGE_ROWS = QUERIES;
 
@@ -68,6 +69,8 @@ template <int D> struct Stage {
     fetch<D, STAGE_ROWS, THREADS>(tile + STAGE_ROWS * D, dp.data, dp.stride, first, tokens);
   }
 };
+static_assert(2 * sizeof(Stage<64>) == blocks::BACKWARD_MMA.head_rows * 64 * sizeof(bf16) +
+                                           blocks::BACKWARD_MMA.other_bytes);
 
 // A warp's 16 rows of the left operands: keys and values, or queries and dout.
 template <int D> struct OwnRows {

@@ -22,6 +22,7 @@
 namespace {
 
 constexpr int THREADS = 3 * 128;
+static_assert(blocks::BACKWARD_WGMMA.threads == THREADS);
 
 #ifdef HOPPER
 
@@ -32,6 +33,7 @@ using attention_tc::find_document;
 // A stage is a pair of tiles that the loop reads: queries and dout, or keys and values. Shared
 // memory has a block's own four tiles, then the stages.
 constexpr int STAGES = 4;
+static_assert(blocks::BACKWARD_WGMMA.head_rows == (4 + STAGES * 2) * 64);
 
 struct Barriers {
   uint64_t own, full[STAGES], empty[STAGES];
@@ -397,8 +399,7 @@ __device__ __forceinline__ void queries(bf16* dqkv, const float* lse, const floa
 
 }  // namespace
 
-// Grids: the key/value heads or the query heads, and the tiles of attention_tables.cuh. Shared
-// memory: 4 + 2·4 tiles of 64 rows of D, and 1,024 bytes.
+// Grids: the key/value heads or the query heads, and the tiles of attention_tables.cuh.
 #define BACKWARD(D)                                                                                \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_backward_keys_wgmma_##D(      \
       bf16* dqkv, const float* lse, const float* deltas, const __grid_constant__ TensorMap qkv,    \

@@ -13,6 +13,7 @@ using namespace attention_tc;
 namespace {
 
 constexpr int THREADS = 128;
+static_assert(blocks::FORWARD_MMA.threads == THREADS);
 
 // Queries, keys and values of one head; each pointer is at element 0 of row 0. The queries have the
 // positions `first` and up. There is a key for every position below `first + tokens`.
@@ -56,6 +57,9 @@ __device__ __forceinline__ void forward(bf16* out, int64_t out_row, float* lse, 
                                         int t0, float c) {
   DYNAMIC_SHARED(bf16, shared);
   bf16 *queries = shared, *keys = queries + 64 * D, *values = keys + KEYS * D;
+  static_assert(blocks::FORWARD_MMA.head_rows == 64 + 2 * KEYS);
+  static_assert(blocks::DECODE_GRID.head_rows == 64 + 2 * KEYS);
+  static_assert(blocks::DECODE_GRID.other_bytes == KEYS * sizeof(float));
   // The steps of a cache are gathered here along with the keys, one by each thread.
   constexpr bool GATHERS_STEPS = A == Arithmetic::Grid && S == Source::Cache;
   float* steps = reinterpret_cast<float*>(values + KEYS * D);
@@ -162,7 +166,7 @@ __device__ __forceinline__ void decode(bf16* out, const bf16* q, int64_t q_row, 
 }  // namespace
 
 // Grids: see attention_tables.cuh. In training, each query head has two blocks along x, for the
-// halves of a tile. Shared memory: 64 + 2·128 rows of D, and in decoding 128 steps.
+// halves of a tile.
 // Without the bound of two blocks, the compiler spills registers to fit a third.
 #define FORWARD(D)                                                                                \
   extern "C" __global__ void __launch_bounds__(THREADS, 2) attention_forward_tc_##D(              \

@@ -13,6 +13,7 @@
 namespace {
 
 constexpr int THREADS = 3 * 128;
+static_assert(blocks::FORWARD_WGMMA.threads == THREADS);
 
 #ifdef HOPPER
 
@@ -21,6 +22,7 @@ using attention_tc::Document;
 using attention_tc::KEYS;
 
 constexpr int QUERIES = 128, STAGES = 2;
+static_assert(blocks::FORWARD_WGMMA.head_rows == QUERIES + STAGES * 2 * KEYS);
 // A box has 64 rows by 64 elements: 8 KiB. A tile of 128 rows has two boxes per 64 elements of a
 // head.
 constexpr int BOX = 64 * 64;
@@ -165,9 +167,8 @@ __device__ __forceinline__ void forward(bf16* out, float* lse, const TensorMap& 
 
 }  // namespace
 
-// `map`: the tensor map of qkv. Grid: the query heads, and the tiles of attention_tables.cuh. Shared
-// memory: 128 + 2·2·128 rows of D, and 1,024 bytes. In `grid`, qkv and `value_steps` come from
-// attention_round.cu.
+// `map`: the tensor map of qkv. Grid: the query heads, and the tiles of attention_tables.cuh.
+// In `grid`, qkv and `value_steps` come from attention_round.cu.
 #define FORWARD(D)                                                                                \
   extern "C" __global__ void __launch_bounds__(THREADS, 1) attention_forward_wgmma_##D(           \
       bf16* out, float* lse, const __grid_constant__ TensorMap map, const int4* table,            \

@@ -131,6 +131,8 @@ __device__ __forceinline__ void delta(float2* lines, const float* lse, Window<co
   });
 }
 
+static_assert(blocks::ROUND_HEADS.threads == TILE_THREADS);
+
 }  // namespace
 
 // Grids: see attention_tables.cuh. Each head has `line_len` entries in `value_steps` and `lines`.

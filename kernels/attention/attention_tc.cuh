@@ -4,8 +4,13 @@
 #pragma once
 
 #include "attention/attention_tables.cuh"
+#include "common/blocks.cuh"
 #include "common/grid.cuh"
 #include "common/tensor_core.cuh"
+
+namespace blocks {
+#include "attention/blocks.inc"
+}
 
 namespace attention_tc {
 

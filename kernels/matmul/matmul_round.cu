@@ -1,11 +1,16 @@
 // Rounds an operand of a `grid` matmul: docs/internals/arithmetic.md, 21.3. Launcher:
-// crates/kernels/src/backend/cuda/matmul/grid.rs.
+// crates/kernels/src/backend/cuda/matmul/round.rs.
 //
 // A block has one group of several rows, or of several columns, or a square of groups that it rounds
 // both ways. The result has the operand's layout, with rows padded to 16 bytes, so the matmuls need
 // no kernels for unaligned rows.
 
+#include "common/blocks.cuh"
 #include "common/grid_tile.cuh"
+
+namespace blocks {
+#include "matmul/blocks.inc"
+}
 
 using namespace grid;
 
@@ -27,6 +32,9 @@ __device__ __forceinline__ void round_operand(bf16* to, const bf16* from, int ro
 // rows is in shared memory, and the other half waits in registers.
 constexpr int HALF = GROUP / 2;
 using HalfTile = Tile<HALF, GROUP>;
+static_assert(blocks::ROUND_BOTH.rows == GROUP && blocks::ROUND_BOTH.columns == GROUP);
+static_assert(blocks::ROUND_BOTH.threads == TILE_THREADS);
+static_assert(blocks::ROUND_BOTH.shared_bytes == sizeof(HalfTile));
 constexpr int TURNS = HALF / HalfTile::RUN_ROWS;
 // The runs of a thread are then one partial sum of each of its eight columns, in order.
 static_assert(HalfTile::RUN_ROWS == PARTIALS && TILE_THREADS == GROUP);
@@ -117,18 +125,20 @@ __device__ __forceinline__ void round_both_ways(bf16* by_rows, bf16* by_columns,
 }  // namespace
 
 // Grid: one block per tile.
-#define ROUND(NAME, ROWS, COLUMNS, LINES, ROUNDING)                                          \
-  extern "C" __global__ void __launch_bounds__(TILE_THREADS)                                 \
-      NAME(bf16* to, const bf16* from, int rows, int columns) {                              \
-    round_operand<ROWS, COLUMNS, Lines::LINES, Rounding::ROUNDING>(to, from, rows, columns); \
+#define ROUND(NAME, BLOCK, LINES, ROUNDING)                                               \
+  extern "C" __global__ void __launch_bounds__(TILE_THREADS)                              \
+      NAME(bf16* to, const bf16* from, int rows, int columns) {                           \
+    static_assert(BLOCK.threads == TILE_THREADS);                                         \
+    round_operand<BLOCK.rows, BLOCK.columns, Lines::LINES, Rounding::ROUNDING>(           \
+        to, from, rows, columns);                                                         \
   }
 
-ROUND(round_rows, 32, GROUP, Rows, Nearest)
-ROUND(round_rows_dithered, 32, GROUP, Rows, Dithered)
-ROUND(round_columns, GROUP, 64, Columns, Nearest)
+ROUND(round_rows, blocks::ROUND_ROWS, Rows, Nearest)
+ROUND(round_rows_dithered, blocks::ROUND_ROWS, Rows, Dithered)
+ROUND(round_columns, blocks::ROUND_COLUMNS, Columns, Nearest)
 
 // Reads `from` once, and writes it rounded by rows and by columns. All rows are aligned runs of 16
-// bytes. `by_columns` may be `from`. Grid: one block per square. Shared memory: a HalfTile.
+// bytes. Grid: one block per square. Shared memory: a HalfTile.
 #define ROUND_BOTH(NAME, ROUNDING)                                                     \
   extern "C" __global__ void __launch_bounds__(TILE_THREADS, 2)                        \
       NAME(bf16* by_rows, bf16* by_columns, const bf16* from, int rows, int columns) { \

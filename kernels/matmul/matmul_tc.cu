@@ -9,9 +9,14 @@
 // A thread block owns a tile of outputs for all of k, and loads its inputs in tiles of k. In `grid`
 // they come from matmul_round.cu.
 
+#include "common/blocks.cuh"
 #include "common/grid.cuh"
 #include "common/tensor_core.cuh"
 #include "matmul/store_sums.cuh"
+
+namespace blocks {
+#include "matmul/blocks.inc"
+}
 
 namespace {
 
@@ -172,23 +177,26 @@ __device__ __forceinline__ void product(Out* out, const bf16* a, const bf16* b, 
 
 }  // namespace
 
-#define PRODUCT(NAME, A, ALIGNED, TILE_M, STAGES, OUT, LA, LB)                          \
-  extern "C" __global__ void __launch_bounds__(THREADS<Arithmetic::A, TILE_M>)          \
-      NAME(OUT* out, const bf16* a, const bf16* b, int m, int n, int k, int existing) { \
-    product<Arithmetic::A, Layout::LA, Layout::LB, ALIGNED, TILE_M, STAGES>(            \
-        out, a, b, m, n, k, existing != 0);                                             \
+#define PRODUCT(NAME, A, ALIGNED, BLOCK, OUT, LA, LB)                                          \
+  extern "C" __global__ void __launch_bounds__(blocks::BLOCK.threads)                          \
+      NAME(OUT* out, const bf16* a, const bf16* b, int m, int n, int k, int existing) {        \
+    constexpr TileBlock B = blocks::BLOCK;                                                     \
+    static_assert(B.columns == TILE_N && B.threads == THREADS<Arithmetic::A, B.rows>);         \
+    constexpr int STAGES = B.shared_bytes / ((B.rows + TILE_N) * TILE_K * sizeof(bf16));       \
+    product<Arithmetic::A, Layout::LA, Layout::LB, ALIGNED, B.rows, STAGES>(out, a, b, m, n,   \
+                                                                            k, existing != 0); \
   }
 
 // `_tc` needs rows of a multiple of 8 elements (16 bytes), and `_tc_any` accepts any length. Those
 // of `_grid` are padded. The launch parameter `matmul_mma_tile` chooses among the other tiles.
-#define TC_PRODUCT(NAME, OUT, LA, LB)                         \
-  PRODUCT(NAME##_tc, Bf16, true, 128, 3, OUT, LA, LB)         \
-  PRODUCT(NAME##_deep_tc, Bf16, true, 128, 4, OUT, LA, LB)    \
-  PRODUCT(NAME##_tall_tc, Bf16, true, 256, 3, OUT, LA, LB)    \
-  PRODUCT(NAME##_tc_any, Bf16, false, 128, 3, OUT, LA, LB)    \
-  PRODUCT(NAME##_grid, Grid, true, 128, 3, OUT, LA, LB)       \
-  PRODUCT(NAME##_deep_grid, Grid, true, 128, 4, OUT, LA, LB)  \
-  PRODUCT(NAME##_short_grid, Grid, true, 64, 4, OUT, LA, LB)
+#define TC_PRODUCT(NAME, OUT, LA, LB)                                 \
+  PRODUCT(NAME##_tc, Bf16, true, MMA, OUT, LA, LB)                    \
+  PRODUCT(NAME##_deep_tc, Bf16, true, DEEP_MMA, OUT, LA, LB)          \
+  PRODUCT(NAME##_tall_tc, Bf16, true, TALL_MMA, OUT, LA, LB)          \
+  PRODUCT(NAME##_tc_any, Bf16, false, MMA, OUT, LA, LB)               \
+  PRODUCT(NAME##_grid, Grid, true, GRID_MMA, OUT, LA, LB)             \
+  PRODUCT(NAME##_deep_grid, Grid, true, DEEP_GRID_MMA, OUT, LA, LB)   \
+  PRODUCT(NAME##_short_grid, Grid, true, SHORT_GRID_MMA, OUT, LA, LB)
 
 TC_PRODUCT(matmul_forward, bf16, Along, Along)
 TC_PRODUCT(matmul_backward_input, bf16, Along, Across)

@@ -6,9 +6,14 @@
 // free stage and requests tiles of 64 elements of k from the TMA. Two other warp groups compute 64
 // x 256 outputs each, as two accumulators of 64 x 128. The `_narrow` kernels have only the left one.
 
+#include "common/blocks.cuh"
 #include "common/grid.cuh"
 #include "common/hopper.cuh"
 #include "matmul/store_sums.cuh"
+
+namespace blocks {
+#include "matmul/blocks.inc"
+}
 
 namespace {
 
@@ -52,11 +57,11 @@ template <int TILE_N> __device__ __forceinline__ int2 tile_corner(int m, int n) 
 }
 
 // `bf16`: each output is one chain over ascending k, in steps of 16.
-template <Layout LA, Layout LB, int TILE_N, class Out>
+template <Layout LA, Layout LB, int TILE_N, int SHARED_BYTES, class Out>
 __device__ __forceinline__ void product(Out* out, const TensorMap& map_a, const TensorMap& map_b,
                                         int m, int n, int k, bool existing) {
-  // As many stages as fit 192 KiB.
-  constexpr int STAGE_ELEMENTS = (TILE_M + TILE_N) * TILE_K, STAGES = 96 * 1024 / STAGE_ELEMENTS;
+  constexpr int STAGE_ELEMENTS = (TILE_M + TILE_N) * TILE_K;
+  constexpr int STAGES = (SHARED_BYTES - 1024) / (STAGE_ELEMENTS * sizeof(bf16));
   bf16* stages = aligned_shared();
   __shared__ uint64_t full[STAGES], empty[STAGES];
   auto [m0, n0] = tile_corner<TILE_N>(m, n);
@@ -191,13 +196,14 @@ template <Layout LA, Layout LB> struct GridPipeline {
   }
 };
 
-template <Layout LA, Layout LB, int TILE_N, class Out>
+template <Layout LA, Layout LB, int TILE_N, int SHARED_BYTES, class Out>
 __device__ __forceinline__ void grid_product(Out* out, const TensorMap& map_a,
                                              const TensorMap& map_b, int m, int n, int k,
                                              bool existing) {
   __shared__ GridRings rings;
   int2 corner = tile_corner<TILE_N>(m, n);
   int tiles_k = (k + TILE_K - 1) / TILE_K, sides = TILE_N > 128 && corner.y + 128 < n ? 2 : 1;
+  static_assert(SHARED_BYTES == (A_SLOTS + B_SLOTS) * SLOT * sizeof(bf16) + 1024);
   GridPipeline<LA, LB> pipeline{rings, aligned_shared(), tiles_k, sides};
   int warp_group = warp_group_index();
   if (threadIdx.x == 0) {
@@ -235,27 +241,29 @@ __device__ __forceinline__ void grid_product(Out* out, const TensorMap& map_a,
   if constexpr (TILE_N > 128) store_sums(output, right, row, corner.y + 128);
 }
 
-#define BODY(FUNCTION, TILE_N, LA, LB) \
-  FUNCTION<Layout::LA, Layout::LB, TILE_N>(out, a, b, m, n, k, existing != 0);
+#define BODY(FUNCTION, BLOCK, LA, LB)                              \
+  static_assert(BLOCK.rows == TILE_M && BLOCK.threads == THREADS); \
+  FUNCTION<Layout::LA, Layout::LB, BLOCK.columns, BLOCK.shared_bytes>( \
+      out, a, b, m, n, k, existing != 0);
 #else
-#define BODY(FUNCTION, TILE_N, LA, LB)
+#define BODY(FUNCTION, BLOCK, LA, LB)
 #endif
 
 }  // namespace
 
 // The maps describe A and B as they are stored, with boxes of 64 by 64 elements swizzled by 128
-// bytes. Shared memory: the stages or slots, and 1,024 bytes.
-#define PRODUCT(NAME, FUNCTION, TILE_N, OUT, LA, LB)                                           \
+// bytes.
+#define PRODUCT(NAME, FUNCTION, BLOCK, OUT, LA, LB)                                            \
   extern "C" __global__ void __launch_bounds__(THREADS, 1)                                     \
       NAME(OUT* out, const __grid_constant__ TensorMap a, const __grid_constant__ TensorMap b, \
            int m, int n, int k, int existing) {                                                \
-    BODY(FUNCTION, TILE_N, LA, LB)                                                             \
+    BODY(FUNCTION, blocks::BLOCK, LA, LB)                                                      \
   }
-#define WGMMA_PRODUCT(NAME, OUT, LA, LB)                     \
-  PRODUCT(NAME##_wgmma, product, 256, OUT, LA, LB)           \
-  PRODUCT(NAME##_narrow_wgmma, product, 128, OUT, LA, LB)    \
-  PRODUCT(NAME##_grid_wgmma, grid_product, 256, OUT, LA, LB) \
-  PRODUCT(NAME##_narrow_grid_wgmma, grid_product, 128, OUT, LA, LB)
+#define WGMMA_PRODUCT(NAME, OUT, LA, LB)                            \
+  PRODUCT(NAME##_wgmma, product, WGMMA, OUT, LA, LB)                \
+  PRODUCT(NAME##_narrow_wgmma, product, NARROW_WGMMA, OUT, LA, LB)  \
+  PRODUCT(NAME##_grid_wgmma, grid_product, GRID_WGMMA, OUT, LA, LB) \
+  PRODUCT(NAME##_narrow_grid_wgmma, grid_product, NARROW_GRID_WGMMA, OUT, LA, LB)
 WGMMA_PRODUCT(matmul_forward, bf16, Along, Along)
 WGMMA_PRODUCT(matmul_backward_input, bf16, Along, Across)
 WGMMA_PRODUCT(matmul_backward_weight, float, Across, Across)

@@ -7,10 +7,11 @@ use neuroshard_kernels::ops::matmul::GRID_GROUP;
 use neuroshard_kernels::ops::{Kernels, OpError, Profile};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
-use super::buffer_plan::TrainingBuffers;
+use super::buffer_plan::BufferShape;
 use super::config::Dims;
 use super::lora::{LoraScratch, TokenGradients};
-use super::program::{ModelProgram, ValueShape};
+use super::lowered::{BatchShape, LoweredModel};
+use super::program::{Fusions, ValueShape};
 use super::qkv::QkvScratch;
 use super::weight_cache::WeightCache;
 
@@ -41,6 +42,8 @@ pub struct MicroBatchActivations {
     pub(super) mode: ActivationMode,
     /// The saved values of each block in turn. Empty if all blocks share those in [`Scratch`].
     pub(super) blocks: Vec<Tensor>,
+    /// The calls for which these tensors and the [`Scratch`] are planned.
+    pub(super) lowered: LoweredModel,
 }
 
 /// Memory that all micro-batches share, because its content is not needed afterwards.
@@ -52,7 +55,7 @@ pub struct Scratch {
     pub(super) head: Vec<Tensor>,
     /// `(R, V)`: the logits of some rows at a time. `None` if another stage has the head.
     pub(super) logits: Option<Tensor>,
-    /// Values of the forward pass that are not saved.
+    /// Values of the forward pass that are not saved, and prepared operands.
     pub(super) temporaries: Vec<Tensor>,
     /// Gradients of activations. Empty if only forward runs.
     pub(super) gradients: Vec<Tensor>,
@@ -88,6 +91,16 @@ pub struct ActivationSpec {
     pub activation_mode: ActivationMode,
     /// The profile.
     pub precision: Profile,
+    /// They affect speed and memory, never results.
+    pub fusions: Fusions,
+}
+
+impl ActivationSpec {
+    /// Its shape, with chunks of `logit_rows`.
+    pub(super) fn batch_shape<'a>(&self, dims: &'a Dims, logit_rows: usize) -> BatchShape<'a> {
+        let Self { sequences, seq_len, precision, .. } = *self;
+        BatchShape { dims, precision, sequences, seq_len, logit_rows }
+    }
 }
 
 /// Which activations are stored for backward.
@@ -104,10 +117,10 @@ pub enum ActivationMode {
 impl MicroBatchActivations {
     /// Allocates memory for one micro-batch of this shape.
     pub fn new(kernels: &dyn Kernels, dims: &Dims, spec: &ActivationSpec) -> Result<Self, OpError> {
-        let ActivationSpec { sequences, seq_len, ref layers, activation_mode, precision } = *spec;
+        let ActivationSpec { sequences, seq_len, ref layers, activation_mode, .. } = *spec;
         let n = sequences * seq_len;
-        let buffers = TrainingBuffers::new(&ModelProgram::new(dims, precision));
-        let zeros = |shapes: &[_]| allocate(kernels, dims, precision, sequences, seq_len, shapes);
+        let lowered = LoweredModel::new(dims, spec);
+        let zeros = |shapes: &[_]| spec.batch_shape(dims, 0).allocate(kernels, shapes);
         let stored = if activation_mode == ActivationMode::Stored { layers.len() } else { 0 };
         let streams =
             if activation_mode == ActivationMode::ForwardOnly { 2 } else { layers.len() + 1 };
@@ -123,9 +136,10 @@ impl MicroBatchActivations {
             targets: kernels.zeros(DType::U32, &[n])?,
             documents: vec![seq_len; sequences],
             losses: kernels.zeros(DType::F32, &[n])?,
-            residuals: zeros(&vec![ValueShape::Stream; streams])?,
+            residuals: zeros(&vec![BufferShape::Tensor(ValueShape::Stream); streams])?,
             mode: activation_mode,
-            blocks: zeros(&buffers.block.saved.repeat(stored))?,
+            blocks: zeros(&vec![lowered.block.plan.saved.clone(); stored].concat())?,
+            lowered,
         })
     }
 
@@ -155,11 +169,10 @@ impl MicroBatchActivations {
 impl Scratch {
     /// Allocates memory for micro-batches of this shape.
     pub fn new(kernels: &dyn Kernels, dims: &Dims, spec: &ActivationSpec) -> Result<Self, OpError> {
-        let ActivationSpec { sequences, seq_len, ref layers, activation_mode, precision } = *spec;
+        let ActivationSpec { sequences, seq_len, ref layers, activation_mode, precision, .. } =
+            *spec;
         let n = sequences * seq_len;
-        let buffers = TrainingBuffers::new(&ModelProgram::new(dims, precision));
-        let zeros = |shapes: &[_]| allocate(kernels, dims, precision, sequences, seq_len, shapes);
-        let zeros_if = |is_needed, shapes| zeros(if is_needed { shapes } else { &[] });
+        let LoweredModel { block, head, shared } = LoweredModel::new(dims, spec);
         let has_head = layers.end == dims.layers;
         let has_backward = activation_mode != ActivationMode::ForwardOnly;
         let chunk_rows = if has_backward && kernels.is_gpu() {
@@ -167,14 +180,16 @@ impl Scratch {
         } else {
             logit_rows(dims, precision, n)
         };
+        let zeros = |shapes: &[_]| spec.batch_shape(dims, chunk_rows).allocate(kernels, shapes);
+        let zeros_if = |is_needed, shapes| zeros(if is_needed { shapes } else { &[] });
         let logits_shape = [chunk_rows, dims.vocab];
         let logits = has_head.then(|| kernels.zeros(precision.activation_dtype(), &logits_shape));
         Ok(Self {
-            block: zeros_if(activation_mode != ActivationMode::Stored, &buffers.block.saved)?,
-            head: zeros_if(has_head, &buffers.head.saved)?,
+            block: zeros_if(activation_mode != ActivationMode::Stored, &block.plan.saved)?,
+            head: zeros_if(has_head, &head.plan.saved)?,
             logits: logits.transpose()?,
-            temporaries: zeros(&buffers.shared.temporaries)?,
-            gradients: zeros_if(has_backward, &buffers.shared.gradients)?,
+            temporaries: zeros(&shared.temporaries)?,
+            gradients: zeros_if(has_backward, &shared.gradients)?,
             qkv: QkvScratch::new(kernels, dims, precision, n)?,
             lora: LoraScratch::new(kernels, dims, precision, n)?,
             token_gradients: TokenGradients::new(kernels, dims, precision, n)?,
@@ -209,9 +224,19 @@ impl Activations {
             layers: 0..dims.layers,
             activation_mode,
             precision,
+            fusions: Fusions::fastest(kernels.device_type(), precision),
         };
-        let micro_batch = MicroBatchActivations::new(kernels, dims, &spec)?;
-        Ok(Self { micro_batch, scratch: Scratch::new(kernels, dims, &spec)? })
+        Self::from_spec(kernels, dims, &spec)
+    }
+
+    /// Allocates the memory that `spec` describes.
+    pub fn from_spec(
+        kernels: &dyn Kernels,
+        dims: &Dims,
+        spec: &ActivationSpec,
+    ) -> Result<Self, OpError> {
+        let micro_batch = MicroBatchActivations::new(kernels, dims, spec)?;
+        Ok(Self { micro_batch, scratch: Scratch::new(kernels, dims, spec)? })
     }
 
     /// `(N)`: the loss of each token, in nats.
@@ -242,22 +267,6 @@ pub fn gpu_logit_rows(dims: &Dims, precision: Profile, rows: usize) -> usize {
     let Some(group) = precision.group_len() else { return on_cpu };
     let fitting = GPU_LOGIT_ELEMENTS / dims.vocab / group * group;
     fitting.min(BF16_LOGIT_ROWS).min(rows).max(on_cpu)
-}
-
-/// A tensor for each of `shapes`, for `sequences` sequences of `seq_len` tokens.
-pub(super) fn allocate(
-    kernels: &dyn Kernels,
-    dims: &Dims,
-    precision: Profile,
-    sequences: usize,
-    seq_len: usize,
-    shapes: &[ValueShape],
-) -> Result<Vec<Tensor>, OpError> {
-    let zeros = |shape: &ValueShape| {
-        let (dtype, extents) = shape.resolve(dims, precision, sequences, seq_len);
-        kernels.zeros(dtype, &extents)
-    };
-    shapes.iter().map(zeros).collect()
 }
 
 /// Maximum number of logits at a time (32 MiB).

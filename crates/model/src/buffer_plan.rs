@@ -1,10 +1,12 @@
-//! Assigns a buffer to each value of a [`ModelProgram`], once, from the lifetimes of the values.
+//! Assigns a buffer to each value of a list of calls, once, from the lifetimes of the values.
 //!
 //! A value that the backward pass reads is saved in a buffer of its own. The others share buffers
 //! of the same [`ValueShape`], and an in-place operation overwrites an input that nothing else
-//! needs.
+//! needs. Prepared operands of any shapes share their buffers.
 
-use super::program::{BackwardOp, ModelProgram, Op, OpList, ValueId, ValueShape};
+use std::ops::RangeInclusive;
+
+use super::program::{Access, Call, CallList, OpList, Value, ValueId, ValueShape};
 
 /// Where a value is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,58 +25,58 @@ pub(super) enum BufferId {
     Gradient(usize),
 }
 
-/// The buffers of one [`OpList`].
+/// What a buffer has room for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum BufferShape {
+    Tensor(ValueShape),
+    /// One form of any of these matrices.
+    Operand(Vec<ValueShape>),
+}
+
+impl BufferShape {
+    fn new(value: Value) -> Self {
+        match value.form {
+            None => Self::Tensor(value.shape),
+            Some(_) => Self::Operand(vec![value.shape]),
+        }
+    }
+}
+
+/// The buffers of one [`CallList`].
 #[derive(Debug)]
 pub(super) struct BufferPlan {
     /// By value. `None` for gradients, if only the forward pass is planned.
     buffers: Vec<Option<BufferId>>,
-    /// By value: how many operations read it.
+    /// By value: how many calls read it.
     readers: Vec<usize>,
     /// The buffers that last from the forward pass until the backward pass.
-    pub saved: Vec<ValueShape>,
+    pub saved: Vec<BufferShape>,
 }
 
 /// Buffers whose content does not outlast a list, so that all lists and micro-batches share them.
 #[derive(Debug, Default)]
 pub(super) struct SharedBuffers {
-    /// For values of the forward pass.
-    pub temporaries: Vec<ValueShape>,
+    /// For values of the forward pass, and for prepared operands.
+    pub temporaries: Vec<BufferShape>,
     /// For values of the backward pass.
-    pub gradients: Vec<ValueShape>,
-}
-
-/// The buffers for training a model.
-#[derive(Debug)]
-pub(super) struct TrainingBuffers {
-    pub block: BufferPlan,
-    pub head: BufferPlan,
-    pub shared: SharedBuffers,
-}
-
-impl TrainingBuffers {
-    pub fn new(program: &ModelProgram) -> Self {
-        let mut shared = SharedBuffers::default();
-        let block = BufferPlan::for_training(&program.block, &mut shared);
-        let head = BufferPlan::for_training(&program.head, &mut shared);
-        Self { block, head, shared }
-    }
+    pub gradients: Vec<BufferShape>,
 }
 
 impl BufferPlan {
     /// Plans the forward pass alone, in which all values are temporaries. Extends `shared`.
-    pub fn for_inference(list: &OpList, shared: &mut SharedBuffers) -> Self {
-        let accesses: Vec<_> = list.forward.iter().map(Access::forward).collect();
+    pub fn for_inference(list: &CallList, shared: &mut SharedBuffers) -> Self {
+        let accesses: Vec<_> = list.forward.iter().map(Call::access).collect();
         Self::new(list, &accesses, &[(OpList::INPUT, BufferId::Input)], shared)
     }
 
     /// Plans the forward and the backward pass. Extends `shared`.
-    fn for_training(list: &OpList, shared: &mut SharedBuffers) -> Self {
-        let forward = list.forward.iter().map(Access::forward);
-        let accesses: Vec<_> = forward.chain(list.backward.iter().map(Access::backward)).collect();
+    pub fn for_training(list: &CallList, shared: &mut SharedBuffers) -> Self {
+        let accesses: Vec<_> =
+            list.forward.iter().chain(&list.backward).map(Call::access).collect();
         let mut fixed =
             vec![(OpList::INPUT, BufferId::Input), (list.doutput, BufferId::StreamGradient)];
         // The last stream becomes the gradient, so the backward pass must not depend on it.
-        if list.recomputation().len() < list.forward.len() {
+        if !list.recomputation.iter().any(|call| call.access().writes.contains(&list.output)) {
             fixed.push((list.output, BufferId::Output));
         }
         Self::new(list, &accesses, &fixed, shared)
@@ -82,12 +84,12 @@ impl BufferPlan {
 
     /// Time is the index in `accesses`. The values in `fixed` already have their buffers.
     fn new(
-        list: &OpList,
+        list: &CallList,
         accesses: &[Access],
         fixed: &[(ValueId, BufferId)],
         shared: &mut SharedBuffers,
     ) -> Self {
-        let mut buffers = vec![None; list.shapes.len()];
+        let mut buffers = vec![None; list.values.len()];
         for (value, buffer) in fixed {
             buffers[value.0] = Some(*buffer);
         }
@@ -97,21 +99,23 @@ impl BufferPlan {
         let mut gradients = Pool::new(&mut shared.gradients);
         let backward_start = list.forward.len();
         for (now, access) in accesses.iter().enumerate() {
-            for value in &access.writes {
-                if let Some(overwritten) = lifetimes.overwrites[value.0] {
-                    buffers[value.0] = buffers[overwritten.0];
+            for id in &access.writes {
+                if let Some(overwritten) = lifetimes.overwrites[id.0] {
+                    buffers[id.0] = buffers[overwritten.0];
                 }
-                let shape = list.shapes[value.0];
-                let end = lifetimes.end[value.0];
-                buffers[value.0].get_or_insert_with(|| {
+                let value = list.values[id.0];
+                let end = lifetimes.end[id.0];
+                buffers[id.0].get_or_insert_with(|| {
                     if now < backward_start && end >= backward_start {
-                        saved.push(shape);
+                        saved.push(BufferShape::new(value));
                         BufferId::Saved(saved.len() - 1)
-                    } else if now < backward_start || end == AFTER_THE_LIST {
-                        // Temporaries are idle during the backward pass. One can hold its result.
-                        BufferId::Temporary(temporaries.acquire(shape, now, end))
+                    } else if now < backward_start || end == AFTER_THE_LIST || value.form.is_some()
+                    {
+                        // The last call of a list may be fused with the first one of the next.
+                        let is_read_last = end == backward_start - 1;
+                        BufferId::Temporary(temporaries.acquire(value, now..=end, is_read_last))
                     } else {
-                        BufferId::Gradient(gradients.acquire(shape, now, end))
+                        BufferId::Gradient(gradients.acquire(value, now..=end, false))
                     }
                 });
             }
@@ -124,64 +128,15 @@ impl BufferPlan {
         buffer
     }
 
-    /// Whether `value` is saved, and read only by one operation and by its backward pass.
-    pub fn is_saved_for_one_op(&self, value: ValueId) -> bool {
-        self.readers[value.0] == 2 && matches!(self.buffer(value), BufferId::Saved(_))
-    }
-
     /// Whether the only reader of `value` may take its memory.
     pub fn is_disposable(&self, value: ValueId) -> bool {
         self.readers[value.0] == 1 && matches!(self.buffer(value), BufferId::Temporary(_))
     }
 }
 
-/// The values that one operation touches.
-struct Access {
-    reads: Vec<ValueId>,
-    /// The output comes first.
-    writes: Vec<ValueId>,
-    /// The operand that its kernel turns into the output.
-    in_place: Option<ValueId>,
-}
-
-impl Access {
-    fn forward(op: &Op) -> Self {
-        let signature = op.kind.signature();
-        Self {
-            reads: [op.inp].into_iter().chain(signature.operand).collect(),
-            writes: [op.out].into_iter().chain(op.extras()).collect(),
-            in_place: if signature.accumulates {
-                signature.operand
-            } else {
-                signature.is_in_place.then_some(op.inp)
-            },
-        }
-    }
-
-    fn backward(op: &BackwardOp) -> Self {
-        match *op {
-            BackwardOp::Gradient(gradient) => {
-                let incoming = [gradient.dout].into_iter().chain(gradient.existing);
-                let is_in_place = gradient.op.kind.signature().is_in_place;
-                Self {
-                    reads: incoming.chain(gradient.op.saved()).collect(),
-                    writes: vec![gradient.dinp],
-                    in_place: if is_in_place { Some(gradient.dout) } else { gradient.existing },
-                }
-            }
-            BackwardOp::Sum { a, b, sum } => {
-                Self { reads: vec![a, b], writes: vec![sum], in_place: Some(a) }
-            }
-            BackwardOp::Round { inp, out } => {
-                Self { reads: vec![inp], writes: vec![out], in_place: None }
-            }
-        }
-    }
-}
-
 /// All fields are indexed by value.
 struct Lifetimes {
-    /// How many operations read it.
+    /// How many calls read it.
     readers: Vec<usize>,
     /// The value whose buffer it takes over.
     overwrites: Vec<Option<ValueId>>,
@@ -190,7 +145,7 @@ struct Lifetimes {
 }
 
 impl Lifetimes {
-    fn new(list: &OpList, accesses: &[Access], fixed: &[Option<BufferId>]) -> Self {
+    fn new(list: &CallList, accesses: &[Access], fixed: &[Option<BufferId>]) -> Self {
         let mut readers = vec![0; fixed.len()];
         let mut last_use = vec![0; fixed.len()];
         for (now, access) in accesses.iter().enumerate() {
@@ -221,27 +176,47 @@ impl Lifetimes {
 
 /// Buffers that values with disjoint lifetimes share.
 struct Pool<'a> {
-    shapes: &'a mut Vec<ValueShape>,
+    shapes: &'a mut Vec<BufferShape>,
     /// For each buffer, the time from which it can be written again.
     free_from: Vec<usize>,
+    /// The buffers that the first call writes.
+    first: Vec<usize>,
 }
 
 impl<'a> Pool<'a> {
-    fn new(shapes: &'a mut Vec<ValueShape>) -> Self {
-        Self { free_from: vec![0; shapes.len()], shapes }
+    fn new(shapes: &'a mut Vec<BufferShape>) -> Self {
+        Self { free_from: vec![0; shapes.len()], shapes, first: Vec::new() }
     }
 
-    /// The index of a buffer for a value that lives from `now` until `end`. Adds one if necessary.
-    fn acquire(&mut self, shape: ValueShape, now: usize, end: usize) -> usize {
-        let is_free = |index: &usize| self.shapes[*index] == shape && self.free_from[*index] <= now;
+    /// The index of a buffer for a `value` with this `lifetime`. Adds one if necessary.
+    fn acquire(
+        &mut self,
+        value: Value,
+        lifetime: RangeInclusive<usize>,
+        avoids_first: bool,
+    ) -> usize {
+        let (now, end) = lifetime.into_inner();
+        let wanted = BufferShape::new(value);
+        let is_free = |index: &usize| {
+            let fits = match &self.shapes[*index] {
+                BufferShape::Operand(_) => value.form.is_some(),
+                tensor => *tensor == wanted,
+            };
+            fits && self.free_from[*index] <= now && !(avoids_first && self.first.contains(index))
+        };
         let index = (0..self.shapes.len()).find(is_free).unwrap_or(self.shapes.len());
-        if index == self.shapes.len() {
-            self.shapes.push(shape);
-            self.free_from.push(0);
+        match self.shapes.get_mut(index) {
+            Some(BufferShape::Operand(matrices)) => matrices.push(value.shape),
+            Some(BufferShape::Tensor(_)) => {}
+            None => {
+                self.shapes.push(wanted);
+                self.free_from.push(0);
+            }
         }
-        // One operation later than necessary: an addition may be fused into the next operation,
-        // which then still reads the addition's operands.
-        self.free_from[index] = end.saturating_add(2);
+        if now == 0 {
+            self.first.push(index);
+        }
+        self.free_from[index] = end.saturating_add(1);
         index
     }
 }
@@ -253,9 +228,10 @@ const AFTER_THE_LIST: usize = usize::MAX;
 mod tests {
     use neuroshard_kernels::ops::Profile;
     use proptest::prelude::*;
+    use proptest::sample::subsequence;
 
     use super::*;
-    use crate::program::{OpKind, WeightId};
+    use crate::program::{Fusion, Fusions, OpKind, WeightId, lower};
 
     /// A chain of operations with skip connections. Each choice is a kind and an earlier value.
     fn random_list(precision: Profile, choices: &[(usize, usize)]) -> OpList {
@@ -280,9 +256,9 @@ mod tests {
         })
     }
 
-    /// Runs `accesses` on buffers that hold the ids of values, and checks every read.
-    fn simulate(plan: &BufferPlan, memory: &mut Vec<(BufferId, ValueId)>, accesses: &[Access]) {
-        for access in accesses {
+    /// Runs `calls` on buffers that hold the ids of values, and checks every read.
+    fn simulate(plan: &BufferPlan, memory: &mut Vec<(BufferId, ValueId)>, calls: &[Call]) {
+        for access in calls.iter().map(Call::access) {
             for value in &access.reads {
                 assert!(memory.contains(&(plan.buffer(*value), *value)), "{value:?} is lost");
             }
@@ -302,23 +278,26 @@ mod tests {
         fn no_value_is_overwritten_before_its_last_read(
             choices in prop::collection::vec((0..7usize, 0..16usize), 0..12),
             precision in prop::sample::select(&[Profile::F32, Profile::Grid]),
+            fusions in subsequence(Vec::from_iter(Fusions::all().iter()), 0..=4),
         ) {
-            let list = random_list(precision, &choices);
-            let forward: Vec<_> = list.forward.iter().map(Access::forward).collect();
-            let backward: Vec<_> = list.backward.iter().map(Access::backward).collect();
+            let fusions = Fusions::from_iter::<Vec<Fusion>>(fusions);
+            let list = lower(&random_list(precision, &choices), fusions);
             let input = (BufferId::Input, OpList::INPUT);
 
             let plan = BufferPlan::for_inference(&list, &mut SharedBuffers::default());
-            simulate(&plan, &mut vec![input], &forward);
+            simulate(&plan, &mut vec![input], &list.forward);
 
             let plan = BufferPlan::for_training(&list, &mut SharedBuffers::default());
-            for ops in [list.forward.len(), list.recomputation().len()] {
+            let mut memory = vec![input];
+            simulate(&plan, &mut memory, &list.output_only);
+            prop_assert!(memory.contains(&(plan.buffer(list.output), list.output)));
+            for forward in [&list.forward, &list.recomputation] {
                 let mut memory = vec![input];
-                simulate(&plan, &mut memory, &forward[..ops]);
+                simulate(&plan, &mut memory, forward);
                 // Other lists and micro-batches run between the two passes.
                 memory.retain(|(it, _)| matches!(it, BufferId::Input | BufferId::Saved(_)));
                 memory.push((BufferId::StreamGradient, list.doutput));
-                simulate(&plan, &mut memory, &backward);
+                simulate(&plan, &mut memory, &list.backward);
                 prop_assert!(memory.contains(&(plan.buffer(list.dinput), list.dinput)));
             }
         }

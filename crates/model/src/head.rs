@@ -4,7 +4,8 @@
 use std::ops::Range;
 
 use half::bf16;
-use neuroshard_kernels::ops::matmul::{AccumulatorInit, SavedInput};
+use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::operand::{Multiply, Product, Rounding, multiply, prepare_both};
 use neuroshard_kernels::ops::{Kernels, OpError, Profile, cross_entropy, elementwise, matmul};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
@@ -71,8 +72,9 @@ impl LmHead<'_> {
         Ok(())
     }
 
-    /// Computes the losses and their gradients. Overwrites `dinp`, and may overwrite `inp`. `start`
-    /// selects whether `dweight` accumulates. That has only the rows that are trained.
+    /// Computes the losses and their gradients, and overwrites `dinp`. `start` selects whether
+    /// `dweight` accumulates. That has only the rows that are trained. `memory` is for the operands
+    /// of [`Call::PreparedHead`](crate::program::Call::PreparedHead).
     pub fn backward(
         &mut self,
         inp: &mut Tensor,
@@ -80,10 +82,16 @@ impl LmHead<'_> {
         dinp: &mut Tensor,
         dweight: &mut Tensor,
         start: AccumulatorInit,
+        mut memory: Option<[&mut Tensor; 4]>,
     ) -> Result<(), OpError> {
         for chunk in self.chunks(inp) {
             let start = if chunk.start == 0 { start } else { AccumulatorInit::Existing };
-            self.backward_chunk(chunk, inp, weight, dinp, dweight, start)?;
+            match &mut memory {
+                Some(memory) => {
+                    self.prepared_chunk(chunk, inp, weight, dinp, dweight, start, memory)?
+                }
+                None => self.backward_chunk(chunk, inp, weight, dinp, dweight, start)?,
+            }
         }
         Ok(())
     }
@@ -99,23 +107,16 @@ impl LmHead<'_> {
         start: AccumulatorInit,
     ) -> Result<(), OpError> {
         let Self { kernels, precision, .. } = *self;
-        // The entry serves only the head, so any number names its layer.
-        let weight = cached_weight(kernels, self.cache.as_deref_mut(), 0, weight)?;
+        let weights = cached_weight(kernels, self.cache.as_deref_mut(), LAYER, weight, precision)?;
         let order = target_rows(self.targets, &chunk, self.skips_masked_rows);
         let rows = order.computed(chunk.start);
-        let is_frozen = self.tokens.is_none() && dweight.shape().is_empty();
-        let is_fused = self.tokens.is_none() && !is_frozen && !order.skips_any();
-        let saved = if is_fused { SavedInput::ForBackward } else { SavedInput::Unchanged };
         let mut logits = logits_of(&mut self.logits, &rows);
         swap_rows(&order, &chunk, [inp, self.targets]);
-        let args = matmul::LinearForward {
-            out: logits.reborrow(),
-            inp: inp.view_mut().rows(rows.clone()),
-            saved,
-            weight,
-            precision,
-        };
-        matmul::linear_forward(kernels, args)?;
+        let operands = [inp.view().rows(rows.clone()).into(), weights[0]];
+        multiply(
+            kernels,
+            Multiply { out: logits.reborrow(), operands, product: LOGITS, precision },
+        )?;
         let args = cross_entropy::ForwardBackward {
             losses: self.losses.view_mut().rows(rows.clone()),
             logits: logits.reborrow(),
@@ -124,30 +125,58 @@ impl LmHead<'_> {
         };
         cross_entropy::forward_backward(kernels, args)?;
         swap_rows(&order, &chunk, [inp, self.targets]);
-        let inp = inp.view().rows(chunk.clone());
-        let gradient = matmul::LinearGradient { dweight: dweight.view_mut(), inp, saved, start };
-        let args = matmul::LinearBackward {
-            dinp: dinp.view_mut().rows(rows),
-            dout: logits.as_view(),
-            weight,
-            gradient: is_fused.then_some(gradient),
-            precision,
-        };
-        matmul::linear_backward(kernels, args)?;
+        let (out, operands) = (dinp.view_mut().rows(rows), [logits.as_view().into(), weights[1]]);
+        multiply(kernels, Multiply { out, operands, product: Product::BackwardInput, precision })?;
         order.scatter(kernels, self.losses.view_mut().rows(chunk.clone()))?;
         order.scatter(kernels, dinp.view_mut().rows(chunk.clone()))?;
-        if is_frozen || is_fused {
+        let is_frozen = self.tokens.is_none() && dweight.shape().is_empty();
+        if is_frozen {
             return Ok(());
         }
         let mut dlogits = logits_of(&mut self.logits, &chunk);
         order.scatter(kernels, dlogits.reborrow())?;
-        let dweight = dweight.view_mut();
+        let (dweight, inp) = (dweight.view_mut(), inp.view().rows(chunk));
         let args =
             matmul::BackwardWeight { dweight, dout: dlogits.as_view(), inp, precision, start };
         match &mut self.tokens {
             Some(tokens) => tokens.head_backward(kernels, args),
             None => matmul::backward_weight(kernels, args),
         }
+    }
+
+    /// [`Self::backward_chunk`] with prepared operands. It computes all rows.
+    fn prepared_chunk(
+        &mut self,
+        rows: Range<usize>,
+        inp: &Tensor,
+        weight: &Tensor,
+        dinp: &mut Tensor,
+        dweight: &mut Tensor,
+        start: AccumulatorInit,
+        [a, b, c, d]: &mut [&mut Tensor; 4],
+    ) -> Result<(), OpError> {
+        let Self { kernels, precision, .. } = *self;
+        let weights = cached_weight(kernels, self.cache.as_deref_mut(), LAYER, weight, precision)?;
+        let inp = inp.view().rows(rows.clone());
+        let inps = prepare_both(kernels, [c, d], inp, Rounding::Nearest, precision)?;
+        let mut logits = logits_of(&mut self.logits, &rows);
+        let operands = [inps[0], weights[0]];
+        multiply(
+            kernels,
+            Multiply { out: logits.reborrow(), operands, product: LOGITS, precision },
+        )?;
+        let args = cross_entropy::ForwardBackward {
+            losses: self.losses.view_mut().rows(rows.clone()),
+            logits: logits.reborrow(),
+            targets: self.targets.view().rows(rows.clone()),
+            scale: self.loss_scale,
+        };
+        cross_entropy::forward_backward(kernels, args)?;
+        let douts = prepare_both(kernels, [a, b], logits.as_view(), Rounding::Dithered, precision)?;
+        let (out, operands) = (dinp.view_mut().rows(rows), [douts[0], weights[1]]);
+        multiply(kernels, Multiply { out, operands, product: Product::BackwardInput, precision })?;
+        let (out, product) = (dweight.view_mut(), Product::BackwardWeight(start));
+        multiply(kernels, Multiply { out, operands: [douts[1], inps[1]], product, precision })
     }
 
     /// The rows of `inp`, in chunks that fit into the buffer of logits and into one call.
@@ -161,6 +190,10 @@ impl LmHead<'_> {
         self.sums.parts(inp.shape()[0]).flat_map(split).collect()
     }
 }
+
+const LOGITS: Product = Product::Forward(AccumulatorInit::Zero);
+/// The head's entry in the weight cache serves no other layer, so any number names it.
+const LAYER: usize = 0;
 
 /// Which rows of `chunk` to compute. A GPU computes all, because it replays launches whose shapes
 /// repeat.

@@ -17,6 +17,7 @@ mod executor;
 mod growth;
 mod head;
 mod lora;
+mod lowered;
 mod memory;
 mod neurollm;
 pub mod optim;
@@ -52,7 +53,8 @@ pub use params::{
 };
 pub use pass::{ModelContext, Pass, rotary_tables};
 pub use program::{
-    BackwardOp, ModelProgram, Op, OpGradient, OpKind, OpList, StackedFactors, ValueId, WeightId,
+    BackwardOp, Fusion, Fusions, ModelProgram, Op, OpGradient, OpKind, OpList, StackedFactors,
+    ValueId, WeightId,
 };
 pub use rope_scaling::{RopeScaling, RopeType, Yarn};
 pub use weight_cache::{BlockOrder, CachedLayers, WeightCache};

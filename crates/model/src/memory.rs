@@ -3,14 +3,17 @@
 //! Weights are counted in elements, activations in bytes, both as u128 so that no config can
 //! overflow them. `parallel::RankMemory` determines which parts a rank stores.
 
+use neuroshard_kernels::gpu_memory;
+use neuroshard_kernels::ops::attention::Extents;
 use neuroshard_kernels::ops::{DeviceType, OperandFormat, Profile};
 
-use super::activations::{gpu_logit_rows, logit_rows};
-use super::buffer_plan::TrainingBuffers;
+use super::activations::{ActivationMode, ActivationSpec, gpu_logit_rows, logit_rows};
+use super::buffer_plan::BufferShape;
 use super::config::Dims;
 use super::lora::{LoraScratch, TokenGradients};
-use super::params::BlockParams;
-use super::program::{ModelProgram, ValueShape};
+use super::lowered::{BatchShape, LoweredModel};
+use super::params::{BlockMatrix, BlockParams};
+use super::program::{BackwardOp, Call, CallList, Fusions, OpKind, ValueId, ValueShape};
 
 /// Elements of the tensors that store a model's weights. Gradients and moments have the same sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,15 +71,15 @@ pub struct ActivationSizes {
     pub logits: u128,
     /// The packed operands of a matmul.
     pub packing: u128,
-    /// The rounded operands of one operation, which only GPUs store, and only in `grid`.
+    /// The scratch memory in which a GPU rounds the operands of a forward pass.
     pub gpu_rounding: u128,
-    /// The same in the training of blocks, which rounds an output gradient both ways at once.
+    /// What rounded operands add to the training of blocks on a GPU, prepared or in scratch memory.
     pub gpu_block_rounding: u128,
-    /// The same for the head.
+    /// The same with the head.
     pub gpu_head_rounding: u128,
     /// What a GPU's larger chunks of logits add to [`Self::logits`] in training.
     pub gpu_logits: u128,
-    /// What a GPU's pages add to [`Self::block`].
+    /// What a GPU's pages and padded rows add to [`Self::block`].
     pub gpu_block_padding: u128,
     /// The same for [`Self::residual`].
     pub gpu_residual_padding: u128,
@@ -92,37 +95,140 @@ impl ActivationSizes {
         let at_once = logit_rows(dims, precision, rows) as u128;
         let each = precision.activation_dtype().size_bytes() as u128;
         let [bias, norm] = [dims.qkv_bias, dims.qk_norm].map(|has| u128::from(has) * n);
-        let bytes_per_token = |shape: &ValueShape| {
-            let (dtype, extents) = shape.resolve(dims, precision, 1, 1);
-            (dtype.size_bytes() * extents.iter().product::<usize>()) as u128
+        let on_gpu = gpu_logit_rows(dims, precision, rows);
+        let sizes = Sizes(BatchShape { dims, precision, sequences, seq_len, logit_rows: on_gpu });
+        let plain = sizes.lower(DeviceType::Cpu, dims.layers);
+        let [without_head, with_head] =
+            [0, dims.layers].map(|end| sizes.lower(DeviceType::Gpu, end));
+        let block = sizes.sum(&plain.block.plan.saved);
+        let temporaries = sizes.sum(&plain.shared.temporaries);
+        let gpu_rounding = sizes.scratch(&plain, |calls| &calls.forward);
+        let in_training = |lowered: &LoweredModel| {
+            let scratch = sizes.scratch(lowered, |calls| &calls.backward).max(gpu_rounding);
+            sizes.sum(&lowered.shared.temporaries) - temporaries + scratch.max(sizes.muon_scratch())
         };
-        let bytes = |shapes: &[ValueShape]| n * shapes.iter().map(bytes_per_token).sum::<u128>();
-        let padding = |shape: &ValueShape| page_padding(n * bytes_per_token(shape));
-        let buffers = TrainingBuffers::new(&ModelProgram::new(dims, precision));
-        let on_gpu = gpu_logit_rows(dims, precision, rows) as u128;
-        let is_grid = u128::from(precision.rounds_operands());
-        let gpu_rounding = is_grid * gpu_rounding_bytes(dims, n, at_once);
-        let [in_blocks, in_head] = linear_backward_bytes(dims, n, on_gpu);
+        let in_pages = |shape| sizes.bytes(shape) + page_padding(sizes.bytes(shape));
+        let residual = sizes.bytes(&BufferShape::Tensor(ValueShape::Stream));
         Self {
-            block: bytes(&buffers.block.saved),
-            head: bytes(&buffers.head.saved),
-            temporaries: bytes(&buffers.shared.temporaries)
+            block,
+            head: sizes.sum(&plain.head.plan.saved),
+            temporaries: temporaries
                 + LoraScratch::predict_bytes(dims, precision, n)
                 + TokenGradients::predict_bytes(dims, precision, n),
             qkv_scratch: bias * (each * (w + 1) + F32_BYTES)
                 + norm * (each * w + 2 * F32_BYTES * (heads + 2 * kv_heads)),
-            residual: bytes(&[ValueShape::Stream]),
+            residual,
             tokens: F32_BYTES * n,
-            gradients: bytes(&buffers.shared.gradients),
+            gradients: sizes.sum(&plain.shared.gradients),
             logits: each * at_once * v,
             packing: packed_bytes(precision),
             gpu_rounding,
-            gpu_block_rounding: gpu_rounding.max(is_grid * in_blocks),
-            gpu_head_rounding: is_grid * in_head,
-            gpu_logits: each * (on_gpu - at_once) * v,
-            gpu_block_padding: buffers.block.saved.iter().map(padding).sum(),
-            gpu_residual_padding: padding(&ValueShape::Stream),
+            gpu_block_rounding: in_training(&without_head),
+            gpu_head_rounding: in_training(&with_head),
+            gpu_logits: each * (on_gpu as u128 - at_once) * v,
+            gpu_block_padding: with_head.block.plan.saved.iter().map(in_pages).sum::<u128>()
+                - block,
+            gpu_residual_padding: page_padding(residual),
         }
+    }
+}
+
+/// The bytes of a micro-batch's buffers, and of the scratch memory of its calls on a GPU.
+struct Sizes<'a>(BatchShape<'a>);
+
+impl Sizes<'_> {
+    /// The calls of a stage that ends with the block before `end`.
+    fn lower(&self, device: DeviceType, end: usize) -> LoweredModel {
+        let BatchShape { dims, precision, sequences, seq_len, .. } = self.0;
+        let spec = ActivationSpec {
+            sequences,
+            seq_len,
+            layers: 0..end,
+            activation_mode: ActivationMode::Stored,
+            precision,
+            fusions: Fusions::fastest(device, precision),
+        };
+        let mut lowered = LoweredModel::new(dims, &spec);
+        if end < dims.layers {
+            lowered.head.calls.backward.clear();
+        }
+        lowered
+    }
+
+    fn rows(&self) -> u128 {
+        self.0.sequences as u128 * self.0.seq_len as u128
+    }
+
+    fn sum(&self, shapes: &[BufferShape]) -> u128 {
+        shapes.iter().map(|shape| self.bytes(shape)).sum()
+    }
+
+    fn bytes(&self, shape: &BufferShape) -> u128 {
+        match shape {
+            BufferShape::Tensor(shape) => {
+                let (dtype, extents) = shape.resolve(self.0.dims, self.0.precision, 1, 1);
+                self.rows() * (dtype.size_bytes() * extents.iter().product::<usize>()) as u128
+            }
+            BufferShape::Operand(matrices) => {
+                let bytes = matrices.iter().map(|shape| {
+                    let [rows, columns] = self.0.matrix(*shape);
+                    gpu_memory::operand_bytes(self.0.precision, rows as u128, columns)
+                });
+                bytes.max().unwrap_or(0)
+            }
+        }
+    }
+
+    /// The most that one call of a `pass` takes.
+    fn scratch(&self, lowered: &LoweredModel, pass: fn(&CallList) -> &[Call]) -> u128 {
+        let lists = [&lowered.block.calls, &lowered.head.calls].into_iter();
+        let bytes = lists.flat_map(|list| pass(list).iter().map(|call| self.of_call(list, call)));
+        bytes.max().unwrap_or(0)
+    }
+
+    /// A matmul rounds the operands that are not prepared. A weight may not be in the cache.
+    fn of_call(&self, list: &CallList, call: &Call) -> u128 {
+        let matrix = |value: ValueId| self.0.matrix(list.values[value.0].shape);
+        let rounded = |value: ValueId| match list.values[value.0].form {
+            Some(_) => 0,
+            None => self.rounding(matrix(value)),
+        };
+        let weight = |inp, out| self.rounding([matrix(out)[1], matrix(inp)[1]]);
+        let multiplies = |kind: OpKind| kind.signature().name.starts_with("matmul");
+        match *call {
+            Call::Forward(op) if op.kind == OpKind::Attention => self.attention()[0],
+            Call::Forward(op) if multiplies(op.kind) => rounded(op.inp) + weight(op.inp, op.out),
+            Call::Backward(BackwardOp::Gradient(it)) if it.op.kind == OpKind::Attention => {
+                self.attention()[1]
+            }
+            Call::Backward(BackwardOp::Gradient(it)) if multiplies(it.op.kind) => {
+                rounded(it.dout) + weight(it.dinp, it.dout).max(rounded(it.op.inp))
+            }
+            Call::InputGradient { dinp, dout, .. } => rounded(dout) + weight(dinp, dout),
+            Call::WeightGradient { dout, inp, .. } => rounded(dout) + rounded(inp),
+            Call::PreparedHead { gradient, .. } => weight(gradient.dinp, gradient.dout),
+            _ => 0,
+        }
+    }
+
+    /// Muon multiplies a matrix by a square with its shorter side.
+    fn muon_scratch(&self) -> u128 {
+        let bytes = BlockMatrix::all(self.0.dims).into_iter().map(|matrix| {
+            let [rows, columns] = matrix.shape();
+            self.rounding([rows, columns]) + self.rounding([rows.min(columns); 2])
+        });
+        bytes.max().unwrap_or(0)
+    }
+
+    fn rounding(&self, [rows, columns]: [usize; 2]) -> u128 {
+        gpu_memory::rounding_bytes(self.0.precision, rows as u128, columns)
+    }
+
+    fn attention(&self) -> [u128; 2] {
+        let BatchShape { dims, precision, sequences, seq_len, .. } = self.0;
+        let Dims { heads, kv_heads, head_dim, .. } = *dims;
+        let extents = Extents { sequences, seq_len, heads, kv_heads, head_dim };
+        gpu_memory::attention_bytes(precision, extents, self.rows())
     }
 }
 
@@ -133,33 +239,6 @@ pub fn page_padding(bytes: u128) -> u128 {
         0 => bytes.next_multiple_of(GPU_PAGE_BYTES) - bytes,
         per_page => GPU_PAGE_BYTES / per_page - bytes,
     }
-}
-
-/// The largest scratch memory of a matmul or of attention on `n` rows, in `grid` on a GPU.
-fn gpu_rounding_bytes(dims: &Dims, n: u128, logit_rows: u128) -> u128 {
-    let [c, f, v, w, hd] =
-        [dims.width, dims.ffn, dims.vocab, dims.qkv_width(), dims.heads_width()].map(|x| x as u128);
-    // Each matmul of a linear layer rounds two of its input, its weight and its output.
-    let linear = |rows: u128, o: u128| (o * c + rows * o.max(c)).max(rows * (o + c));
-    let muon = |o: u128| o * c + o.min(c).pow(2);
-    let blocks = [w, hd, 2 * f].map(|o| linear(n, o).max(muon(o)));
-    // q, k, v and dout, rounded in both directions, with padded heads; lse and delta.
-    let heads = 2 * (dims.heads + dims.kv_heads) as u128;
-    let attention = n * heads * (2 * dims.head_dim.next_multiple_of(64) as u128 + 4);
-    2 * blocks.into_iter().fold(attention.max(linear(logit_rows, v)), u128::max)
-}
-
-/// The largest scratch memory of a linear layer's backward pass on `n` rows, in `grid` on a GPU:
-/// in a block, and in the head.
-fn linear_backward_bytes(dims: &Dims, n: u128, logit_rows: u128) -> [u128; 2] {
-    let [c, f, v, w, hd] =
-        [dims.width, dims.ffn, dims.vocab, dims.qkv_width(), dims.heads_width()].map(|x| x as u128);
-    // A frozen weight has no gradient, so the output gradient is rounded only by rows.
-    let copies = if dims.lora.is_some() { 1 } else { 2 };
-    // Those copies, and the weight or the input.
-    let linear = |(rows, i, o): (u128, u128, u128)| copies * rows * o + i * o.max(rows);
-    let block = [(n, c, w), (n, hd, c), (n, c, 2 * f), (n, f, c)].map(linear);
-    [2 * block.into_iter().fold(0, u128::max), 2 * linear((logit_rows, c, v))]
 }
 
 /// The most bytes that one CPU thread packs for a matmul. Only GPUs compute `bf16`, and they pack

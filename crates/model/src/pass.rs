@@ -15,12 +15,13 @@ use neuroshard_kernels::ops::{
 use neuroshard_kernels::tensor::{Tensor, View};
 
 use super::activations::{ActivationMode, MicroBatchActivations, Scratch};
-use super::buffer_plan::{BufferId, BufferPlan, TrainingBuffers};
+use super::buffer_plan::{BufferId, BufferPlan};
 use super::config::Dims;
 use super::executor::{Executor, WeightGradients};
+use super::lowered::BatchShape;
 use super::neurollm::MicroBatch;
 use super::params::HeadParams;
-use super::program::{ModelProgram, Op};
+use super::program::{Call, ModelProgram, Op};
 use super::{ModelError, WithContext};
 
 /// The sizes of a model, its profile, its program and its rotary tables.
@@ -29,7 +30,6 @@ pub struct ModelContext {
     dims: Dims,
     precision: Profile,
     program: ModelProgram,
-    buffers: TrainingBuffers,
     cos: Tensor,
     sin: Tensor,
 }
@@ -52,7 +52,6 @@ pub struct Pass<'a> {
     /// Tokens in a sequence (T).
     pub seq_len: usize,
     pub(super) program: &'a ModelProgram,
-    pub(super) buffers: &'a TrainingBuffers,
 }
 
 impl ModelContext {
@@ -73,8 +72,7 @@ impl ModelContext {
         let cos = load(cos).with_context(|| "rotary tables".into())?;
         let sin = load(sin).with_context(|| "rotary tables".into())?;
         let program = ModelProgram::new(&dims, precision);
-        let buffers = TrainingBuffers::new(&program);
-        Ok(Self { dims, precision, program, buffers, cos, sin })
+        Ok(Self { dims, precision, program, cos, sin })
     }
 
     /// The sizes of the model.
@@ -112,9 +110,9 @@ impl ModelContext {
         if seq_len > self.positions() {
             return Err(ModelError::TooLong { tokens: seq_len, room: self.positions() });
         }
-        let Self { dims, precision, program, buffers, cos, sin } = self;
+        let Self { dims, precision, program, cos, sin } = self;
         let precision = *precision;
-        Ok(Pass { kernels, dims, precision, cos, sin, sequences, seq_len, program, buffers })
+        Ok(Pass { kernels, dims, precision, cos, sin, sequences, seq_len, program })
     }
 }
 
@@ -169,23 +167,33 @@ impl Pass<'_> {
         acts: &mut MicroBatchActivations,
         scratch: &mut Scratch,
     ) -> Result<(), ModelError> {
-        let block = &self.program.block;
-        let has_cuts = acts.mode != ActivationMode::ForwardOnly;
+        let mode = acts.mode;
         let mut executor = Executor::new(*self, layers.start, acts, scratch);
-        for (layer, weights) in layers.zip(weights) {
-            executor.switch_to(layer);
-            executor.forward(&block.forward, weights)?;
+        let lowered = executor.lowered;
+        let block = &lowered.block.calls;
+        let calls =
+            if mode == ActivationMode::Recomputed { &block.output_only } else { &block.forward };
+        let mut entry = None;
+        for (layer, weights) in layers.clone().zip(weights) {
+            executor.enter(layer, entry, weights)?;
+            let first = usize::from(entry.is_some());
+            let is_cut = mode != ActivationMode::ForwardOnly && self.dims.is_cut(layer + 1);
+            entry = match layer + 1 < layers.end {
+                _ if is_cut => None,
+                true => lowered.block.entry,
+                false => head.and(lowered.head.entry),
+            };
+            executor.forward(&calls[first..calls.len() - usize::from(entry.is_some())], weights)?;
             let copied = executor.workspace.copy_to(block.output, BufferId::Output);
             copied.with_context(|| executor.place("output"))?;
-            if has_cuts && self.dims.is_cut(layer + 1) {
+            if is_cut {
                 self.cut(layer + 1, &mut executor, BufferId::Output)?;
             }
         }
-        if let Some(head) = head {
-            executor.switch_to(self.dims.layers);
-            executor.forward(self.program.head.recomputation(), &head.into_vec())?;
-        }
-        executor.workspace.flush().with_context(|| executor.place("residual add"))
+        let Some(weights) = head.map(HeadParams::into_vec) else { return Ok(()) };
+        executor.enter(self.dims.layers, entry, &weights)?;
+        let first = usize::from(entry.is_some());
+        executor.forward(&lowered.head.calls.recomputation[first..], &weights)
     }
 
     /// Runs the head up to the input of the LM head. [`Self::losses`] or [`Self::head_backward`]
@@ -207,7 +215,7 @@ impl Pass<'_> {
         scratch: &mut Scratch,
     ) -> Result<(), ModelError> {
         let mut executor = Executor::new(*self, self.dims.layers, acts, scratch);
-        executor.forward(&[self.lm_head_op()], &weights.into_vec())
+        executor.forward(&[Call::Forward(self.lm_head_op())], &weights.into_vec())
     }
 
     /// Like [`Self::losses`], but returns the logits `(N, V)` instead.
@@ -244,7 +252,7 @@ impl Pass<'_> {
         visit: &mut dyn FnMut(Vec<f32>),
     ) -> Result<(), OpError> {
         let mut executor = Executor::new(*self, self.dims.layers, acts, scratch);
-        let [inp] = executor.workspace.get([self.lm_head_op().inp])?;
+        let [inp] = executor.workspace.get([self.lm_head_op().inp]);
         executor.lm_head.visit_logits(inp, lm_head, visit)
     }
 
@@ -262,7 +270,7 @@ impl Pass<'_> {
         let mut grads = WeightGradients { tensors: grads.into_vec(), start };
         let mut executor = Executor::new(*self, self.dims.layers, acts, scratch);
         executor.lm_head.loss_scale = scale;
-        executor.backward(&self.program.head, &weights.into_vec(), &mut grads)
+        executor.backward(&weights.into_vec(), &mut grads)
     }
 
     /// Adds the gradients of block `layer` to `grads`, unless `start` overwrites the matrices. The
@@ -276,14 +284,13 @@ impl Pass<'_> {
         grads: Vec<&mut Tensor>,
         start: AccumulatorInit,
     ) -> Result<(), ModelError> {
-        let block = &self.program.block;
         let mut grads = WeightGradients { tensors: grads, start };
         let recomputes = acts.mode == ActivationMode::Recomputed;
         let mut executor = Executor::new(*self, layer, acts, scratch);
         if recomputes {
-            executor.recompute(block.recomputation(), weights)?;
+            executor.forward(&executor.lowered.block.calls.recomputation, weights)?;
         }
-        executor.backward(block, weights, &mut grads)?;
+        executor.backward(weights, &mut grads)?;
         if self.dims.is_cut(layer) {
             self.cut(layer, &mut executor, BufferId::StreamGradient)?;
         }
@@ -298,9 +305,7 @@ impl Pass<'_> {
         stream: BufferId,
     ) -> Result<(), ModelError> {
         let stream = executor.workspace.buffer(stream);
-        stream
-            .and_then(|stream| cut::round(self.kernels, stream.view_mut()))
-            .with_context(|| format!("block {layer}, cut"))
+        cut::round(self.kernels, stream.view_mut()).with_context(|| format!("block {layer}, cut"))
     }
 
     /// Adds the gradient of the embedding's trained rows to `dtable`, from the last stream.
@@ -339,7 +344,8 @@ impl Pass<'_> {
     ) -> Vec<(String, &'t Tensor)> {
         let output = &acts.residuals[acts.residual_index(layer + 1)];
         let place = format!("of layer {layer}");
-        results(&self.program.block.forward, &self.buffers.block, &scratch.block, output, &place)
+        let plan = &acts.lowered.block.plan;
+        results(&self.program.block.forward, plan, &scratch.block, output, &place)
     }
 
     /// Like [`Self::block_results`], after [`Self::losses`]. The last result is the losses.
@@ -349,12 +355,18 @@ impl Pass<'_> {
         scratch: &'t Scratch,
     ) -> Vec<(String, &'t Tensor)> {
         let ops = &self.program.head.forward;
-        results(ops, &self.buffers.head, &scratch.head, &acts.losses, "after the last layer")
+        results(ops, &acts.lowered.head.plan, &scratch.head, &acts.losses, "after the last layer")
     }
 
     fn lm_head_op(&self) -> Op {
         let ops = &self.program.head.forward;
         ops[ops.len() - 1]
+    }
+
+    /// The shape of the micro-batch, for the operands of its blocks.
+    pub(super) fn batch_shape(&self) -> BatchShape<'_> {
+        let Self { dims, precision, sequences, seq_len, .. } = *self;
+        BatchShape { dims, precision, sequences, seq_len, logit_rows: 0 }
     }
 
     pub(super) fn extents(&self) -> attention::Extents {

@@ -29,13 +29,13 @@ impl TokenSums {
     /// The rows of each call of a matmul, of `rows` in all. Sequences of whole groups give the same
     /// chain in one call, which reads and writes the gradient only once.
     pub fn parts(self, rows: usize) -> impl Iterator<Item = Range<usize>> {
-        let calls = if self.is_one_call(rows) { 1 } else { self.calls };
+        let calls = if self.is_one_call(rows / self.calls) { 1 } else { self.calls };
         (0..calls).map(move |i| i * rows / calls..(i + 1) * rows / calls)
     }
 
-    /// Whether one matmul gives the weight gradient of all `rows`.
-    pub fn is_one_call(self, rows: usize) -> bool {
-        self.calls == 1 || rows.is_multiple_of(self.calls * self.group_len)
+    /// Whether one matmul gives the weight gradient of all sequences, which have `seq_len` rows.
+    pub fn is_one_call(self, seq_len: usize) -> bool {
+        self.calls == 1 || seq_len.is_multiple_of(self.group_len)
     }
 
     /// [`matmul::backward_weight`] of the micro-batch.

@@ -1,6 +1,6 @@
 //! Weights that a GPU has rounded to the grid, kept for all micro-batches of a batch.
 //!
-//! Without the cache, every matmul rounds its weight again. The cache holds two bf16 copies of a
+//! Without the cache, every matmul rounds its weight again. The cache holds both forms of a
 //! matrix, so it covers only as many layers as spare memory allows. It never affects results.
 //!
 //! A copy cannot become stale, because none outlives the passes of one batch, during which the
@@ -9,9 +9,10 @@
 
 use std::ops::Range;
 
-use neuroshard_kernels::ops::matmul::LinearWeight;
-use neuroshard_kernels::ops::{Kernels, OpError, matmul};
-use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_kernels::gpu_memory;
+use neuroshard_kernels::ops::operand::{Operand, Rounding, prepare_both};
+use neuroshard_kernels::ops::{Kernels, OpError, Profile};
+use neuroshard_kernels::tensor::Tensor;
 
 use super::config::Dims;
 use super::params::BlockParams;
@@ -24,6 +25,7 @@ pub struct CachedLayers {
     /// Whether all blocks take turns in the memory of the first.
     is_shared: bool,
     has_head: bool,
+    precision: Profile,
 }
 
 /// The order in which the passes visit the blocks.
@@ -39,22 +41,30 @@ impl CachedLayers {
     /// As much of the stage with the blocks `layers` as fits into `room_bytes`. The head comes
     /// first, because each chunk of logits reads it. LoRA caches nothing, since its purpose is to
     /// save memory.
-    pub fn within(dims: &Dims, layers: Range<usize>, order: BlockOrder, room_bytes: u64) -> Self {
+    pub fn within(
+        dims: &Dims,
+        precision: Profile,
+        layers: Range<usize>,
+        order: BlockOrder,
+        room_bytes: u64,
+    ) -> Self {
         if dims.lora.is_some() {
             return Self::default();
         }
         let room = u128::from(room_bytes);
-        let has_head = layers.end == dims.layers && head_bytes(dims) <= room;
-        let room = room - u128::from(has_head) * head_bytes(dims);
+        let has_head = layers.end == dims.layers && head_bytes(dims, precision) <= room;
+        let room = room - u128::from(has_head) * head_bytes(dims, precision);
         let is_shared = order == BlockOrder::BreadthFirst;
         let wanted = if is_shared { 1 } else { layers.len() };
-        let blocks = (room / block_bytes(dims).max(1)).min(wanted as u128) as usize;
-        Self { blocks, is_shared, has_head }
+        let blocks = (room / block_bytes(dims, precision).max(1)).min(wanted as u128) as usize;
+        Self { blocks, is_shared, has_head, precision }
     }
 
     /// The device memory of their cache.
     pub fn size_bytes(self, dims: &Dims) -> u128 {
-        self.blocks as u128 * block_bytes(dims) + u128::from(self.has_head) * head_bytes(dims)
+        let Self { blocks, has_head, precision, .. } = self;
+        blocks as u128 * block_bytes(dims, precision)
+            + u128::from(has_head) * head_bytes(dims, precision)
     }
 }
 
@@ -77,7 +87,8 @@ pub(super) struct BlockCache {
 /// The memory for the copies of one matrix.
 #[derive(Debug)]
 pub(super) struct CacheEntry {
-    rounded: Tensor,
+    /// By rows, and by columns.
+    forms: [Tensor; 2],
     /// The layer whose matrix it holds, if any.
     layer: Option<usize>,
 }
@@ -91,8 +102,9 @@ impl WeightCache {
         cached: CachedLayers,
     ) -> Result<Self, OpError> {
         let entry = |shape: [usize; 2]| {
-            let rounded = kernels.zeros(DType::Bf16, &matmul::rounded_weight_shape(shape))?;
-            Ok::<_, OpError>(CacheEntry { rounded, layer: None })
+            let len = kernels.operand_len(cached.precision, shape);
+            let form = || kernels.zeros(cached.precision.activation_dtype(), &[len]);
+            Ok::<_, OpError>(CacheEntry { forms: [form()?, form()?], layer: None })
         };
         let block = |_| block_matrices(dims).map(|shape| shape.map(entry).transpose()).collect();
         let entries = (0..cached.blocks).map(block).collect::<Result<_, _>>()?;
@@ -118,19 +130,21 @@ impl BlockCache {
     }
 }
 
-/// The matrix `values` of `layer`, with the copies in `entry`. They are written at the first use.
+/// The matrix `values` of `layer`, for the forward pass and for the input gradient. An `entry` has
+/// both prepared, from their first use on.
 pub(super) fn cached_weight<'a>(
     kernels: &dyn Kernels,
     entry: Option<&'a mut CacheEntry>,
     layer: usize,
     values: &'a Tensor,
-) -> Result<LinearWeight<'a>, OpError> {
-    let Some(entry) = entry else { return Ok(values.view().into()) };
+    precision: Profile,
+) -> Result<[Operand<'a>; 2], OpError> {
+    let Some(entry) = entry else { return Ok([values.view().into(); 2]) };
     if entry.layer != Some(layer) {
-        matmul::round_weight(kernels, entry.rounded.view_mut(), values.view())?;
+        prepare_both(kernels, entry.forms.each_mut(), values.view(), Rounding::Nearest, precision)?;
         entry.layer = Some(layer);
     }
-    Ok(LinearWeight { values: values.view(), rounded: Some(entry.rounded.view()) })
+    Ok(Operand::both(entry.forms.each_ref(), &values.shape(), Rounding::Nearest))
 }
 
 /// The shape of each weight of a block, or `None` for a vector.
@@ -138,15 +152,14 @@ fn block_matrices(dims: &Dims) -> impl Iterator<Item = Option<[usize; 2]>> {
     BlockParams::shapes(dims).into_vec().into_iter().map(|shape| shape.try_into().ok())
 }
 
-fn block_bytes(dims: &Dims) -> u128 {
-    block_matrices(dims).flatten().map(entry_bytes).sum()
+fn block_bytes(dims: &Dims, precision: Profile) -> u128 {
+    block_matrices(dims).flatten().map(|shape| entry_bytes(shape, precision)).sum()
 }
 
-fn head_bytes(dims: &Dims) -> u128 {
-    entry_bytes([dims.vocab, dims.width])
+fn head_bytes(dims: &Dims, precision: Profile) -> u128 {
+    entry_bytes([dims.vocab, dims.width], precision)
 }
 
-fn entry_bytes(shape: [usize; 2]) -> u128 {
-    let [rows, columns] = matmul::rounded_weight_shape(shape);
-    DType::Bf16.size_bytes() as u128 * rows as u128 * columns as u128
+fn entry_bytes([rows, columns]: [usize; 2], precision: Profile) -> u128 {
+    2 * gpu_memory::operand_bytes(precision, rows as u128, columns)
 }

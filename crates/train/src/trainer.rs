@@ -208,7 +208,8 @@ impl Trainer {
         let dims = &self.plan.dims;
         let layers = self.state.layout.layers();
         let order = self.plan.job_shape().block_order();
-        let cached = CachedLayers::within(dims, layers.clone(), order, room_bytes);
+        let cached =
+            CachedLayers::within(dims, self.plan.precision, layers.clone(), order, room_bytes);
         *self.stage.weight_cache() = match WeightCache::new(kernels, dims, layers.start, cached) {
             Err(ops::OpError::Memory { .. }) => WeightCache::default(),
             cache => cache?,

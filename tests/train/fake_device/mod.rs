@@ -16,7 +16,7 @@ use neuroshard_kernels::backend::row_major::{TensorPacker, upload_embeddings};
 use neuroshard_kernels::ops::packing::{MatrixSpec, PackingBackend};
 use neuroshard_kernels::ops::{
     DeviceType, Kernels, OpError, Profile, adamw, attention, blas, cross_entropy, cut, digest,
-    elementwise, embedding, matmul, norm, quantize, rmsnorm, rope, swiglu,
+    elementwise, embedding, matmul, norm, operand, quantize, rmsnorm, rope, swiglu,
 };
 use neuroshard_kernels::tensor::{
     DType, DeviceBuffer, HostBuffer, Mem, MemMut, Tensor, View, ViewMut,
@@ -106,6 +106,8 @@ impl Kernels for FakeDevice {
         self.0.run_in_pool(work);
     }
 }
+
+impl operand::Kernel for FakeDevice {}
 
 impl elementwise::Kernel for FakeDevice {
     fn elementwise_fill(&self, out: ViewMut<'_>, value: f32) -> Result<(), OpError> {
@@ -240,17 +242,6 @@ impl rmsnorm::Kernel for FakeDevice {
         let inp = open(inp);
         let weight = open(weight);
         self.0.rmsnorm_forward(rmsnorm::Forward { out, rstd, inp, weight, eps })
-    }
-    fn rmsnorm_forward_residual(&self, args: rmsnorm::ForwardResidual<'_>) -> Result<(), OpError> {
-        self.0.rmsnorm_forward_residual(rmsnorm::ForwardResidual {
-            out: open_mut(args.out),
-            rstd: open_mut(args.rstd),
-            sum: open_mut(args.sum),
-            residual: open(args.residual),
-            inp: open(args.inp),
-            weight: open(args.weight),
-            eps: args.eps,
-        })
     }
     fn rmsnorm_backward(&self, args: rmsnorm::Backward<'_>) -> Result<(), OpError> {
         self.0.rmsnorm_backward(rmsnorm::Backward {

@@ -127,10 +127,14 @@ launch_params! {
     /// The tile of mma.sync. 0: 128 by 128 with 3 stages. 1: the same with 4. 2: 256 by 128 with 3
     /// in `bf16`, and 64 by 128 with 4 in `grid`, whose registers allow no larger one.
     matmul_mma_tile: "matmul" in Gpu, 0 of [0, 1, 2];
+    /// 1: one kernel rounds an operand by rows and by columns; 0: each has its own.
+    matmul_fused_rounding: "matmul" in Gpu, 1 of [0, 1];
     /// On Hopper, 1: attention uses wgmma and TMA; 0: mma.sync.
     attention_wgmma: "attention" in Gpu, 1 of [0, 1];
     /// Rows (and warps) in a block of RMSNorm.
     rmsnorm_rows: "rmsnorm" in Gpu, 8 of [1, 2, 4, 8, 16];
+    /// 1: one kernel adds to the residual stream and normalizes it; 0: each has its own.
+    rmsnorm_fused: "rmsnorm" in Gpu, 1 of [0, 1];
     /// Largest row of bf16 logits that is kept in shared memory, in KiB. 0: none is.
     cross_entropy_cache_kib: "cross_entropy" in Gpu, 100 of [0, 50, 64, 100, 200];
 }
@@ -139,7 +143,10 @@ impl Launches {
     /// The same parameters with the simplest kernels for the operation `op`.
     pub fn with_simplest_kernels(self, op: &str) -> Self {
         match op {
-            "matmul" => Self { matmul_wgmma: 0, matmul_mma_tile: 0, ..self },
+            "matmul" => {
+                Self { matmul_wgmma: 0, matmul_mma_tile: 0, matmul_fused_rounding: 0, ..self }
+            }
+            "rmsnorm" => Self { rmsnorm_fused: 0, ..self },
             "attention" => Self { attention_wgmma: 0, ..self },
             "cross_entropy" => Self { cross_entropy_cache_kib: 0, ..self },
             _ => self,

@@ -7,7 +7,6 @@ use neuroshard_base::crypto::Hash;
 
 use super::{Case, attention, matmul};
 use crate::ops::attention::Extents;
-use crate::ops::matmul::SavedInput;
 use crate::ops::{Kernels, OpError, Profile};
 
 /// The result for one case.
@@ -30,7 +29,7 @@ pub fn further_cases() -> Vec<Case> {
     let extents = Extents { sequences: 1, seq_len: 140, heads: 2, kv_heads: 1, head_dim: 64 };
     let steps = [0..136, 136..137, 137..140].map(|positions| [positions]);
     vec![
-        matmul::linear_case([264, 264, 72], SavedInput::ForBackward, false),
+        matmul::linear_case([264, 264, 72], false),
         matmul::packed_case([1, 270, 149]),
         matmul::packed_case([19, 270, 149]),
         attention::documents_case(extents, Profile::Grid, &[5, 135]),

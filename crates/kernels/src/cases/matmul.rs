@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use crate::ops::matmul::*;
+use crate::ops::operand::Rounding::{Dithered, Nearest};
+use crate::ops::operand::{Multiply, Product, multiply, prepare_both};
 use crate::ops::packing::{MatrixSource, MatrixSpec, MatrixUsage, WeightPacker};
 use crate::ops::{Profile, elementwise};
 use crate::tensor::DType;
@@ -102,42 +104,41 @@ pub fn backward_weight_case(shape: [usize; 3], precision: Profile, start: Accumu
     case.flops(flops(shape)).compute_bound()
 }
 
-/// A linear layer in `grid`, whose operands a GPU rounds both ways in one pass: forward, and
-/// backward with and without the weight gradient. If it `is_cached`, a GPU rounds the weight first.
-pub fn linear_case(shape: [usize; 3], saved: SavedInput, is_cached: bool) -> Case {
+/// A linear layer in `grid` with prepared operands, which a GPU rounds both ways in one pass:
+/// forward, and backward. The weight is prepared too if it `is_cached`.
+pub fn linear_case(shape: [usize; 3], is_cached: bool) -> Case {
     let [n, i, o] = shape;
     let precision = Profile::Grid;
     let [out, dinp, dinp_alone] = [[n, o], [n, i], [n, i]].map(|it| written(DType::Bf16, &it));
     let [values, dout] = [[o, i], [n, o]].map(|it| read(DType::Bf16, &it));
-    let [original, added] = [[n, i], [n, o]].map(|it| read_written(DType::Bf16, &it));
+    let [inp, added] = [[n, i], [n, o]].map(|it| read_written(DType::Bf16, &it));
     let dweight = read_written(DType::F32, &[o, i]);
-    let tensors = [out, dinp, dinp_alone, original, values, dout, added, dweight];
+    let tensors = [out, dinp, dinp_alone, inp, values, dout, added, dweight];
     Case::new("matmul", "linear", precision, &shape, tensors, move |k, tensors| {
-        let [out, dinp, dinp_alone, original, values, dout, added, dweight] = tensors;
-        let mut weight = LinearWeight::from(values.view());
-        let rounded = read(DType::Bf16, &rounded_weight_shape([o, i])).with_fill(Fill::NaN);
-        let mut rounded = rounded.make(k, 0)?;
-        if is_cached && k.is_gpu() {
-            round_weight(k, rounded.view_mut(), values.view())?;
-            weight.rounded = Some(rounded.view());
+        let [out, dinp, dinp_alone, inp, values, dout, added, dweight] = tensors;
+        // The layout of prepared operands depends on the device, so they are not compared.
+        let mut memory = Vec::new();
+        for shape in [[n, i], [n, o], [o, i]] {
+            let spec = read(DType::Bf16, &[k.operand_len(precision, shape)]).with_fill(Fill::NaN);
+            memory.push([spec.make(k, 0)?, spec.make(k, 0)?]);
         }
-        // What the forward pass saves in its input depends on the device, so that is not compared.
-        let mut copy = k.zeros(DType::Bf16, &[n, i])?;
-        elementwise::copy(k, copy.view_mut(), original.view())?;
-        // LoRA's frozen matmuls add to their output.
-        let start = AccumulatorInit::Existing;
-        let inp = original.view();
-        let args = Forward { out: added.view_mut(), inp, weight: values.view(), precision };
-        forward_from(k, args, start)?;
-        let inp = if saved == SavedInput::Unchanged { original } else { &mut copy };
-        let out = out.view_mut();
-        linear_forward(k, LinearForward { out, inp: inp.view_mut(), saved, weight, precision })?;
-        let gradient =
-            LinearGradient { dweight: dweight.view_mut(), inp: inp.view(), saved, start };
-        for (dinp, gradient) in [(dinp, Some(gradient)), (dinp_alone, None)] {
-            let dinp = dinp.view_mut();
-            let dout = dout.view();
-            linear_backward(k, LinearBackward { dinp, dout, weight, gradient, precision })?;
+        let [for_inp, for_dout, for_weight] = &mut memory[..] else { unreachable!("it has three") };
+        let inps = prepare_both(k, for_inp.each_mut(), inp.view(), Nearest, precision)?;
+        let douts = prepare_both(k, for_dout.each_mut(), dout.view(), Dithered, precision)?;
+        let mut weights = [values.view().into(); 2];
+        if is_cached {
+            weights = prepare_both(k, for_weight.each_mut(), values.view(), Nearest, precision)?;
+        }
+        let existing = AccumulatorInit::Existing;
+        for (out, operands, product) in [
+            (out, [inps[0], weights[0]], Product::Forward(AccumulatorInit::Zero)),
+            // LoRA's frozen matmuls add to their output.
+            (added, [inp.view().into(), values.view().into()], Product::Forward(existing)),
+            (dinp, [douts[0], weights[1]], Product::BackwardInput),
+            (dinp_alone, [dout.view().into(), weights[1]], Product::BackwardInput),
+            (dweight, [douts[1], inps[1]], Product::BackwardWeight(existing)),
+        ] {
+            multiply(k, Multiply { out: out.view_mut(), operands, product, precision })?;
         }
         Ok(())
     })

@@ -6,7 +6,7 @@
 
 use super::{Case, Selection, matmul};
 use crate::ops::Profile;
-use crate::ops::matmul::{AccumulatorInit, GRID_GROUP, SavedInput};
+use crate::ops::matmul::{AccumulatorInit, GRID_GROUP};
 
 /// How often the blocks of a launch fill the GPU, at least.
 pub const WAVES: usize = 3;
@@ -46,8 +46,8 @@ fn weight_gradient(shape: [usize; 3], precision: Profile) -> Case {
 fn roundings(slots: usize) -> Vec<Case> {
     let rows = GRID_GROUP * (2 * slots).div_ceil(COLUMNS.div_ceil(GRID_GROUP)) + 8;
     vec![
-        matmul::linear_case([rows, COLUMNS, 8], SavedInput::ForBackward, false),
-        matmul::linear_case([rows, 8, COLUMNS], SavedInput::ForBackward, false),
+        matmul::linear_case([rows, COLUMNS, 8], false),
+        matmul::linear_case([rows, 8, COLUMNS], false),
         weight_gradient([rows, COLUMNS, 8], Profile::Grid),
     ]
 }

@@ -4,9 +4,8 @@
 //! Threads and tiles divide the outputs, never k. So in [`Profile::F32`], a weight gradient that
 //! is summed over several micro-batches is bitwise identical to that of the whole batch.
 //!
-//! In [`Profile::Grid`], the chain adds the exact sums of groups of [`GRID_GROUP`] products. An
-//! operand's groups run along its rows in one matmul of a linear layer, and along its columns in
-//! another. [`linear_forward`] and [`linear_backward`] let a GPU round both ways in one pass.
+//! In [`Profile::Grid`], the chain adds the exact sums of groups of [`GRID_GROUP`] products. These
+//! functions round their operands themselves. [`operand`](super::operand) does that in advance.
 
 use super::packing::{MatrixSpec, MatrixUsage, PackedWeight, PackingBackend};
 use super::{Kernels, OpError, Profile, expect_matrix, expect_shape};
@@ -139,147 +138,6 @@ pub fn backward_weight(kernels: &dyn Kernels, args: BackwardWeight<'_>) -> Resul
     kernels.matmul_backward_weight(args)
 }
 
-/// The weight of a linear layer.
-#[derive(Clone, Copy, Debug)]
-pub struct LinearWeight<'a> {
-    /// `(O, I)`.
-    pub values: View<'a>,
-    /// What [`round_weight`] has made of `values`. Without it, each matmul rounds them itself.
-    pub rounded: Option<View<'a>>,
-}
-
-/// What [`linear_forward`] leaves in its input. [`linear_backward`] must be told the same.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SavedInput {
-    /// The input itself.
-    Unchanged,
-    /// A form that only [`linear_backward`] can read, with the same rows on the same device.
-    ForBackward,
-}
-
-/// Arguments of [`linear_forward`].
-#[derive(Debug)]
-pub struct LinearForward<'a> {
-    /// `(N, O)`, overwritten.
-    pub out: ViewMut<'a>,
-    /// `(N, I)`.
-    pub inp: ViewMut<'a>,
-    /// What `inp` holds afterwards.
-    pub saved: SavedInput,
-    pub weight: LinearWeight<'a>,
-    /// Rounding and summation order.
-    pub precision: Profile,
-}
-
-/// Arguments of [`linear_backward`].
-#[derive(Debug)]
-pub struct LinearBackward<'a> {
-    /// `(N, I)`, overwritten.
-    pub dinp: ViewMut<'a>,
-    /// `(N, O)`.
-    pub dout: View<'a>,
-    pub weight: LinearWeight<'a>,
-    /// `None` computes only `dinp`.
-    pub gradient: Option<LinearGradient<'a>>,
-    /// Rounding and summation order.
-    pub precision: Profile,
-}
-
-/// The weight gradient of [`linear_backward`].
-#[derive(Debug)]
-pub struct LinearGradient<'a> {
-    /// `(O, I)`, overwritten or accumulated into; see `start`.
-    pub dweight: ViewMut<'a>,
-    /// `(N, I)`, as [`linear_forward`] has left it.
-    pub inp: View<'a>,
-    /// What `inp` holds.
-    pub saved: SavedInput,
-    /// The start value of the chains.
-    pub start: AccumulatorInit,
-}
-
-/// The shape of the bf16 tensor that [`round_weight`] writes for a weight `(O, I)`: two copies
-/// whose rows are padded to 16 bytes.
-pub fn rounded_weight_shape([o, i]: [usize; 2]) -> [usize; 2] {
-    [2 * o, i.next_multiple_of(8)]
-}
-
-/// Rounds `weight (O, I)` to the grid by rows and by columns, for [`LinearWeight::rounded`].
-/// `out` has [`rounded_weight_shape`].
-///
-/// # Errors
-/// [`OpError::Unsupported`] on a CPU, which rounds its operands while it packs them.
-pub fn round_weight(
-    kernels: &dyn Kernels,
-    out: ViewMut<'_>,
-    weight: View<'_>,
-) -> Result<(), OpError> {
-    let shape = expect_matrix("matmul::round_weight weight", &weight.shape())?;
-    expect_shape("matmul::round_weight out", &out.shape(), &rounded_weight_shape(shape))?;
-    kernels.matmul_round_weight(out, weight)
-}
-
-/// Bitwise identical to [`forward`].
-pub fn linear_forward(kernels: &dyn Kernels, args: LinearForward<'_>) -> Result<(), OpError> {
-    let [n, _] = expect_matrix("matmul::linear_forward inp", &args.inp.shape())?;
-    let [o, i] = args.weight.checked_shape("matmul::linear_forward weight")?;
-    expect_shape("matmul::linear_forward inp", &args.inp.shape(), &[n, i])?;
-    expect_shape("matmul::linear_forward out", &args.out.shape(), &[n, o])?;
-    kernels.matmul_linear_forward(args)
-}
-
-/// Bitwise identical to [`backward_input`] and [`backward_weight`].
-pub fn linear_backward(kernels: &dyn Kernels, args: LinearBackward<'_>) -> Result<(), OpError> {
-    let [n, _] = expect_matrix("matmul::linear_backward dout", &args.dout.shape())?;
-    let [o, i] = args.weight.checked_shape("matmul::linear_backward weight")?;
-    expect_shape("matmul::linear_backward dout", &args.dout.shape(), &[n, o])?;
-    expect_shape("matmul::linear_backward dinp", &args.dinp.shape(), &[n, i])?;
-    if let Some(gradient) = &args.gradient {
-        expect_shape("matmul::linear_backward inp", &gradient.inp.shape(), &[n, i])?;
-        expect_shape("matmul::linear_backward dweight", &gradient.dweight.shape(), &[o, i])?;
-    }
-    kernels.matmul_linear_backward(args)
-}
-
-impl<'a> From<View<'a>> for LinearWeight<'a> {
-    /// A weight without rounded copies.
-    fn from(values: View<'a>) -> Self {
-        Self { values, rounded: None }
-    }
-}
-
-impl LinearWeight<'_> {
-    fn checked_shape(&self, what: &'static str) -> Result<[usize; 2], OpError> {
-        let shape = expect_matrix(what, &self.values.shape())?;
-        if let Some(rounded) = self.rounded {
-            expect_shape(what, &rounded.shape(), &rounded_weight_shape(shape))?;
-        }
-        Ok(shape)
-    }
-}
-
-impl LinearForward<'_> {
-    /// Runs the plain matmul, which leaves the input unchanged.
-    pub(crate) fn run_unfused(self, kernel: &(impl Kernel + ?Sized)) -> Result<(), OpError> {
-        let Self { out, inp, weight, precision, .. } = self;
-        kernel.matmul_forward(
-            Forward { out, inp: inp.as_view(), weight: weight.values, precision },
-            AccumulatorInit::Zero,
-        )
-    }
-}
-
-impl LinearBackward<'_> {
-    /// Runs the plain matmuls, after [`LinearForward::run_unfused`].
-    pub(crate) fn run_unfused(self, kernel: &(impl Kernel + ?Sized)) -> Result<(), OpError> {
-        let Self { dinp, dout, weight, gradient, precision } = self;
-        let weight = weight.values;
-        kernel.matmul_backward_input(BackwardInput { dinp, dout, weight, precision })?;
-        let Some(LinearGradient { dweight, inp, start, .. }) = gradient else { return Ok(()) };
-        kernel.matmul_backward_weight(BackwardWeight { dweight, dout, inp, precision, start })
-    }
-}
-
 /// Implemented by each backend. Shapes are already checked.
 pub trait Kernel {
     fn matmul_forward(&self, args: Forward<'_>, start: AccumulatorInit) -> Result<(), OpError>;
@@ -301,13 +159,4 @@ pub trait Kernel {
     }
     fn matmul_backward_input(&self, args: BackwardInput<'_>) -> Result<(), OpError>;
     fn matmul_backward_weight(&self, args: BackwardWeight<'_>) -> Result<(), OpError>;
-    fn matmul_round_weight(&self, _out: ViewMut<'_>, _weight: View<'_>) -> Result<(), OpError> {
-        Err(OpError::Unsupported { what: "matmul::round_weight", precision: Profile::Grid })
-    }
-    fn matmul_linear_forward(&self, args: LinearForward<'_>) -> Result<(), OpError> {
-        args.run_unfused(self)
-    }
-    fn matmul_linear_backward(&self, args: LinearBackward<'_>) -> Result<(), OpError> {
-        args.run_unfused(self)
-    }
 }

@@ -17,6 +17,7 @@ pub mod elementwise;
 pub mod embedding;
 pub mod matmul;
 pub mod norm;
+pub mod operand;
 pub mod packing;
 mod profile;
 pub mod quantize;
@@ -50,6 +51,7 @@ pub trait Kernels:
     + embedding::Kernel
     + matmul::Kernel
     + norm::Kernel
+    + operand::Kernel
     + quantize::Kernel
     + rmsnorm::Kernel
     + rope::Kernel
@@ -75,6 +77,8 @@ pub trait Kernels:
     fn run_in_pool(&self, work: &mut (dyn FnMut() + Send)) {
         work();
     }
+    /// Implements [`with_label`].
+    fn set_label(&self, _label: Option<&'static str>) {}
     /// Starts deferred work without waiting for it. Call it before waiting for another rank, or a
     /// GPU idles meanwhile.
     fn flush(&self) -> Result<(), OpError> {
@@ -130,6 +134,14 @@ pub fn run_in_pool<R: Send>(kernels: &dyn Kernels, work: impl FnOnce() -> R + Se
         Some(result) => result,
         None => unreachable!("`run_in_pool` runs its work"),
     }
+}
+
+/// Runs `work`, and tells a profiler that its operations belong to `label`, such as `qkv`.
+pub fn with_label<R>(kernels: &dyn Kernels, label: &'static str, work: impl FnOnce() -> R) -> R {
+    kernels.set_label(Some(label));
+    let result = work();
+    kernels.set_label(None);
+    result
 }
 
 /// The current memory use of a device.

@@ -11,7 +11,8 @@
 //! may have either type. See docs/internals/arithmetic.md, sections 5, 16.5 and 21.6.
 
 use super::{
-    Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape, expect_stream,
+    Kernels, OpError, elementwise, expect_activation, expect_dtype, expect_matrix, expect_shape,
+    expect_stream,
 };
 use crate::tensor::{DType, View, ViewMut};
 
@@ -146,6 +147,20 @@ pub fn backward_in_parts(
     kernels.rmsnorm_backward_in_parts(args, parts)
 }
 
+impl ForwardResidual<'_> {
+    /// The default body, and the definition: an addition, and then [`forward`].
+    pub(crate) fn run_unfused(self, kernel: &(impl Kernel + ?Sized)) -> Result<(), OpError> {
+        let Self { out, rstd, mut sum, residual, inp, weight, eps } = self;
+        if sum.dtype() == inp.dtype() {
+            kernel.elementwise_copy(sum.reborrow(), inp)?;
+        } else {
+            kernel.elementwise_widen(sum.reborrow(), inp)?;
+        }
+        kernel.elementwise_add(sum.reborrow(), residual)?;
+        kernel.rmsnorm_forward(Forward { out, rstd, inp: sum.as_view(), weight, eps })
+    }
+}
+
 impl Backward<'_> {
     /// The arguments for part `index` of `parts` equal ranges of rows.
     pub(crate) fn part(&mut self, index: usize, parts: usize) -> Backward<'_> {
@@ -163,9 +178,11 @@ impl Backward<'_> {
 }
 
 /// Implemented by each backend. Shapes and types are already checked.
-pub trait Kernel {
+pub trait Kernel: elementwise::Kernel {
     fn rmsnorm_forward(&self, args: Forward<'_>) -> Result<(), OpError>;
-    fn rmsnorm_forward_residual(&self, args: ForwardResidual<'_>) -> Result<(), OpError>;
+    fn rmsnorm_forward_residual(&self, args: ForwardResidual<'_>) -> Result<(), OpError> {
+        args.run_unfused(self)
+    }
     fn rmsnorm_backward(&self, args: Backward<'_>) -> Result<(), OpError>;
     fn rmsnorm_backward_in_parts(
         &self,

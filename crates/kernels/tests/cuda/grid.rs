@@ -8,7 +8,6 @@ use neuroshard_kernels::cases::attention::documents_case;
 use neuroshard_kernels::cases::matmul::linear_case;
 use neuroshard_kernels::cases::rmsnorm;
 use neuroshard_kernels::ops::attention::Extents;
-use neuroshard_kernels::ops::matmul::SavedInput;
 use neuroshard_kernels::ops::packing::{MatrixSource, MatrixSpec, MatrixUsage, WeightPacker};
 use neuroshard_kernels::ops::{Profile, embedding, matmul};
 use neuroshard_kernels::tensor::DType;
@@ -65,15 +64,15 @@ fn grid_matmuls_match_cpu() {
 fn grid_linear_layers_match_cpu() {
     let cases = [
         // Unaligned rows, which take two passes.
-        ([3, 5, 7], SavedInput::ForBackward, true),
+        ([3, 5, 7], true),
         // Every operand has several squares in one direction, and an incomplete lower half.
-        ([395, 8, 264], SavedInput::ForBackward, true),
-        ([141, 264, 8], SavedInput::ForBackward, true),
-        ([9, 16, 24], SavedInput::Unchanged, false),
+        ([395, 8, 264], true),
+        ([141, 264, 8], true),
+        ([9, 16, 24], false),
     ];
-    for (shape @ [n, i, o], saved, is_cached) in cases {
+    for (shape @ [n, i, o], is_cached) in cases {
         let [inp, weight, dout] = [varied(n * i, 1009), varied(o * i, 997), varied(n * o, 613)];
-        let case = linear_case(shape, saved, is_cached);
+        let case = linear_case(shape, is_cached);
         same_everywhere(&format!("{shape:?}"), |it| it.run(&case, &[&inp, &weight, &dout]));
     }
 }

@@ -6,20 +6,21 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use neuroshard_kernels::ops::{Kernels, OpError};
 use neuroshard_kernels::tensor::Tensor;
 
-use crate::activations::allocate;
-use crate::buffer_plan::{BufferPlan, SharedBuffers};
+use crate::buffer_plan::{BufferPlan, BufferShape, SharedBuffers};
 use crate::lora::LoraScratch;
+use crate::lowered::BatchShape;
 use crate::pass::ModelContext;
-use crate::program::{OpList, ValueShape};
+use crate::program::{CallList, Fusions, OpList, ValueShape, lower};
 use crate::qkv::QkvScratch;
 use crate::workspace::{CallFrame, Storage, Workspace};
 use crate::{ModelError, WithContext};
 
-/// The buffers for decoding with one [`OpList`].
+/// The calls and the buffers for decoding with one [`OpList`].
 #[derive(Debug)]
 pub(super) struct DecodingBuffers {
+    pub calls: CallList,
     plan: BufferPlan,
-    temporaries: Vec<ValueShape>,
+    temporaries: Vec<BufferShape>,
     /// The tensors of recent passes. The most recently used are last.
     kept: Mutex<Vec<DecodingTensors>>,
 }
@@ -43,8 +44,9 @@ pub(super) struct DecodingScratch {
 impl DecodingBuffers {
     pub fn new(list: &OpList) -> Self {
         let mut shared = SharedBuffers::default();
-        let plan = BufferPlan::for_inference(list, &mut shared);
-        Self { plan, temporaries: shared.temporaries, kept: Mutex::default() }
+        let calls = lower(list, Fusions::FORWARD);
+        let plan = BufferPlan::for_inference(&calls, &mut shared);
+        Self { calls, plan, temporaries: shared.temporaries, kept: Mutex::default() }
     }
 
     /// Runs `pass` with tensors for this many `rows`, whose contents are unspecified.
@@ -97,10 +99,12 @@ impl DecodingBuffers {
     ) -> Result<DecodingTensors, OpError> {
         let dims = context.dims();
         let precision = context.precision();
-        let block_rows = if self.temporaries.contains(&ValueShape::Qkv) { rows } else { 0 };
+        let is_block = self.temporaries.contains(&BufferShape::Tensor(ValueShape::Qkv));
+        let block_rows = if is_block { rows } else { 0 };
+        let shape = BatchShape { dims, precision, sequences: 1, seq_len: rows, logit_rows: rows };
         Ok(DecodingTensors {
             stream: kernels.zeros(precision.stream_dtype(), &[rows, dims.width])?,
-            temporaries: allocate(kernels, dims, precision, 1, rows, &self.temporaries)?,
+            temporaries: shape.allocate(kernels, &self.temporaries)?,
             scratch: DecodingScratch {
                 qkv: QkvScratch::new(kernels, dims, precision, block_rows)?,
                 lora: LoraScratch::new(kernels, dims, precision, block_rows)?,

@@ -1,4 +1,4 @@
-//! The decoding executor: runs the forward lists of `program/` on the new tokens of some
+//! The decoding executor: runs the forward calls of `program/` on the new tokens of some
 //! sequences, with packed weights and their KV caches.
 
 use std::ops::Range;
@@ -6,6 +6,7 @@ use std::ops::Range;
 use neuroshard_kernels::ops::matmul::AccumulatorInit::{Existing, Zero};
 use neuroshard_kernels::ops::{
     Kernels, OpError, attention, elementwise, embedding, matmul, rope, run_in_pool, swiglu,
+    with_label,
 };
 use neuroshard_kernels::tensor::{Tensor, View, ViewMut};
 
@@ -15,7 +16,7 @@ use super::packed::{PackedModel, PackedParam};
 use crate::buffer_plan::BufferId;
 use crate::head::to_host;
 use crate::lora::LoraScratch;
-use crate::program::{Op, OpKind, OpList};
+use crate::program::{Call, CallList, Op, OpKind};
 use crate::qkv::QkNormActivations;
 use crate::workspace::Workspace;
 use crate::{ModelError, WithContext};
@@ -84,12 +85,12 @@ impl<'a, 'p> Decoder<'a, 'p> {
     /// Runs the model's blocks on the residual stream, which advances the sequences.
     pub fn blocks(&mut self, tensors: &mut DecodingTensors) -> Result<(), ModelError> {
         let model = self.model;
-        let list = &model.context.program().block;
+        let list = &model.block_buffers.calls;
         let (mut workspace, scratch) = model.block_buffers.workspace(self.kernels, tensors);
         for (layer, weights) in model.blocks.iter().enumerate() {
             self.run(list, weights, &mut workspace, scratch)
-                .and_then(|()| workspace.move_to(list.output, BufferId::Input))
                 .with_context(|| format!("block {layer}, decoding"))?;
+            workspace.move_to(list.output, BufferId::Input);
         }
         for piece in self.pieces.iter_mut() {
             piece.sequence.position += piece.rows.len();
@@ -126,21 +127,32 @@ impl<'a, 'p> Decoder<'a, 'p> {
             elementwise::copy(self.kernels, to, stream.view().rows(rows))?;
         }
         let model = self.model;
-        let list = &model.context.program().head;
+        let list = &model.head_buffers.calls;
         let (mut workspace, scratch) = model.head_buffers.workspace(self.kernels, tensors);
         self.run(list, &model.head, &mut workspace, scratch)?;
-        let [logits] = workspace.get([list.output])?;
+        let [logits] = workspace.get([list.output]);
         to_host(self.kernels, logits.view())
     }
 
     fn run(
         &mut self,
-        list: &OpList,
+        list: &CallList,
         weights: &[PackedParam],
         workspace: &mut Workspace<'_>,
         scratch: &mut DecodingScratch,
     ) -> Result<(), OpError> {
-        list.forward.iter().try_for_each(|op| self.run_op(op, weights, workspace, scratch))
+        let eps = self.model.context.dims().norm_eps;
+        for call in &list.forward {
+            with_label(self.kernels, call.label(), || match call {
+                Call::Forward(op) => self.run_op(op, weights, workspace, scratch),
+                Call::AddNorm(call) => {
+                    let weight = weights[call.weight.index].vector();
+                    workspace.add_norm(call, workspace.frame, weight, eps)
+                }
+                _ => unreachable!("{call:?} is only for training"),
+            })?;
+        }
+        Ok(())
     }
 
     fn run_op(
@@ -162,18 +174,18 @@ impl<'a, 'p> Decoder<'a, 'p> {
                 workspace.rmsnorm(op, weights[weight.index].vector(), eps)
             }
             OpKind::Linear(weight, _) | OpKind::LmHead(weight) => {
-                let [out, inp] = workspace.get([op.out, op.inp])?;
+                let [out, inp] = workspace.get([op.out, op.inp]);
                 multiply(weight.index, out.view_mut(), inp.view(), Zero)
             }
             OpKind::FrozenLinear(weight, start) => {
                 workspace.in_place(start, op.out)?;
-                let [out, inp] = workspace.get([op.out, op.inp])?;
+                let [out, inp] = workspace.get([op.out, op.inp]);
                 multiply(weight.index, out.view_mut(), inp.view(), Existing)
             }
             OpKind::LoraScale => LoraScratch::required(&mut scratch.lora)
                 .scale(kernels, workspace.in_place(op.inp, op.out)?),
             OpKind::LoraB(factors, _) => {
-                let [out, inp] = workspace.get([op.out, op.inp])?;
+                let [out, inp] = workspace.get([op.out, op.inp]);
                 let lora = LoraScratch::required(&mut scratch.lora);
                 lora.forward(kernels, factors, out, inp, |b, out, inp| multiply(b, out, inp, Zero))
             }
@@ -183,17 +195,17 @@ impl<'a, 'p> Decoder<'a, 'p> {
             }
             OpKind::QkNorm(norms) => {
                 workspace.in_place(op.inp, op.out)?;
-                let [qkv, inp, rstd] = workspace.get([op.out, op.extra(0), op.extra(1)])?;
+                let [qkv, inp, rstd] = workspace.get([op.out, op.extra(0), op.extra(1)]);
                 let norms = norms.map(|norm| weights[norm.index].vector());
                 scratch.qkv.norm().forward(kernels, norms, qkv, QkNormActivations { inp, rstd })
             }
             OpKind::Rope => self.rotate(workspace.in_place(op.inp, op.out)?),
             OpKind::Attention => {
-                let [out, qkv] = workspace.get([op.out, op.inp])?;
+                let [out, qkv] = workspace.get([op.out, op.inp]);
                 self.attend(out, qkv)
             }
             OpKind::SwiGlu => {
-                let [out, inp] = workspace.get([op.out, op.inp])?;
+                let [out, inp] = workspace.get([op.out, op.inp]);
                 swiglu::forward(kernels, swiglu::Forward { out: out.view_mut(), inp: inp.view() })
             }
             OpKind::Add(residual) => workspace.add(op, residual),

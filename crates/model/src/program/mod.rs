@@ -2,16 +2,17 @@
 //! operations.
 //!
 //! [`block`] and [`head`] write the forward lists. The backward lists follow from them, in reverse
-//! order. Three executors interpret the lists, and none of them knows the sequence:
+//! order. These lists are the specification. [`lower()`] turns them into kernel calls, which may be
+//! fused. Three executors interpret them, and none knows the sequence:
 //!
 //! | executor | file | runs |
 //! |---|---|---|
-//! | training | `model/executor.rs` | forward and backward, in preallocated buffers |
-//! | decoding | `model/decode/decoder.rs` | forward, with packed weights and a KV cache |
-//! | the judge of disputes | `dispute/model.rs` | forward and backward, any tile on its own |
+//! | training | `model/executor/` | the calls, forward and backward, in preallocated buffers |
+//! | decoding | `model/decode/decoder.rs` | the forward calls, with packed weights and a KV cache |
+//! | the judge of disputes | `dispute/model.rs` | the operations, any tile on its own |
 //!
-//! Buffers, recomputation and the memory forecast also follow from the lists
-//! (`model/buffer_plan.rs`). The embedding lookup and the cuts between blocks are not part of them.
+//! Buffers, recomputation and the memory forecast follow from the calls (`model/buffer_plan.rs`).
+//! The embedding lookup and the cuts between blocks are not part of the lists.
 //!
 //! # Adding an operation
 //!
@@ -26,15 +27,20 @@
 //! A fraud proof refers to operations by position, so changing the lists of an existing
 //! architecture changes the protocol. Put a new operation behind an option of [`Dims`].
 
+mod call;
 mod list;
+mod lower;
 mod op;
 
 use OpKind::{
     Add, Attention, FrozenLinear, Linear, LmHead, LoraB, LoraScale, QkNorm, QkvBias, RmsNorm, Rope,
     SwiGlu,
 };
+pub(crate) use call::{Access, AddNorm, Call, CallList, Value};
 use list::Builder;
 pub use list::{BackwardOp, OpGradient, OpList};
+pub use lower::{Fusion, Fusions};
+pub(crate) use lower::{add_norm, lower};
 use neuroshard_kernels::ops::Profile;
 pub use op::{Op, OpKind, StackedFactors, ValueId, ValueShape, WeightId};
 

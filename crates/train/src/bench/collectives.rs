@@ -134,6 +134,7 @@ impl Series<'_> {
         let algorithm = work.bytes as f64 / seconds.value;
         let bus = algorithm * collective.bus_factor(ranks);
         Row {
+            labels: Vec::new(),
             kind: CallKind::new(collective.name(), first.link(), bytes.to_string()),
             dtype: profile.into(),
             work,

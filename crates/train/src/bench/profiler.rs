@@ -4,20 +4,22 @@
 #![deny(clippy::missing_trait_methods)]
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::operand::Product;
 use neuroshard_kernels::ops::packing::{MatrixSpec, PackingBackend};
 use neuroshard_kernels::ops::quantize::Quantizer;
 use neuroshard_kernels::ops::{
     DeviceMemory, DeviceType, Kernels, OpError, Profile, adamw, attention, blas, cross_entropy,
-    cut, digest, elementwise, embedding, matmul, norm, quantize, rmsnorm, rope, swiglu,
+    cut, digest, elementwise, embedding, matmul, norm, operand, quantize, rmsnorm, rope, swiglu,
 };
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use super::report::{CallKind, Caller, Work};
+use crate::optimizer::muon::MUON_LABEL;
 
 /// Kernels that a model can keep, while their launch parameters change from step to step.
 #[derive(Debug)]
@@ -31,13 +33,16 @@ pub(super) struct Profiler {
 #[derive(Debug, Default)]
 struct TimedCalls {
     calls: Calls,
-    /// That of the last update of an optimizer. Muon begins and ends its work with one, after the
-    /// model's passes, so the calls in between are Muon's too.
-    caller: Caller,
+    labels: Labels,
+    /// That of the call of the model or of the optimizer that is running.
+    label: Option<&'static str>,
 }
 
 /// For each kind of call, the work of all such calls and their time in seconds.
 pub type Calls = BTreeMap<CallKind, (Work, f64)>;
+
+/// For each kind of call, the labels of the model's calls that have made it, such as `qkv`.
+pub type Labels = BTreeMap<CallKind, BTreeSet<&'static str>>;
 
 /// What is timed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +59,7 @@ pub struct StepTimes {
     pub seconds: f64,
     /// Empty with [`Timing::Step`].
     pub calls: Calls,
+    pub labels: Labels,
 }
 
 impl Profiler {
@@ -74,7 +80,8 @@ impl Profiler {
         step()?;
         self.synchronize()?;
         let seconds = start.elapsed().as_secs_f64();
-        Ok(StepTimes { seconds, calls: self.lock().1.take().unwrap_or_default().calls })
+        let TimedCalls { calls, labels, .. } = self.lock().1.take().unwrap_or_default();
+        Ok(StepTimes { seconds, calls, labels })
     }
 
     fn lock(&self) -> MutexGuard<'_, (Arc<dyn Kernels>, Option<TimedCalls>)> {
@@ -95,11 +102,11 @@ impl Profiler {
             result = run.take().map(|run| run(kernels.as_ref())).transpose()?;
             Ok(())
         })?;
-        if let Some(TimedCalls { calls, caller }) = &mut self.lock().1 {
-            if kind.op == "adamw" {
-                *caller = kind.caller;
+        if let Some(TimedCalls { calls, labels, label }) = &mut self.lock().1 {
+            match *label {
+                Some(MUON_LABEL) => kind.caller = Caller::Muon,
+                label => labels.entry(kind.clone()).or_default().extend(label),
             }
-            kind.caller = *caller;
             let (total, seconds) = calls.entry(kind).or_default();
             total.calls += work.calls;
             total.flops += work.flops;
@@ -136,13 +143,11 @@ impl Call {
         Self::new(op, pass, tensors).with_shape(&tensors[0].shape())
     }
 
-    /// The first two tensors are `(N, I)` and `(N, O)`, and any others are `(O, I)`. With a weight
-    /// and its gradient, there are two products.
+    /// The first two tensors are `(N, I)` and `(N, O)`, and a third is `(O, I)`.
     fn matmul(pass: &str, tensors: &[View<'_>]) -> Self {
         let shape = [tensors[0].shape()[0], tensors[0].shape()[1], tensors[1].shape()[1]];
-        let products = tensors.len().max(3) - 2;
         let mut call = Self::new("matmul", pass, tensors).with_shape(&shape);
-        call.1.flops = (2 * products * shape.iter().product::<usize>()) as u64;
+        call.1.flops = (2 * shape.iter().product::<usize>()) as u64;
         call
     }
 
@@ -183,8 +188,6 @@ impl matmul::Kernel for Profiler {
         matmul_forward(a: matmul::Forward<'_>, start: AccumulatorInit) -> () =
             Call::matmul("forward", &[a.inp, a.out.as_view(), a.weight])
                 .or_triangle([a.inp, a.weight], a.inp.shape()[0], start);
-        matmul_linear_forward(a: matmul::LinearForward<'_>) -> () =
-            Call::matmul("forward", &[a.inp.as_view(), a.out.as_view(), a.weight.values]);
         matmul_forward_packed(a: matmul::ForwardPacked<'_>, start: AccumulatorInit) -> () =
             Call::matmul("forward_packed", &[a.inp, a.out.as_view()])
                 .plus_bytes(a.weight.shape()[0] * a.inp.rows(0..1).size_bytes());
@@ -193,15 +196,6 @@ impl matmul::Kernel for Profiler {
         matmul_backward_weight(a: matmul::BackwardWeight<'_>) -> () =
             Call::matmul("backward_weight", &[a.inp, a.dout, a.dweight.as_view()])
                 .or_triangle([a.inp, a.dout], a.inp.shape()[1], a.start);
-        matmul_linear_backward(a: matmul::LinearBackward<'_>) -> () = match &a.gradient {
-            Some(it) => {
-                Call::matmul("backward", &[it.inp, a.dout, a.weight.values, it.dweight.as_view()])
-                    .plus_bytes(it.inp.size_bytes())
-            }
-            None => Call::matmul("backward_input", &[a.dinp.as_view(), a.dout, a.weight.values]),
-        };
-        matmul_round_weight(out: ViewMut<'_>, weight: View<'_>) -> () =
-            Call::new("matmul", "round_weight", &[out.as_view(), weight]);
     }
 
     /// Packing is no part of a step, so whoever packs uses the kernels of the step directly.
@@ -211,6 +205,25 @@ impl matmul::Kernel for Profiler {
         precision: Profile,
     ) -> Result<Box<dyn PackingBackend + 'a>, OpError> {
         self.device.matmul_packer(specs, precision)
+    }
+}
+
+impl operand::Kernel for Profiler {
+    profile! {
+        operand_prepare(a: operand::Prepare<'_>) -> () =
+            Call::on_rows("matmul", "prepare", &vec![a.inp; 1 + a.outputs().count()]);
+        operand_multiply(a: operand::Multiply<'_>) -> () = {
+            let (out, [left, right]) = (a.out.as_view(), a.operands.map(|it| it.plain()));
+            match a.product {
+                Product::Forward(_) => Call::matmul("forward", &[left, out, right]),
+                Product::BackwardInput => Call::matmul("backward_input", &[out, left, right]),
+                Product::BackwardWeight(_) => Call::matmul("backward_weight", &[right, left, out]),
+            }
+        };
+    }
+
+    fn operand_len(&self, precision: Profile, shape: [usize; 2]) -> usize {
+        self.device.operand_len(precision, shape)
     }
 }
 
@@ -294,12 +307,7 @@ impl adamw::Kernel for Profiler {
             let bytes = |it: &adamw::Tensors<'_>| {
                 7 * it.grad.size_bytes() + it.copy.as_ref().map_or(0, copy_bytes)
             };
-            let mut call = Call::new("adamw", "update", &[]);
-            // Muon uses this kernel for its sums, by turning off the denominator.
-            if scalars.inv_sqrt_bias2 == 0.0 {
-                call.0.caller = Caller::Muon;
-            }
-            call.plus_bytes(tensors.iter().map(bytes).sum())
+            Call::new("adamw", "update", &[]).plus_bytes(tensors.iter().map(bytes).sum())
         };
     }
 }
@@ -374,6 +382,12 @@ macro_rules! delegate {
 }
 
 impl Kernels for Profiler {
+    fn set_label(&self, label: Option<&'static str>) {
+        if let Some(timed) = &mut self.lock().1 {
+            timed.label = label;
+        }
+    }
+
     delegate! {
         describe() -> String;
         zeros(dtype: DType, shape: &[usize]) -> Result<Tensor, OpError>;

@@ -44,6 +44,9 @@ pub struct WholeStep {
 pub struct Row {
     #[serde(flatten)]
     pub kind: CallKind,
+    /// The parts of the model that make these calls, such as `qkv`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub labels: Vec<String>,
     /// The profile: `grid`, `bf16` or `f32`.
     pub dtype: String,
     #[serde(flatten)]
@@ -179,10 +182,13 @@ impl Report {
         let mut by_time = Vec::from_iter(&steps[1]);
         by_time.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
         let roofline = Roofline::measure(kernels.as_ref(), ceilings, precision)?;
-        for (kind, (work, _)) in &by_time[by_time.len() / 2].calls {
+        let typical = by_time[by_time.len() / 2];
+        for (kind, (work, _)) in &typical.calls {
             let time = |step: &StepTimes| step.calls.get(kind).map_or(0.0, |(_, seconds)| *seconds);
             let seconds = Estimate::from_samples(steps[1].iter().map(time));
-            report.rows.push(roofline.row(kind.clone(), *work, seconds));
+            let labels = typical.labels.get(kind).into_iter().flatten();
+            let labels = labels.map(|label| (*label).to_owned()).collect();
+            report.rows.push(Row { labels, ..roofline.row(kind.clone(), *work, seconds) });
         }
         report.rows.sort_by(|a, b| b.seconds.value.total_cmp(&a.seconds.value));
         Ok(report)
@@ -294,7 +300,16 @@ impl Roofline {
         let memory_s = work.bytes as f64 / self.bytes_per_s;
         let compute_s = work.flops as f64 / self.flops_per_s;
         let dtype = self.precision.name().into();
-        Row { kind, dtype, work, seconds, memory_s, compute_s, bytes_per_s: None }
+        Row {
+            labels: Vec::new(),
+            kind,
+            dtype,
+            work,
+            seconds,
+            memory_s,
+            compute_s,
+            bytes_per_s: None,
+        }
     }
 }
 

@@ -8,7 +8,7 @@
 use std::ops::Range;
 
 use neuroshard_collective::{Partition, PartitionedTensor, PendingResult};
-use neuroshard_kernels::ops::{Kernels, OpError, elementwise, norm};
+use neuroshard_kernels::ops::{Kernels, OpError, elementwise, norm, with_label};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 use neuroshard_model::optim::{InnerOptimizer, MuonStep, Orthogonalizer};
 use neuroshard_model::{Bucket, optim};
@@ -20,6 +20,9 @@ use crate::parallel;
 use crate::parallel::{GROUPS_IN_FLIGHT, LayerMatrix, ZeroLayout};
 use crate::passes::gradients::GradAccumulator;
 use crate::{Checksums, Error, Plan};
+
+/// The label of Muon's calls, for a profiler.
+pub(crate) const MUON_LABEL: &str = "muon";
 
 /// Muon's schedule and scratch memory, besides weights, moments and gradients.
 #[derive(Debug)]
@@ -142,10 +145,10 @@ impl State {
             scratch: &mut muon.scratch,
             check,
         };
-        let outcome = match ranks {
+        let outcome = with_label(kernels, MUON_LABEL, || match ranks {
             1 => muon.groups.iter().try_for_each(|group| update.run_alone(group)),
             _ => update.run_pipelined(&muon.groups, comm),
-        };
+        });
         self.muon = Some(muon);
         outcome
     }

@@ -211,7 +211,8 @@ fn uncached_traffic(input: &PlacementInput, placement: &Placement, stage: usize)
     }
     let layers = &placement.stages[stage];
     let size_bytes = |order| {
-        CachedLayers::within(&job.dims, layers.clone(), order, u64::MAX).size_bytes(&job.dims)
+        CachedLayers::within(&job.dims, job.precision, layers.clone(), order, u64::MAX)
+            .size_bytes(&job.dims)
     };
     let cached = u128::from(placement.weight_cache[stage]);
     if cached == size_bytes(job.block_order()) {

@@ -279,7 +279,7 @@ impl RankMemory {
             gpu_rounding: bounded(match (trains, position.is_last()) {
                 (false, _) => acts.gpu_rounding,
                 (true, false) => acts.gpu_block_rounding,
-                (true, true) => acts.gpu_block_rounding.max(acts.gpu_head_rounding),
+                (true, true) => acts.gpu_head_rounding,
             }),
             gpu_logits: bounded(if trains && position.is_last() { acts.gpu_logits } else { 0 }),
             program: PROGRAM_BYTES + bytes(job.seq_len as u128 * job.dims.head_dim as u128),

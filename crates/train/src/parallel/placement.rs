@@ -226,7 +226,8 @@ impl PlacementInput {
         let is_member = memory.outer_state > 0;
         let needed = if is_member { with_accumulation(*memory) } else { *memory }.on_device();
         let spare = budget.bytes.saturating_sub(needed).saturating_sub(memory.outer_state);
-        let cached = CachedLayers::within(&job.dims, layers, job.block_order(), spare / 2);
+        let cached =
+            CachedLayers::within(&job.dims, job.precision, layers, job.block_order(), spare / 2);
         cached.size_bytes(&job.dims) as u64
     }
 }

@@ -45,6 +45,7 @@ impl ForwardOnly {
             layers: layout.layers(),
             activation_mode: ActivationMode::ForwardOnly,
             precision: plan.precision,
+            fusions: model::Fusions::fastest(kernels.device_type(), plan.precision),
         };
         let acts = MicroBatchActivations::new(kernels, &plan.dims, &spec)?;
         Ok(Self { acts, scratch: new_scratch(kernels, plan, &spec)?, measure: TokenMeasure::Loss })

@@ -76,6 +76,7 @@ impl ModelStage {
             layers: layout.layers(),
             activation_mode: plan.job_shape().activation_mode,
             precision: plan.precision,
+            fusions: model::Fusions::fastest(k.device_type(), plan.precision),
         };
         let activations = (0..under_way).map(|_| MicroBatchActivations::new(k, dims, &spec));
         let losses = layout.has_head().then(|| zero_losses(k, &spec, micro_batches));

@@ -16,8 +16,9 @@ use neuroshard_kernels::tensor::DType;
 use neuroshard_model::optim::{InnerOptimizer, NewtonSchulzOp};
 use neuroshard_model::{BlockMatrix, Config, optim};
 use neuroshard_train::bench::{
-    Caller, Ceilings, Change, Comparison, Decoding, Effort, Estimate, Report, StepTimes, Timing,
-    Training, Variant, Workload, check_variants, fastest_variant, model_shapes, time_variants,
+    Caller, Ceilings, Change, Comparison, Decoding, Effort, Estimate, Report, Row, StepTimes,
+    Timing, Training, Variant, Workload, check_variants, fastest_variant, model_shapes,
+    time_variants,
 };
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::{self as train, parallel};
@@ -100,6 +101,9 @@ fn the_calls_of_a_training_step_have_the_models_flops_and_the_bytes_of_their_cas
     let matmuls = rows.iter().filter(|row| row.kind.op == "matmul");
     let flops: u64 = matmuls.map(|row| row.work.flops).sum();
     assert_eq!(flops, plan.dims.flops_per_token_strict(0) * plan.tokens_per_step);
+    let is_head = |row: &&Row| row.kind.op == "matmul" && row.kind.shape.ends_with("x300");
+    let heads = rows.iter().filter(is_head).map(|row| row.labels.concat());
+    assert_eq!(Vec::from_iter(heads), ["lm_head"; 3]);
     for op in ["attention", "swiglu"] {
         for pass in ["forward", "backward"] {
             let row = rows.iter().find(|row| row.kind.op == op && row.kind.pass == pass).unwrap();

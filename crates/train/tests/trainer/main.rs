@@ -4,6 +4,7 @@
 mod checkpoint;
 mod checkpoint_ranks;
 mod export;
+mod fusions;
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../support/gradients.rs"]
 mod gradients;

@@ -387,6 +387,7 @@ fn activation_estimate_matches_allocations() {
                 layers: layers.clone(),
                 activation_mode,
                 precision,
+                fusions: neuroshard_model::Fusions::FORWARD,
             };
             let acts = MicroBatchActivations::new(kernels.as_ref(), &job.dims, &spec).unwrap();
             let scratch = Scratch::new(kernels.as_ref(), &job.dims, &spec).unwrap();

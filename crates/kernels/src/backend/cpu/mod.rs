@@ -42,7 +42,7 @@ pub use level::SimdLevel;
 use neuroshard_base::limits;
 
 use super::tuning::Launches;
-use crate::ops::{DeviceType, Kernels, OpError, Profile, host_slice, host_slice_mut};
+use crate::ops::{DeviceType, Kernels, OpError, Profile, host_slice, host_slice_mut, operand};
 use crate::tensor::{DType, Tensor, View, ViewMut};
 
 /// The CPU kernels of one instruction-set level, with their own thread pool.
@@ -142,6 +142,9 @@ impl Cpu {
         }
     }
 }
+
+/// A CPU rounds its operands while it packs them.
+impl operand::Kernel for Cpu {}
 
 impl Kernels for Cpu {
     fn describe(&self) -> String {

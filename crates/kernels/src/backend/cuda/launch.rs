@@ -14,8 +14,6 @@ use crate::ops::OpError;
 pub(super) const WARP: usize = 32;
 /// Maximum number of threads in a block.
 pub(super) const MAX_THREADS: usize = 1024;
-/// Threads in a block that rounds to the grid: `TILE_THREADS` of kernels/common/grid_tile.cuh.
-pub(super) const ROUND_THREADS: usize = 256;
 /// Maximum number of blocks along y and along z.
 const MAX_GRID_YZ: usize = 65_535;
 

@@ -16,6 +16,7 @@
 mod adamw;
 mod attention;
 mod blas;
+mod blocks;
 mod buffer;
 mod ceiling;
 mod comm_stream;
@@ -46,9 +47,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use attention::{BF16_HEAD_DIMS, MAX_GRID_HEAD};
+pub(crate) use attention::{backward_scratch, forward_scratch};
 use buffer::Buffer;
 pub use comm_stream::{CommStream, InPlaceAdd, PreparedSums};
 use device::{CudaDevice, CudaError, Stream};
+pub(crate) use matmul::operand_bytes;
 use modules::Modules;
 
 use scratch::Scratch;

@@ -29,6 +29,9 @@ impl Kernel for Cuda {
 
     fn rmsnorm_forward_residual(&self, mut args: ForwardResidual<'_>) -> Result<(), OpError> {
         const OP: &str = "rmsnorm::forward_residual";
+        if self.launches.rmsnorm_fused == 0 {
+            return args.run_unfused(self);
+        }
         let rows = args.inp.shape()[0];
         let columns = args.inp.shape()[1];
         let t = DType::Bf16;

@@ -40,5 +40,7 @@ impl Cuda {
 
 /// The size of an array in scratch memory, padded so that the next one begins with a cache line.
 pub(super) fn padded_bytes(dtype: DType, len: usize) -> usize {
-    (len * dtype.size_bytes()).next_multiple_of(128)
+    (len * dtype.size_bytes()).next_multiple_of(CACHE_LINE)
 }
+
+pub(super) const CACHE_LINE: usize = 128;

@@ -4,7 +4,6 @@ use neuroshard_kernels::cases::{
     Case, Selection, adamw, attention, elementwise, matmul, norm, quantize, rmsnorm, rope, waves,
 };
 use neuroshard_kernels::ops::attention::Extents;
-use neuroshard_kernels::ops::matmul::SavedInput;
 use neuroshard_kernels::ops::quantize::Quantizer;
 use neuroshard_kernels::ops::rmsnorm::GROUP_ROWS;
 use neuroshard_kernels::ops::rope::Direction;
@@ -72,7 +71,7 @@ fn cases(op: &str) -> Vec<Case> {
         // A private step looks rows up in a gradient.
         "embedding" => select(&[Profile::F32], SHAPES),
         // Its input has more than one group in each direction.
-        "matmul" => vec![matmul::linear_case([264, 264, 8], SavedInput::ForBackward, false)],
+        "matmul" => vec![matmul::linear_case([264, 264, 8], false)],
         "rmsnorm" => vec![rmsnorm::backward_case([4 * GROUP_ROWS, 8], Profile::Grid, 2)],
         "quantize" => {
             let case = |quantizer| quantize::case(LEN, quantizer, &[0.3, 0.0, 0.1]);

@@ -3,10 +3,10 @@
 
 use super::tensor_cores::{all_rows, of_width};
 use super::tiles::Tiles;
-use crate::backend::cuda::Cuda;
 use crate::backend::cuda::device::{DeviceAddress, Matrix};
+use crate::backend::cuda::{Cuda, blocks};
 use crate::ops::OpError;
-use crate::ops::attention::{Backward, Extents, KEY_TILE, QUERY_TILE};
+use crate::ops::attention::{Backward, Extents, KEY_TILE};
 use crate::tensor::DType;
 
 /// Addresses of all tensors of one backward pass.
@@ -57,11 +57,9 @@ impl Cuda {
 
     fn gradients_by_mma(&self, at: &Places, delta: DeviceAddress) -> Result<(), OpError> {
         let e = at.e;
-        // Two stages. A row of one has two heads in bf16, lse and delta.
-        let shared = 2 * QUERY_TILE * (2 * e.head_dim * 2 + 2 * size_of::<f32>());
         for (kernels, heads) in [(KEYS, e.kv_heads), (QUERY, e.heads)] {
             let call = self.kernel(OP, of_width("attention::backward extents", e, kernels)?);
-            let call = at.tiles.grid(call, heads).block([256, 1, 1]).shared(shared);
+            let call = at.tiles.grid(call, heads).heads(blocks::BACKWARD_MMA, e.head_dim);
             let call = call.pointer(at.dqkv).pointer(at.dout).pointer(at.lse).pointer(delta);
             let call = at.tiles.arguments(call.pointer(at.qkv), e);
             call.f32(e.log2_scale()).f32(e.scale()).launch()?;
@@ -73,12 +71,10 @@ impl Cuda {
     fn gradients_by_warp_groups(&self, at: &Places, delta: DeviceAddress) -> Result<(), OpError> {
         let e = at.e;
         let wide = usize::from(e.head_dim == 128);
-        // The block's own four tiles of 64 rows, four stages of two tiles, and space to align to
-        // 1,024 bytes.
-        let shared = (4 + 4 * 2) * 64 * e.head_dim * 2 + 1024;
         for (kernels, heads) in [(KEYS_WGMMA, e.kv_heads), (QUERY_WGMMA, e.heads)] {
             let call = at.tiles.grid(self.kernel(OP, kernels[wide]), heads);
-            let call = call.block([384, 1, 1]).shared(shared).pointer(at.dqkv).pointer(at.lse);
+            let call =
+                call.heads(blocks::BACKWARD_WGMMA, e.head_dim).pointer(at.dqkv).pointer(at.lse);
             let call = at.tiles.arguments(call.pointer(delta).tensor_maps(&matrices(at)), e);
             call.f32(e.log2_scale()).f32(e.scale()).launch()?;
         }

@@ -3,13 +3,13 @@
 //! for every token.
 
 use super::grid::padded_extents;
-use super::tensor_cores::{forward_mma_shared, of_width};
-use crate::backend::cuda::Cuda;
+use super::tensor_cores::of_width;
 use crate::backend::cuda::device::DeviceAddress;
-use crate::backend::cuda::launch::{Call, ROUND_THREADS};
+use crate::backend::cuda::launch::Call;
 use crate::backend::cuda::scratch::padded_bytes;
 use crate::backend::cuda::tables::TableKind;
-use crate::ops::attention::{CACHE_BLOCK, Decode, Extents, KEY_TILE, QUERY_TILE, cache_shape};
+use crate::backend::cuda::{Cuda, blocks};
+use crate::ops::attention::{CACHE_BLOCK, Decode, Extents, QUERY_TILE, cache_shape};
 use crate::ops::{OpError, Profile};
 use crate::tensor::DType::Bf16;
 
@@ -87,7 +87,7 @@ impl<'a> Pass<'a> {
         let attend = of_width("attention::decode extents", e, names)?;
         let call = self.kernel("attention_append_bf16", 2 * e.kv_heads).block([128, 1, 1]);
         call.pointer(self.qkv).extent(e.heads).extent(e.head_dim).launch()?;
-        let call = self.kernel(attend, e.heads).block([128, 1, 1]).shared(forward_mma_shared(e));
+        let call = self.kernel(attend, e.heads).heads(blocks::FORWARD_MMA, e.head_dim);
         call.pointer(self.out).pointer(self.qkv).extent(e.kv_heads).f32(e.log2_scale()).launch()
     }
 
@@ -105,10 +105,11 @@ impl<'a> Pass<'a> {
         };
         let query_bytes = padded_bytes(Bf16, e.rows() * e.heads * padded.head_dim);
         self.cuda.with_scratch(OP, query_bytes, |queries| {
-            let call = self.kernel(append, e.heads + 2 * e.kv_heads).block([ROUND_THREADS, 1, 1]);
+            let call = self
+                .kernel(append, e.heads + 2 * e.kv_heads)
+                .heads(blocks::ROUND_HEADS, e.head_dim);
             cache_row(call.pointer(queries).pointer(self.qkv)).launch()?;
-            let shared = forward_mma_shared(padded) + KEY_TILE * size_of::<f32>();
-            let call = self.kernel(attend, e.heads).block([128, 1, 1]).shared(shared);
+            let call = self.kernel(attend, e.heads).heads(blocks::DECODE_GRID, padded.head_dim);
             cache_row(call.pointer(self.out).pointer(queries)).f32(e.log2_scale()).launch()
         })
     }

@@ -2,13 +2,13 @@
 //! padded to 64 or 128 elements (kernels/attention/attention_round.cu).
 
 use super::tensor_cores::{all_rows, forward_mma_blocks, forward_wgmma_blocks};
-use super::tiles::{Tiles, line_len};
-use crate::backend::cuda::Cuda;
+use super::tiles::{Tiles, line_len, line_len_of_rows};
 use crate::backend::cuda::device::{DeviceAddress, Matrix};
-use crate::backend::cuda::launch::{Call, ROUND_THREADS};
-use crate::backend::cuda::scratch::padded_bytes;
+use crate::backend::cuda::launch::Call;
+use crate::backend::cuda::scratch::CACHE_LINE;
+use crate::backend::cuda::{Cuda, blocks};
 use crate::ops::OpError;
-use crate::ops::attention::{Backward, Extents, Forward, QUERY_TILE};
+use crate::ops::attention::{Backward, Extents, Forward};
 use crate::tensor::DType::{Bf16, F32};
 
 /// The widest head for which GPUs have kernels in the `grid` profile.
@@ -20,8 +20,7 @@ pub(super) fn forward(cuda: &Cuda, tiles: Tiles, mut args: Forward<'_>) -> Resul
     let out = cuda.tensor_address_mut("attention::forward out", &mut args.out, Bf16)?;
     let lse = cuda.tensor_address_mut("attention::forward lse", &mut args.lse, F32)?;
     let qkv = cuda.tensor_address("attention::forward qkv", args.qkv, Bf16)?;
-    let rounded_bytes = padded_bytes(Bf16, e.rows() * padded.qkv_width());
-    let steps_bytes = padded_bytes(F32, e.kv_heads * line_len(e));
+    let [rounded_bytes, steps_bytes] = forward_scratch(e, e.rows() as u128).map(|it| it as usize);
     cuda.with_scratch(op, rounded_bytes + steps_bytes, |scratch| {
         let by_rows = all_rows(e, scratch, padded.qkv_width());
         let value_steps = scratch.plus(rounded_bytes);
@@ -46,8 +45,8 @@ pub(super) fn backward(cuda: &Cuda, tiles: Tiles, mut args: Backward<'_>) -> Res
     // Rounded rows are [q | k | v | dout].
     let qkv_heads = e.heads + 2 * e.kv_heads;
     let width = (qkv_heads + e.heads) * padded.head_dim;
-    let matrix_bytes = padded_bytes(Bf16, e.rows() * width);
-    let lines_bytes = padded_bytes(F32, 2 * e.heads * line_len(e));
+    let [matrix_bytes, _, lines_bytes] =
+        backward_scratch(e, e.rows() as u128).map(|it| it as usize);
     cuda.with_scratch(op, 2 * matrix_bytes + lines_bytes, |scratch| {
         let matrices = [0, matrix_bytes].map(|offset| all_rows(e, scratch.plus(offset), width));
         let lines = scratch.plus(2 * matrix_bytes);
@@ -59,11 +58,32 @@ pub(super) fn backward(cuda: &Cuda, tiles: Tiles, mut args: Backward<'_>) -> Res
         let rounded_dout = from_head(qkv_heads);
         pass.round(rounded_dout, all_rows(e, dout, e.heads * e.head_dim), e.heads, 0)?;
         let call = tiles.grid(pass.kernel(DELTA), 2 * e.heads);
-        let call = call.block([ROUND_THREADS, 1, 1]).pointer(lines).pointer(lse);
+        let call = call.heads(blocks::ROUND_HEADS, e.head_dim).pointer(lines).pointer(lse);
         let call = call.pointer(rounded_dout.by_rows.address).pointer(out).pointer(tiles.table);
         call.extent(width).extent(e.seq_len).extent(e.head_dim).extent(line_len(e)).launch()?;
         pass.gradients(dqkv, lines, matrices)
     })
+}
+
+/// The bytes of the forward pass's arrays in scratch memory, for `rows` tokens with the heads of
+/// `e`: the rounded qkv, and the steps of the values.
+pub fn forward_scratch(e: Extents, rows: u128) -> [u128; 2] {
+    [rounded_bytes(e, e.heads + 2 * e.kv_heads, rows), lines_bytes(e.kv_heads, rows)]
+}
+
+/// The same for the backward pass: qkv and dout rounded by rows and by columns, and lse with delta.
+pub fn backward_scratch(e: Extents, rows: u128) -> [u128; 3] {
+    let rounded = rounded_bytes(e, 2 * (e.heads + e.kv_heads), rows);
+    [rounded, rounded, lines_bytes(2 * e.heads, rows)]
+}
+
+fn rounded_bytes(e: Extents, heads: usize, rows: u128) -> u128 {
+    rows * heads as u128 * (e.head_dim.next_multiple_of(HEAD_STEP) * Bf16.size_bytes()) as u128
+}
+
+fn lines_bytes(lines: usize, rows: u128) -> u128 {
+    let bytes = (lines * F32.size_bytes()) as u128 * line_len_of_rows(rows);
+    bytes.next_multiple_of(CACHE_LINE as u128)
 }
 
 /// The launches of one operation.
@@ -108,7 +128,8 @@ impl<'a> Pass<'a> {
     /// Rounds the first `heads` in the rows of `from`. The last `values` of them are values.
     fn round(&self, to: Rounded, from: Matrix, heads: usize, values: usize) -> Result<(), OpError> {
         let e = self.e;
-        let call = self.tiles.grid(self.kernel(ROUND), 2 * heads).block([ROUND_THREADS, 1, 1]);
+        let call =
+            self.tiles.grid(self.kernel(ROUND), 2 * heads).heads(blocks::ROUND_HEADS, e.head_dim);
         let call = call.pointer(to.by_rows.address).pointer(to.by_columns).pointer(to.value_steps);
         let call = call.pointer(from.address).pointer(self.tiles.table);
         let call = call.extent(to.by_rows.columns).extent(from.columns).extent(e.seq_len);
@@ -123,14 +144,14 @@ impl<'a> Pass<'a> {
         matrices: [Matrix; 2],
     ) -> Result<(), OpError> {
         let e = self.e;
-        let tile_bytes = QUERY_TILE * self.padded.head_dim * Bf16.size_bytes();
+        let head_dim = self.padded.head_dim;
         for (i, heads) in [e.heads, e.kv_heads, e.kv_heads].into_iter().enumerate() {
             let call = if self.cuda.attention_uses_wgmma(self.padded, &matrices) {
-                let shared = (4 + 3 * 3) * tile_bytes + 1024;
-                let call = self.kernel(BACKWARD_WGMMA[i]).block([384, 1, 1]).shared(shared);
+                let call =
+                    self.kernel(BACKWARD_WGMMA[i]).heads(blocks::BACKWARD_GRID_WGMMA, head_dim);
                 call.tensor_maps(&matrices)
             } else {
-                let call = self.kernel(BACKWARD[i]).block([256, 1, 1]).shared(2 * 3 * tile_bytes);
+                let call = self.kernel(BACKWARD[i]).heads(blocks::BACKWARD_GRID_MMA, head_dim);
                 call.pointer(matrices[0].address).pointer(matrices[1].address)
             };
             let call = self.tiles.grid(call, heads);
@@ -155,12 +176,14 @@ pub(super) fn padded_extents(op: &'static str, e: Extents) -> Result<Extents, Op
         );
         return Err(OpError::Extent { what: op, why });
     }
-    Ok(Extents { head_dim: e.head_dim.next_multiple_of(64), ..e })
+    Ok(Extents { head_dim: e.head_dim.next_multiple_of(HEAD_STEP), ..e })
 }
 
 /// For padded heads of 64 and of 128 elements.
 type KernelNames = [&'static str; 2];
 
+/// Rounded heads are padded to a multiple of this many elements.
+const HEAD_STEP: usize = 64;
 const NULL: DeviceAddress = DeviceAddress(0);
 const ROUND: KernelNames = ["round_heads_64", "round_heads_128"];
 const DELTA: KernelNames = ["attention_delta_grid_64", "attention_delta_grid_128"];

@@ -6,7 +6,7 @@ mod grid;
 mod tensor_cores;
 mod tiles;
 
-pub use grid::MAX_GRID_HEAD;
+pub use grid::{MAX_GRID_HEAD, backward_scratch, forward_scratch};
 pub use tensor_cores::BF16_HEAD_DIMS;
 use tiles::Tiles;
 

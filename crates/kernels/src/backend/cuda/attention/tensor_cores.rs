@@ -1,11 +1,11 @@
 //! Forward pass of attention on tensor cores, in blocks of 64 or 128 queries.
 
 use super::tiles::Tiles;
-use crate::backend::cuda::Cuda;
 use crate::backend::cuda::device::{DeviceAddress, Matrix};
 use crate::backend::cuda::launch::Call;
+use crate::backend::cuda::{Cuda, blocks};
 use crate::ops::OpError;
-use crate::ops::attention::{Extents, Forward, KEY_TILE, QUERY_TILE};
+use crate::ops::attention::{Extents, Forward};
 use crate::tensor::DType;
 
 impl Cuda {
@@ -36,19 +36,12 @@ impl Cuda {
 
 /// Sets the blocks of a training kernel of kernels/attention/attention_forward_tc.cu.
 pub(super) fn forward_mma_blocks(kernel: Call<'_>, e: Extents, tiles: Tiles) -> Call<'_> {
-    tiles.grid(kernel, 2 * e.heads).block([128, 1, 1]).shared(forward_mma_shared(e))
-}
-
-/// The bytes of the queries, keys and values of a block in kernels/attention/attention_forward_tc.cu.
-pub(super) fn forward_mma_shared(e: Extents) -> usize {
-    (QUERY_TILE + 2 * KEY_TILE) * e.head_dim * 2
+    tiles.grid(kernel, 2 * e.heads).heads(blocks::FORWARD_MMA, e.head_dim)
 }
 
 /// Sets the blocks of a kernel of kernels/attention/attention_forward_wgmma.cu.
 pub(super) fn forward_wgmma_blocks(kernel: Call<'_>, e: Extents, tiles: Tiles) -> Call<'_> {
-    // The queries, two stages of keys and values, and space to align to 1,024 bytes.
-    let shared = (2 * QUERY_TILE + 2 * 2 * KEY_TILE) * e.head_dim * 2 + 1024;
-    tiles.grid(kernel, e.heads).block([384, 1, 1]).shared(shared)
+    tiles.grid(kernel, e.heads).heads(blocks::FORWARD_WGMMA, e.head_dim)
 }
 
 /// The rows of all sequences at `address`, each with `columns` elements.

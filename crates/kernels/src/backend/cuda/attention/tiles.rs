@@ -67,5 +67,10 @@ impl Cuda {
 /// length, and kernels read up to a tile past the last. This has room for any documents, so that
 /// scratch memory does not grow during training.
 pub(super) fn line_len(e: Extents) -> usize {
-    2 * e.rows() + KEY_TILE
+    line_len_of_rows(e.rows() as u128) as usize
+}
+
+/// [`line_len`] for this many tokens.
+pub(super) fn line_len_of_rows(rows: u128) -> u128 {
+    2 * rows + KEY_TILE as u128
 }

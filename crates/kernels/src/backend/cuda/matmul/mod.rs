@@ -1,42 +1,31 @@
 //! Matmuls. `bf16` and `grid` use tensor cores: with Hopper's warpgroups if they passed their tests
 //! on this device, else with mma.sync.
 
-mod grid;
-mod linear;
-mod tiles;
+mod launch;
+mod round;
 
 use std::sync::Arc;
 
-use tiles::TileKernels;
+use launch::{Loads, MatmulShape};
+pub use round::operand_bytes;
 
 use super::Cuda;
-use super::device::{DeviceAddress, Matrix};
-use super::launch::Call;
+use super::device::Matrix;
 use super::rmsnorm::whole_runs;
 use crate::backend::row_major::TensorPacker;
 use crate::ops::matmul::{
-    AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel, LinearBackward,
-    LinearForward,
+    AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel,
 };
+use crate::ops::operand::{self, Multiply, Operand, OperandForm, Prepare, Product, Rounding};
 use crate::ops::packing::{MatrixSpec, PackingBackend};
-use crate::ops::{OpError, Profile};
-use crate::tensor::{DType, Tensor, View, ViewMut};
+use crate::ops::{DeviceType, Kernels, OpError, OperandFormat, Profile};
+use crate::tensor::{DType, Tensor};
 
 impl Kernel for Cuda {
-    fn matmul_forward(&self, mut args: Forward<'_>, start: AccumulatorInit) -> Result<(), OpError> {
-        let t = args.precision.activation_dtype();
-        let n = args.inp.shape()[0];
-        let i = args.inp.shape()[1];
-        let o = args.weight.shape()[0];
-        let gemm = Gemm {
-            out: self.tensor_address_mut("matmul::forward out", &mut args.out, t)?,
-            a: self.tensor_address("matmul::forward inp", args.inp, t)?,
-            b: self.tensor_address("matmul::forward weight", args.weight, t)?,
-            extents: [n, o, i],
-            layout: Layout::Forward,
-            start,
-        };
-        gemm.run(self, "matmul::forward", args.precision)
+    fn matmul_forward(&self, args: Forward<'_>, start: AccumulatorInit) -> Result<(), OpError> {
+        let Forward { out, inp, weight, precision } = args;
+        let operands = [inp.into(), weight.into()];
+        self.multiply(Multiply { out, operands, product: Product::Forward(start), precision })
     }
 
     fn matmul_packer<'a>(
@@ -44,9 +33,19 @@ impl Kernel for Cuda {
         specs: &'a [MatrixSpec],
         precision: Profile,
     ) -> Result<Box<dyn PackingBackend + 'a>, OpError> {
-        let prepare = move |weight: Arc<Tensor>| match precision {
-            Profile::Grid => Ok(Arc::new(grid::pack(self, weight.view())?)),
-            _ => Ok(weight),
+        let prepare = move |weight: Arc<Tensor>| {
+            if !precision.rounds_operands() {
+                return Ok(weight);
+            }
+            let shape = [weight.shape()[0], weight.shape()[1]];
+            let len = operand::Kernel::operand_len(self, precision, shape);
+            let mut packed = self.zeros(precision.activation_dtype(), &[len])?;
+            let by_rows = Some((packed.view_mut(), Rounding::Nearest));
+            operand::prepare(
+                self,
+                Prepare { by_rows, by_columns: None, inp: weight.view(), precision },
+            )?;
+            Ok(Arc::new(packed))
         };
         Ok(Box::new(TensorPacker::new(self, specs, precision, prepare)))
     }
@@ -56,167 +55,99 @@ impl Kernel for Cuda {
         args: ForwardPacked<'_>,
         start: AccumulatorInit,
     ) -> Result<(), OpError> {
-        let precision = args.weight.precision();
-        if precision == Profile::Grid {
-            return grid::forward_packed(self, args, start);
-        }
-        let weight = args.weight.elements();
-        self.matmul_forward(Forward { out: args.out, inp: args.inp, weight, precision }, start)
+        let ForwardPacked { out, inp, weight } = args;
+        let form = OperandForm::Rows(Rounding::Nearest);
+        let operands = [inp.into(), Operand::prepared(weight.elements(), &weight.shape(), form)];
+        let precision = weight.precision();
+        self.multiply(Multiply { out, operands, product: Product::Forward(start), precision })
     }
 
-    fn matmul_backward_input(&self, mut args: BackwardInput<'_>) -> Result<(), OpError> {
-        let t = args.precision.activation_dtype();
-        let n = args.dout.shape()[0];
-        let o = args.dout.shape()[1];
-        let i = args.weight.shape()[1];
-        let gemm = Gemm {
-            out: self.tensor_address_mut("matmul::backward_input dinp", &mut args.dinp, t)?,
-            a: self.tensor_address("matmul::backward_input dout", args.dout, t)?,
-            b: self.tensor_address("matmul::backward_input weight", args.weight, t)?,
-            extents: [n, i, o],
-            layout: Layout::BackwardInput,
-            start: AccumulatorInit::Zero,
+    fn matmul_backward_input(&self, args: BackwardInput<'_>) -> Result<(), OpError> {
+        let BackwardInput { dinp: out, dout, weight, precision } = args;
+        let operands = [dout.into(), weight.into()];
+        self.multiply(Multiply { out, operands, product: Product::BackwardInput, precision })
+    }
+
+    fn matmul_backward_weight(&self, args: BackwardWeight<'_>) -> Result<(), OpError> {
+        let BackwardWeight { dweight: out, dout, inp, precision, start } = args;
+        let product = Product::BackwardWeight(start);
+        self.multiply(Multiply { out, operands: [dout.into(), inp.into()], product, precision })
+    }
+}
+
+impl operand::Kernel for Cuda {
+    fn operand_len(&self, precision: Profile, [rows, columns]: [usize; 2]) -> usize {
+        let bytes = operand_bytes(precision, rows as u128, columns) as usize;
+        bytes / precision.activation_dtype().size_bytes()
+    }
+
+    fn operand_prepare(&self, args: Prepare<'_>) -> Result<(), OpError> {
+        match args.precision.operand_format() {
+            OperandFormat::Plain => args.run_unfused(self),
+            OperandFormat::Grid => round::prepare(self, args),
+        }
+    }
+
+    fn operand_multiply(&self, args: Multiply<'_>) -> Result<(), OpError> {
+        self.multiply(args)
+    }
+}
+
+impl Cuda {
+    fn multiply(&self, mut args: Multiply<'_>) -> Result<(), OpError> {
+        let Multiply { operands, product, precision, .. } = args;
+        let [op, out_name, a_name, b_name] = names(product);
+        if !precision.runs_on(DeviceType::Gpu) {
+            return Err(OpError::Unsupported { what: op, precision });
+        }
+        let [[m, k], [n, _]] = args.outer_and_k();
+        let is_f32 = matches!(product, Product::BackwardWeight(_));
+        let out_dtype = if is_f32 { DType::F32 } else { DType::Bf16 };
+        let out = self.tensor_address_mut(out_name, &mut args.out, out_dtype)?;
+        let stored = [self.matrix(a_name, operands[0])?, self.matrix(b_name, operands[1])?];
+        let format = precision.operand_format();
+        let run = |matrices: [Matrix; 2]| {
+            let is_aligned = matrices.into_iter().all(has_whole_runs);
+            let shape = MatmulShape { product, extents: [m, n, k], format, is_aligned };
+            let launch = launch::choose(shape, self.device.as_ref(), self.launches);
+            let call = self.kernel(op, launch.kernel).tiles(launch.tile, [m, n]).pointer(out);
+            let call = match launch.loads {
+                Loads::TensorMaps => call.tensor_maps(&matrices),
+                Loads::Pointers => call.pointer(matrices[0].address).pointer(matrices[1].address),
+            };
+            let existing = usize::from(product.start() == AccumulatorInit::Existing);
+            call.extent(m).extent(n).extent(k).extent(existing).launch()
         };
-        gemm.run(self, "matmul::backward_input", args.precision)
-    }
-
-    fn matmul_backward_weight(&self, mut args: BackwardWeight<'_>) -> Result<(), OpError> {
-        let t = args.precision.activation_dtype();
-        let n = args.dout.shape()[0];
-        let o = args.dout.shape()[1];
-        let i = args.inp.shape()[1];
-        let gemm = Gemm {
-            out: self.tensor_address_mut(
-                "matmul::backward_weight dweight",
-                &mut args.dweight,
-                DType::F32,
-            )?,
-            a: self.tensor_address("matmul::backward_weight dout", args.dout, t)?,
-            b: self.tensor_address("matmul::backward_weight inp", args.inp, t)?,
-            extents: [o, i, n],
-            layout: Layout::BackwardWeight,
-            start: args.start,
-        };
-        gemm.run(self, "matmul::backward_weight", args.precision)
-    }
-
-    fn matmul_round_weight(&self, out: ViewMut<'_>, weight: View<'_>) -> Result<(), OpError> {
-        linear::round_weight(self, out, weight)
-    }
-
-    fn matmul_linear_forward(&self, args: LinearForward<'_>) -> Result<(), OpError> {
-        if args.precision == Profile::Grid {
-            return linear::forward(self, args);
-        }
-        args.run_unfused(self)
-    }
-
-    fn matmul_linear_backward(&self, args: LinearBackward<'_>) -> Result<(), OpError> {
-        if args.precision == Profile::Grid {
-            return linear::backward(self, args);
-        }
-        args.run_unfused(self)
-    }
-}
-
-/// Which operands are contiguous along k.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Layout {
-    /// Both A and B.
-    Forward,
-    /// Only A.
-    BackwardInput,
-    /// Neither.
-    BackwardWeight,
-}
-
-impl Layout {
-    /// Whether A and B are contiguous along k.
-    fn along(self) -> [bool; 2] {
-        match self {
-            Self::Forward => [true, true],
-            Self::BackwardInput => [true, false],
-            Self::BackwardWeight => [false, false],
-        }
-    }
-}
-
-/// `out(M, N) = [out +] A · B`.
-struct Gemm {
-    out: DeviceAddress,
-    a: DeviceAddress,
-    b: DeviceAddress,
-    /// M, N and K.
-    extents: [usize; 3],
-    layout: Layout,
-    start: AccumulatorInit,
-}
-
-impl Gemm {
-    fn run(&self, cuda: &Cuda, op: &'static str, precision: Profile) -> Result<(), OpError> {
-        match precision {
-            Profile::Bf16 => self.run_bf16(cuda, op),
-            Profile::Grid => self.run_grid(cuda, op),
-            Profile::F32 => Err(OpError::Unsupported { what: op, precision }),
-        }
-    }
-
-    fn run_bf16(&self, cuda: &Cuda, op: &'static str) -> Result<(), OpError> {
-        let whole = |x: Matrix| whole_runs(DType::Bf16, x.columns, &[x.address]);
-        let aligned = self.operands().into_iter().all(whole);
-        if aligned {
-            return self.multiply(cuda, op, Profile::Bf16, self.operands());
-        }
-        self.launch(cuda, op, TileKernels::unaligned(), |call| call.pointer(self.a).pointer(self.b))
-    }
-
-    /// Multiplies operands whose rows consist of whole runs of 16 bytes.
-    fn multiply(
-        &self,
-        cuda: &Cuda,
-        op: &'static str,
-        precision: Profile,
-        [a, b]: [Matrix; 2],
-    ) -> Result<(), OpError> {
-        if cuda.device.has_warp_groups()
-            && cuda.launches.matmul_wgmma != 0
-            && !self.extents.contains(&0)
-        {
-            let kernels = TileKernels::wgmma(cuda.launches, precision);
-            return self.launch(cuda, op, kernels, |call| call.tensor_maps(&[a, b]));
-        }
-        let kernels = TileKernels::mma(cuda.launches, precision);
-        self.launch(cuda, op, kernels, |call| call.pointer(a.address).pointer(b.address))
-    }
-
-    /// A and B as they are stored.
-    fn operands(&self) -> [Matrix; 2] {
-        let [m, n, k] = self.extents;
-        let [along_a, along_b] = self.layout.along();
-        let matrix = |address, outer, along| {
-            if along {
-                Matrix { address, count: 1, rows: outer, columns: k }
-            } else {
-                Matrix { address, count: 1, rows: k, columns: outer }
+        match format {
+            OperandFormat::Plain => run(stored),
+            OperandFormat::Grid => {
+                let forms = product.forms();
+                let pending = [0, 1].map(|i| (!operands[i].is_prepared()).then_some(forms[i]));
+                round::with_rounded(self, op, stored, pending, run)
             }
-        };
-        [matrix(self.a, m, along_a), matrix(self.b, n, along_b)]
+        }
     }
 
-    /// Launches a block for each tile of outputs. `with_operands` adds the arguments for A and B.
-    fn launch<'a>(
-        &self,
-        cuda: &'a Cuda,
-        op: &'static str,
-        kernels: TileKernels,
-        with_operands: impl FnOnce(Call<'a>) -> Call<'a>,
-    ) -> Result<(), OpError> {
-        let TileKernels { names, tile, threads, shared_bytes } = kernels;
-        let [m, n, k] = self.extents;
-        let tiles = m.div_ceil(tile[0]) * n.div_ceil(tile[1]);
-        let call = cuda.kernel(op, names[self.layout as usize]).shared(shared_bytes);
-        let call = with_operands(call.grid([tiles, 1, 1]).block([threads, 1, 1]).pointer(self.out));
-        let existing = usize::from(self.start == AccumulatorInit::Existing);
-        call.extent(m).extent(n).extent(k).extent(existing).launch()
+    /// The address of `operand`, with the shape of its values.
+    fn matrix(&self, what: &'static str, operand: Operand<'_>) -> Result<Matrix, OpError> {
+        let address = self.tensor_address(what, operand.memory(), DType::Bf16)?;
+        Ok(Matrix { address, count: 1, rows: operand.shape()[0], columns: operand.shape()[1] })
+    }
+}
+
+/// Whether its rows consist of whole runs of 16 bytes.
+fn has_whole_runs(matrix: Matrix) -> bool {
+    whole_runs(DType::Bf16, matrix.columns, &[matrix.address])
+}
+
+/// How errors name the operation, its output and its operands.
+fn names(product: Product) -> [&'static str; 4] {
+    macro_rules! names {
+        ($op:literal: $($argument:literal),*) => { [$op, $(concat!($op, " ", $argument)),*] };
+    }
+    match product {
+        Product::Forward(_) => names!("matmul::forward": "out", "inp", "weight"),
+        Product::BackwardInput => names!("matmul::backward_input": "dinp", "dout", "weight"),
+        Product::BackwardWeight(_) => names!("matmul::backward_weight": "dweight", "dout", "inp"),
     }
 }

@@ -1,21 +1,26 @@
-//! The training executor: runs the operation lists of `program/` on one micro-batch, forward and
-//! backward, in preallocated buffers.
+//! The training executor: runs the calls of `program/` on one micro-batch, forward and backward, in
+//! preallocated buffers.
 
-use neuroshard_kernels::ops::matmul::{AccumulatorInit, SavedInput};
-use neuroshard_kernels::ops::{OpError, attention, elementwise, matmul, rmsnorm, rope, swiglu};
+mod linear;
+
+use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::{
+    OpError, attention, elementwise, matmul, rmsnorm, rope, swiglu, with_label,
+};
 use neuroshard_kernels::tensor::Tensor;
 
-use super::activations::{ActivationMode, MicroBatchActivations, Scratch};
+use super::activations::{MicroBatchActivations, Scratch};
 use super::buffer_plan::BufferId;
 use super::head::LmHead;
 use super::lora::LoraScratch;
+use super::lowered::{LoweredList, LoweredModel};
 use super::pass::Pass;
 use super::program::{
-    BackwardOp, Op, OpGradient, OpKind, OpList, StackedFactors, ValueId, WeightId,
+    AddNorm, BackwardOp, Call, Op, OpGradient, OpKind, StackedFactors, ValueId, WeightId,
 };
 use super::qkv::{QkNormActivations, QkvScratch};
 use super::token_sums::TokenSums;
-use super::weight_cache::{BlockCache, cached_weight};
+use super::weight_cache::BlockCache;
 use super::workspace::{CallFrame, Storage, Workspace};
 use super::{ModelError, WithContext};
 
@@ -27,8 +32,7 @@ pub(super) struct Executor<'a> {
     qkv: &'a mut QkvScratch,
     lora: &'a mut Option<LoraScratch>,
     cache: &'a mut BlockCache,
-    /// The operations of a block whose results the backward pass will read.
-    saving_ops: &'a [Op],
+    pub lowered: &'a LoweredModel,
     sums: TokenSums,
     /// The block that is running, or the number of blocks for the head.
     layer: usize,
@@ -79,68 +83,91 @@ impl<'a> Executor<'a> {
             cache: scratch.weight_cache.head.as_mut(),
             tokens: scratch.token_gradients.as_mut(),
         };
-        let workspace = Workspace::new(pass.kernels, storage, frames.get(&pass, layer));
+        let lowered = &acts.lowered;
+        let frame = frames.get(lowered, pass.dims.layers, layer);
+        let workspace = Workspace::new(pass.kernels, storage, frame);
         let cache = &mut scratch.weight_cache.blocks;
         let lora = &mut scratch.lora;
-        let is_stored = acts.mode == ActivationMode::Stored;
-        let saving_ops = if is_stored { &pass.program.block.forward[..] } else { &[] };
         let qkv = &mut scratch.qkv;
         let documents = &acts.documents;
-        Self {
-            pass,
-            workspace,
-            lm_head,
-            qkv,
-            lora,
-            cache,
-            saving_ops,
-            sums,
-            layer,
-            frames,
-            documents,
-        }
+        Self { pass, workspace, lm_head, qkv, lora, cache, lowered, sums, layer, frames, documents }
     }
 
-    /// Continues with block `layer`, or with the head if that is the number of blocks.
-    pub fn switch_to(&mut self, layer: usize) {
+    /// Continues with block `layer`, or with the head if that is the number of blocks. An `entry`
+    /// runs in place of the last call of the current block, and of the first call of that list.
+    pub fn enter(
+        &mut self,
+        layer: usize,
+        entry: Option<AddNorm>,
+        weights: &[&Tensor],
+    ) -> Result<(), ModelError> {
+        let adding = self.workspace.frame;
         self.layer = layer;
-        self.workspace.frame = self.frames.get(&self.pass, layer);
+        self.workspace.frame = self.frames.get(self.lowered, self.pass.dims.layers, layer);
+        let Some(call) = entry else { return Ok(()) };
+        let (weight, eps) = (weights[call.weight.index], self.pass.dims.norm_eps);
+        let run = || self.workspace.add_norm(&call, adding, weight, eps);
+        with_label(self.pass.kernels, call.weight.name, run)
+            .with_context(|| self.place(call.weight.name))
     }
 
-    /// Runs `ops` of the current list. A final addition stays pending; see [`Workspace::flush`].
-    pub fn forward(&mut self, ops: &[Op], weights: &[&Tensor]) -> Result<(), ModelError> {
-        for op in ops {
-            self.forward_op(op, weights).with_context(|| self.place(op.kind.label()))?;
+    /// Runs forward `calls` of the current list.
+    pub fn forward(&mut self, calls: &[Call], weights: &[&Tensor]) -> Result<(), ModelError> {
+        let mut none = WeightGradients { tensors: Vec::new(), start: AccumulatorInit::Zero };
+        for call in calls {
+            self.run(call, weights, &mut none).with_context(|| self.place(call.label()))?;
         }
         Ok(())
     }
 
-    /// Runs `ops` of the current block again, for the backward pass that follows.
-    pub fn recompute(&mut self, ops: &'a [Op], weights: &[&Tensor]) -> Result<(), ModelError> {
-        self.saving_ops = ops;
-        self.forward(ops, weights)
-    }
-
-    /// Runs the backward pass of the current list, `list`. The gradient of the stream is that of
-    /// its output on entry, and that of its input on exit.
+    /// Runs the backward pass of the current list. The gradient of the stream is that of its output
+    /// on entry, and that of its input on exit.
     pub fn backward(
         &mut self,
-        list: &OpList,
         weights: &[&Tensor],
         grads: &mut WeightGradients<'_>,
     ) -> Result<(), ModelError> {
-        for op in &list.backward {
-            let (label, result) = match *op {
-                BackwardOp::Gradient(ref gradient) => {
-                    (gradient.op.kind.label(), self.backward_op(gradient, weights, grads))
-                }
-                BackwardOp::Sum { a, b, sum } => ("sum", self.sum(a, b, sum)),
-                BackwardOp::Round { inp, out } => ("residual add", self.round(inp, out)),
-            };
-            result.with_context(|| self.place(label) + " backward")?;
+        let calls = &self.list().calls;
+        for call in &calls.backward {
+            let result = self.run(call, weights, grads);
+            result.with_context(|| self.place(call.label()) + " backward")?;
         }
-        let moved = self.workspace.move_to(list.dinput, BufferId::StreamGradient);
-        moved.with_context(|| self.place("input gradient"))
+        self.workspace.move_to(calls.dinput, BufferId::StreamGradient);
+        Ok(())
+    }
+
+    fn list(&self) -> &'a LoweredList {
+        if self.layer == self.pass.dims.layers { &self.lowered.head } else { &self.lowered.block }
+    }
+
+    fn run(
+        &mut self,
+        call: &Call,
+        weights: &[&Tensor],
+        grads: &mut WeightGradients<'_>,
+    ) -> Result<(), OpError> {
+        with_label(self.pass.kernels, call.label(), || match *call {
+            Call::Forward(op) => self.forward_op(&op, weights),
+            Call::Backward(BackwardOp::Gradient(it)) => self.backward_op(&it, weights, grads),
+            Call::Backward(BackwardOp::Sum { a, b, sum }) => self.sum(a, b, sum),
+            Call::Backward(BackwardOp::Round { inp, out }) => self.round(inp, out),
+            Call::InputGradient { weight, dinp, dout } => {
+                self.input_gradient(weight, weights, dinp, dout)
+            }
+            Call::WeightGradient { weight, dout, inp } => {
+                self.weight_gradient(grads.tensors[weight.index], grads.start, dout, inp)
+            }
+            Call::AddNorm(call) => {
+                let (weight, eps) = (weights[call.weight.index], self.pass.dims.norm_eps);
+                self.workspace.add_norm(&call, self.workspace.frame, weight, eps)
+            }
+            Call::Prepare { inp, by_rows, by_columns, .. } => {
+                self.prepare(inp, by_rows, by_columns)
+            }
+            Call::PreparedHead { gradient, operands } => {
+                self.prepared_head(&gradient, operands, weights, grads)
+            }
+        })
     }
 
     /// Such as `block 3, ffn_in`.
@@ -159,7 +186,7 @@ impl<'a> Executor<'a> {
             OpKind::Linear(weight, _) => self.linear_forward(op, weight, weights),
             OpKind::FrozenLinear(weight, start) => {
                 workspace.in_place(start, op.out)?;
-                let [out, inp] = workspace.get([op.out, op.inp])?;
+                let [out, inp] = workspace.get([op.out, op.inp]);
                 let weight = weights[weight.index].view();
                 let args =
                     matmul::Forward { out: out.view_mut(), inp: inp.view(), weight, precision };
@@ -173,7 +200,7 @@ impl<'a> Executor<'a> {
             }
             OpKind::QkNorm(norms) => {
                 workspace.in_place(op.inp, op.out)?;
-                let [qkv, inp, rstd] = workspace.get([op.out, op.extra(0), op.extra(1)])?;
+                let [qkv, inp, rstd] = workspace.get([op.out, op.extra(0), op.extra(1)]);
                 let norms = norms.map(|norm| weights[norm.index]);
                 qkv_scratch.norm().forward(kernels, norms, qkv, QkNormActivations { inp, rstd })
             }
@@ -182,7 +209,7 @@ impl<'a> Executor<'a> {
                 pass.rotate(qkv, self.documents, rope::Direction::Forward)
             }
             OpKind::Attention => {
-                let [out, lse, qkv] = workspace.get([op.out, op.extra(0), op.inp])?;
+                let [out, lse, qkv] = workspace.get([op.out, op.extra(0), op.inp]);
                 let args = attention::Forward {
                     out: out.view_mut(),
                     lse: lse.view_mut(),
@@ -193,12 +220,12 @@ impl<'a> Executor<'a> {
                 attention::forward_varlen(kernels, args, self.documents)
             }
             OpKind::SwiGlu => {
-                let [out, inp] = workspace.get([op.out, op.inp])?;
+                let [out, inp] = workspace.get([op.out, op.inp]);
                 swiglu::forward(kernels, swiglu::Forward { out: out.view_mut(), inp: inp.view() })
             }
             OpKind::Add(residual) => workspace.add(op, residual),
             OpKind::LmHead(weight) => {
-                let [inp] = workspace.get([op.inp])?;
+                let [inp] = workspace.get([op.inp]);
                 lm_head.losses(inp, weights[weight.index])
             }
         }
@@ -216,7 +243,7 @@ impl<'a> Executor<'a> {
         weights: &[&Tensor],
     ) -> Result<(), OpError> {
         let Pass { kernels, precision, .. } = self.pass;
-        let [out, inp] = self.workspace.get([op.out, op.inp])?;
+        let [out, inp] = self.workspace.get([op.out, op.inp]);
         LoraScratch::required(self.lora).forward(
             kernels,
             factors,
@@ -232,43 +259,6 @@ impl<'a> Executor<'a> {
         )
     }
 
-    fn linear_forward(
-        &mut self,
-        op: &Op,
-        weight: WeightId,
-        weights: &[&Tensor],
-    ) -> Result<(), OpError> {
-        let Pass { kernels, precision, .. } = self.pass;
-        let saved = self.saved_input(op);
-        let [out, inp] = self.workspace.get([op.out, op.inp])?;
-        let entry = self.cache.entry(self.layer, weight.index);
-        let args = matmul::LinearForward {
-            out: out.view_mut(),
-            inp: inp.view_mut(),
-            saved,
-            weight: cached_weight(kernels, entry, self.layer, weights[weight.index])?,
-            precision,
-        };
-        matmul::linear_forward(kernels, args)
-    }
-
-    /// What the linear layer `op` leaves in its input. It may overwrite it only if nothing but its
-    /// own weight gradient reads it again. Attention, for one, needs its output as it was.
-    fn saved_input(&self, op: &Op) -> SavedInput {
-        let is_exclusive = self.workspace.frame.plan.is_saved_for_one_op(op.inp);
-        if is_exclusive && self.saving_ops.contains(op) && self.fuses_weight_gradients() {
-            SavedInput::ForBackward
-        } else {
-            SavedInput::Unchanged
-        }
-    }
-
-    /// Whether one call computes both gradients of a linear layer.
-    fn fuses_weight_gradients(&self) -> bool {
-        let rows = self.pass.sequences * self.pass.seq_len;
-        self.sums.is_one_call(rows)
-    }
-
     fn backward_op(
         &mut self,
         gradient: &OpGradient,
@@ -281,13 +271,11 @@ impl<'a> Executor<'a> {
             OpKind::RmsNorm(weight) => {
                 self.rmsnorm_backward(gradient, weights[weight.index], grads.tensors[weight.index])
             }
-            OpKind::Linear(weight, _) => self.linear_backward(gradient, weight, weights, grads),
-            OpKind::FrozenLinear(weight, _) => {
-                self.frozen_backward(gradient, weights[weight.index])
-            }
+            OpKind::Linear(..) => unreachable!("a linear layer has a call for each gradient"),
+            OpKind::FrozenLinear(weight, _) => self.input_gradient(weight, weights, dinp, dout),
             OpKind::LoraScale => self.lora_scale(dout, dinp),
             OpKind::LoraB(factors, _) => {
-                let values = self.workspace.get([dinp, dout, op.inp])?;
+                let values = self.workspace.get([dinp, dout, op.inp]);
                 let lora = LoraScratch::required(self.lora);
                 lora.backward(kernels, self.sums, factors, values, weights, grads)
             }
@@ -298,7 +286,7 @@ impl<'a> Executor<'a> {
             }
             OpKind::QkNorm(norms) => {
                 self.workspace.in_place(dout, dinp)?;
-                let [dqkv, inp, rstd] = self.workspace.get([dinp, op.extra(0), op.extra(1)])?;
+                let [dqkv, inp, rstd] = self.workspace.get([dinp, op.extra(0), op.extra(1)]);
                 let scales = norms.map(|norm| weights[norm.index]);
                 let saved = QkNormActivations { inp, rstd };
                 self.qkv.norm().backward(kernels, self.sums, scales, saved, dqkv, grads.pair(norms))
@@ -309,16 +297,17 @@ impl<'a> Executor<'a> {
             }
             OpKind::Attention => self.attention_backward(gradient),
             OpKind::SwiGlu => {
-                let [dinp, dout, inp] = self.workspace.get([dinp, dout, op.inp])?;
+                let [dinp, dout, inp] = self.workspace.get([dinp, dout, op.inp]);
                 let args =
                     swiglu::Backward { dinp: dinp.view_mut(), dout: dout.view(), inp: inp.view() };
                 swiglu::backward(kernels, args)
             }
             OpKind::Add(_) => unreachable!("the operands of a sum share its gradient"),
             OpKind::LmHead(weight) => {
-                let [dinp, inp] = self.workspace.get([dinp, op.inp])?;
+                let [dinp, inp] = self.workspace.get([dinp, op.inp]);
                 let dweight = &mut *grads.tensors[weight.index];
-                self.lm_head.backward(inp, weights[weight.index], dinp, dweight, grads.start)
+                let weight = weights[weight.index];
+                self.lm_head.backward(inp, weight, dinp, dweight, grads.start, None)
             }
         }
     }
@@ -333,7 +322,7 @@ impl<'a> Executor<'a> {
         if let Some(existing) = existing {
             self.workspace.in_place(existing, dinp)?;
         }
-        let [dinp, dout, inp, rstd] = self.workspace.get([dinp, dout, op.inp, op.extra(0)])?;
+        let [dinp, dout, inp, rstd] = self.workspace.get([dinp, dout, op.inp, op.extra(0)]);
         if existing.is_none() {
             elementwise::fill(self.pass.kernels, dinp.view_mut(), 0.0)?;
         }
@@ -348,61 +337,10 @@ impl<'a> Executor<'a> {
         self.sums.rmsnorm_backward(self.pass.kernels, args)
     }
 
-    fn linear_backward(
-        &mut self,
-        gradient: &OpGradient,
-        weight: WeightId,
-        weights: &[&Tensor],
-        grads: &mut WeightGradients<'_>,
-    ) -> Result<(), OpError> {
-        let Pass { kernels, precision, .. } = self.pass;
-        let OpGradient { op, dout, dinp, .. } = *gradient;
-        let saved = self.saved_input(&op);
-        let is_fused = self.fuses_weight_gradients();
-        let [dinp, dout, inp] = self.workspace.get([dinp, dout, op.inp])?;
-        let gradient = matmul::LinearGradient {
-            dweight: grads.tensors[weight.index].view_mut(),
-            inp: inp.view(),
-            saved,
-            start: grads.start,
-        };
-        let entry = self.cache.entry(self.layer, weight.index);
-        let args = matmul::LinearBackward {
-            dinp: dinp.view_mut(),
-            dout: dout.view(),
-            weight: cached_weight(kernels, entry, self.layer, weights[weight.index])?,
-            gradient: is_fused.then_some(gradient),
-            precision,
-        };
-        matmul::linear_backward(kernels, args)?;
-        if is_fused {
-            return Ok(());
-        }
-        let args = matmul::BackwardWeight {
-            dweight: grads.tensors[weight.index].view_mut(),
-            dout: dout.view(),
-            inp: inp.view(),
-            precision,
-            start: grads.start,
-        };
-        self.sums.backward_weight(kernels, args)
-    }
-
-    fn frozen_backward(&mut self, gradient: &OpGradient, weight: &Tensor) -> Result<(), OpError> {
-        let [dinp, dout] = self.workspace.get([gradient.dinp, gradient.dout])?;
-        let args = matmul::BackwardInput {
-            dinp: dinp.view_mut(),
-            dout: dout.view(),
-            weight: weight.view(),
-            precision: self.pass.precision,
-        };
-        matmul::backward_input(self.pass.kernels, args)
-    }
-
     fn attention_backward(&mut self, gradient: &OpGradient) -> Result<(), OpError> {
         let OpGradient { op, dout, dinp, .. } = *gradient;
         let [dqkv, dout, out, lse, qkv] =
-            self.workspace.get([dinp, dout, op.out, op.extra(0), op.inp])?;
+            self.workspace.get([dinp, dout, op.out, op.extra(0), op.inp]);
         let args = attention::Backward {
             dqkv: dqkv.view_mut(),
             dout: dout.view(),
@@ -417,12 +355,12 @@ impl<'a> Executor<'a> {
 
     fn sum(&mut self, a: ValueId, b: ValueId, sum: ValueId) -> Result<(), OpError> {
         self.workspace.in_place(a, sum)?;
-        let [sum, b] = self.workspace.get([sum, b])?;
+        let [sum, b] = self.workspace.get([sum, b]);
         elementwise::add(self.pass.kernels, sum.view_mut(), b.view())
     }
 
     fn round(&mut self, inp: ValueId, out: ValueId) -> Result<(), OpError> {
-        let [out, inp] = self.workspace.get([out, inp])?;
+        let [out, inp] = self.workspace.get([out, inp]);
         elementwise::round(self.pass.kernels, out.view_mut(), inp.view())
     }
 }
@@ -446,12 +384,12 @@ struct CallFrames {
 }
 
 impl CallFrames {
-    fn get<'a>(self, pass: &Pass<'a>, layer: usize) -> CallFrame<'a> {
+    fn get(self, lowered: &LoweredModel, layers: usize, layer: usize) -> CallFrame<'_> {
         let position = layer - self.first_layer;
-        let (plan, first_saved) = if layer == pass.dims.layers {
-            (&pass.buffers.head, self.block_tensors)
+        let (plan, first_saved) = if layer == layers {
+            (&lowered.head.plan, self.block_tensors)
         } else {
-            let plan = &pass.buffers.block;
+            let plan = &lowered.block.plan;
             (plan, position * plan.saved.len() % self.block_tensors)
         };
         let input = position % self.streams;
