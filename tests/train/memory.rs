@@ -46,6 +46,9 @@ fn train_within_prediction(sets: &[String]) -> (usize, Hash) {
     let position = RankPosition::single_rank(&plan.dims);
     let need = RankMemory::predict(&job, &position);
     let predicted = need.total() - need.on_host() - need.program - need.packing - need.evaluation;
+    // The device counts as a GPU, but its kernels need no scratch memory.
+    let sizes = neuroshard_model::ActivationSizes::new(&job.dims, job.precision, 1, job.seq_len);
+    let predicted = predicted + sizes.gpu_head_rounding.prepared as u64;
     // RoPE's tables, the losses and nine checksums are too small to have classes of their own.
     let small = 4 * job.seq_len * (job.dims.head_dim + job.batch_sequences) + 9 * size_of::<u64>();
     assert_eq!(device.1.load(Ordering::Relaxed), predicted + small as u64, "{sets:?}");

@@ -43,7 +43,7 @@ pub use lora::{
     AdaptedMatrix, LORA_FACTORS, Lora, MergeLoss, TokenSet, add_token_deltas, is_lora_a,
     is_lora_factor, merge_adapter, select_rows, untrained_rows,
 };
-pub use memory::{ActivationSizes, WeightSizes, page_padding};
+pub use memory::{ActivationSizes, RoundingSizes, WeightSizes, page_padding};
 pub use neurollm::{MicroBatch, NeuroLlm};
 use neuroshard_base::diagnostic::{Diagnose, Diagnostic};
 use neuroshard_kernels::ops::OpError;

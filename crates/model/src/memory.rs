@@ -73,16 +73,31 @@ pub struct ActivationSizes {
     pub packing: u128,
     /// The scratch memory in which a GPU rounds the operands of a forward pass.
     pub gpu_rounding: u128,
-    /// What rounded operands add to the training of blocks on a GPU, prepared or in scratch memory.
-    pub gpu_block_rounding: u128,
+    /// What rounded operands add to the training of blocks on a GPU.
+    pub gpu_block_rounding: RoundingSizes,
     /// The same with the head.
-    pub gpu_head_rounding: u128,
+    pub gpu_head_rounding: RoundingSizes,
     /// What a GPU's larger chunks of logits add to [`Self::logits`] in training.
     pub gpu_logits: u128,
     /// What a GPU's pages and padded rows add to [`Self::block`].
     pub gpu_block_padding: u128,
     /// The same for [`Self::residual`].
     pub gpu_residual_padding: u128,
+}
+
+/// Bytes of rounded operands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RoundingSizes {
+    /// What those that are prepared add to [`ActivationSizes::temporaries`].
+    pub prepared: u128,
+    /// For those that a kernel rounds itself.
+    pub scratch: u128,
+}
+
+impl RoundingSizes {
+    pub fn total(self) -> u128 {
+        self.prepared + self.scratch
+    }
 }
 
 impl ActivationSizes {
@@ -105,7 +120,8 @@ impl ActivationSizes {
         let gpu_rounding = sizes.scratch(&plain, |calls| &calls.forward);
         let in_training = |lowered: &LoweredModel| {
             let scratch = sizes.scratch(lowered, |calls| &calls.backward).max(gpu_rounding);
-            sizes.sum(&lowered.shared.temporaries) - temporaries + scratch.max(sizes.muon_scratch())
+            let prepared = sizes.sum(&lowered.shared.temporaries) - temporaries;
+            RoundingSizes { prepared, scratch: scratch.max(sizes.muon_scratch()) }
         };
         let in_pages = |shape| sizes.bytes(shape) + page_padding(sizes.bytes(shape));
         let residual = sizes.bytes(&BufferShape::Tensor(ValueShape::Stream));

@@ -54,8 +54,8 @@ fn emulators() -> Vec<(Cuda, String)> {
 /// The kernels with `mma.sync`, also on Hopper. `warp_groups` has the tests of the others.
 pub fn with_mma_kernels(emulator: Emulator) -> Cuda {
     let cuda = Cuda::new(Arc::new(emulator));
-    let launches = cuda.launches().with_simplest_kernels("matmul");
-    cuda.with_launches(launches.with_simplest_kernels("attention"))
+    let launches = cuda.launches().with_value("matmul_wgmma", 0);
+    cuda.with_launches(launches.with_value("attention_wgmma", 0))
 }
 
 /// The first GPU of this machine, without and with batches of work.

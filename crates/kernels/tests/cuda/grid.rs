@@ -6,7 +6,7 @@ use std::sync::Arc;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::cases::attention::documents_case;
 use neuroshard_kernels::cases::matmul::linear_case;
-use neuroshard_kernels::cases::rmsnorm;
+use neuroshard_kernels::cases::{Selection, rmsnorm};
 use neuroshard_kernels::ops::attention::Extents;
 use neuroshard_kernels::ops::packing::{MatrixSource, MatrixSpec, MatrixUsage, WeightPacker};
 use neuroshard_kernels::ops::{Profile, embedding, matmul};
@@ -14,6 +14,7 @@ use neuroshard_kernels::tensor::DType;
 
 use crate::attention::{DOCUMENTS, run_attention};
 use crate::case::{Bits, Device, assert_same, paint, same, same_case, smooth};
+use crate::devices::each_device;
 use crate::matmul::run_matmuls;
 use crate::warp_groups;
 
@@ -161,4 +162,21 @@ fn rmsnorm_gradients_by_sequence_match_cpu() {
         let case = rmsnorm::backward_case([n, 24], Profile::Grid, 3);
         same_case(&case, &[&dinp, &weight, &dout, &inp, &weight, &rstd]);
     }
+}
+
+/// The self-test falls back to these.
+#[test]
+fn default_bodies_of_fused_kernels_match_cpu() {
+    let (ops, shapes) = (vec!["rmsnorm".into()], vec![vec![3, 40]]);
+    let selection = Selection { ops, shapes, ..Selection::ragged(vec![Profile::Grid]) };
+    let mut cases = selection.cases().unwrap();
+    cases.push(linear_case([9, 16, 24], true));
+    let cpu = Cpu::serial(SimdLevel::best(), 1);
+    each_device(|cuda, name| {
+        let launches = cuda.launches().with_simplest_kernels("matmul");
+        let unfused = cuda.with_launches(launches.with_simplest_kernels("rmsnorm"));
+        for case in &cases {
+            assert_same(name, &Device(&unfused).run(case, &[]), &Device(&cpu).run(case, &[]));
+        }
+    });
 }

@@ -46,6 +46,7 @@ cfg_select! {
         pub use genesis::load_genesis;
         pub use genesis_file::GenesisFile;
         pub use new_genesis::{Founding, GenesisText, NewGenesis, TrainedModel, load_new_genesis};
+        #[path = "reference/genesis.rs"]
         mod genesis_reference;
         use genesis_reference::describe_files;
     }

@@ -110,11 +110,11 @@ cfg_select! {
         #[doc(hidden)]
         pub use model::member::verify_chain;
         pub use model::member::{
-            AgreedModel, CHAIN_FILE, GENESIS_FILE, ModelWork, RoundMixture, SignedHistory, check_bundle,
-            check_file, federation_settings, genesis_in, last_clean_point, last_clean_snapshot, lineage_of,
-            lineage_with_history, missing_dataset, model_files, newest_mixture, newest_sources,
-            node_history, note_later_corpora, origin_of, read_genesis, read_model_history, seat_name,
-            training_texts, with_local_data,
+            AgreedModel, CHAIN_FILE, GENESIS_FILE, ModelWork, RoundMixture, SignedHistory,
+            check_bundle, check_file, federation_settings, genesis_in, last_clean_point,
+            last_clean_snapshot, lineage_of, lineage_with_history, missing_dataset, model_files,
+            newest_mixture, newest_sources, node_history, note_later_corpora, origin_of,
+            read_genesis, read_model_history, seat_name, training_texts, with_local_data,
         };
     }
     _ => {

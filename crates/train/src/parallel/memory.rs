@@ -278,8 +278,8 @@ impl RankMemory {
             packing: bounded(acts.packing),
             gpu_rounding: bounded(match (trains, position.is_last()) {
                 (false, _) => acts.gpu_rounding,
-                (true, false) => acts.gpu_block_rounding,
-                (true, true) => acts.gpu_head_rounding,
+                (true, false) => acts.gpu_block_rounding.total(),
+                (true, true) => acts.gpu_head_rounding.total(),
             }),
             gpu_logits: bounded(if trains && position.is_last() { acts.gpu_logits } else { 0 }),
             program: PROGRAM_BYTES + bytes(job.seq_len as u128 * job.dims.head_dim as u128),

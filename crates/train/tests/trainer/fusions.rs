@@ -67,11 +67,11 @@ proptest! {
         let cpu = Cpu::serial(SimdLevel::best(), 1);
         let params = Params::random(&cpu, &dims, 7).unwrap();
         let model = NeuroLlm::new(&cpu, dims, precision, params, seq_len).unwrap();
-        let (layers, none) = (0..dims.layers, Fusions::default());
+        let layers = 0..dims.layers;
         let spec =
-            ActivationSpec { sequences, seq_len, layers, activation_mode, precision, fusions: none };
-        let expected = results(&cpu, &model, &spec);
-        let spec = ActivationSpec { fusions, ..spec };
+            ActivationSpec { sequences, seq_len, layers, activation_mode, precision, fusions };
+        let unfused = ActivationSpec { fusions: Fusions::default(), ..spec.clone() };
+        let expected = results(&cpu, &model, &unfused);
         for (found, expected) in results(&cpu, &model, &spec).iter().zip(&expected) {
             prop_assert!(found == expected, "{}", found.0);
         }

@@ -43,7 +43,7 @@ pub enum Arg {
     U64(u64),
     /// `float`.
     F32(f32),
-    /// `TensorMap` of kernels/common/hopper.cuh, which the device encodes when it launches the kernel.
+    /// `TensorMap` of kernels/common/hopper.cuh, which the device encodes at the launch.
     TensorMap(Matrix),
 }
 

@@ -1,4 +1,5 @@
-//! Divides the documents of a batch among the blocks of one launch (kernels/attention/attention_tables.cuh).
+//! Divides the documents of a batch among the blocks of one launch
+//! (kernels/attention/attention_tables.cuh).
 
 use std::cmp::Reverse;
 
