@@ -11,7 +11,7 @@ use super::level::at_level;
 use super::matmul::packed::Panels;
 use super::split::{fence, should_stream};
 use crate::ops::embedding::{Backward, Forward, ForwardPacked, Kernel};
-use crate::ops::{OpError, Profile, expect_tokens, host_slice, host_slice_mut};
+use crate::ops::{OpError, OperandFormat, expect_tokens, host_slice, host_slice_mut};
 use crate::tensor::DType;
 
 impl Kernel for Cpu {
@@ -31,7 +31,7 @@ impl Kernel for Cpu {
         expect_tokens("embedding::forward tokens", tokens, vocab)?;
         let elements = out.len();
         let rows = out.chunks_mut(c.max(1)).zip(tokens);
-        if args.table.precision() == Profile::Grid {
+        if args.table.precision().operand_format() == OperandFormat::Grid {
             let table = PackedMatrix::new(TABLE, self.level(), args.table)?;
             self.for_each(elements, rows, |(out, &token)| table.copy_row(token as usize, out));
         } else {

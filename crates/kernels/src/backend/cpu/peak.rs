@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::grid;
 use super::lanes::Lanes;
 use super::level::{SimdLevel, at_level};
-use crate::ops::Profile;
+use crate::ops::{DeviceType, OperandFormat, Profile};
 
 /// This thread's FLOP/s at `level` in `precision`, or NaN if CPUs do not compute that. `grid` has
 /// no single instruction, so its inner loop runs on L1-resident packed operands.
@@ -14,10 +14,10 @@ use crate::ops::Profile;
 /// Takes the best of many microsecond bursts, since other load rarely disturbs them all. Runs for
 /// about a millisecond.
 pub(super) fn flops_per_s(level: SimdLevel, precision: Profile) -> f64 {
-    match precision {
-        Profile::F32 => best(BURSTS, || at_level!(level, burst() -> usize)),
-        Profile::Grid => grid::with_burst(level, |burst| best(BURSTS, burst)),
-        Profile::Bf16 => f64::NAN,
+    match precision.operand_format() {
+        _ if !precision.runs_on(DeviceType::Cpu) => f64::NAN,
+        OperandFormat::Plain => best(BURSTS, || at_level!(level, burst() -> usize)),
+        OperandFormat::Grid => grid::with_burst(level, |burst| best(BURSTS, burst)),
     }
 }
 

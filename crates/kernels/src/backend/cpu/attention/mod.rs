@@ -17,7 +17,7 @@ use schedule::HeadGroup;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::{expect_cpu_profile, grid};
 use crate::ops::attention::{Backward, Decode, Forward, Kernel};
-use crate::ops::{OpError, Profile, host_slice, host_slice_mut};
+use crate::ops::{OpError, OperandFormat, host_slice, host_slice_mut};
 
 /// Queries (forward) or keys (backward) in lanes: a multiple of every level's vector.
 pub(super) const LANES: usize = 32;
@@ -40,7 +40,7 @@ impl Kernel for super::Cpu {
     ) -> Result<(), OpError> {
         let e = args.extents;
         let groups = HeadGroup::of_documents(e, lengths);
-        if args.precision == Profile::Grid {
+        if args.precision.operand_format() == OperandFormat::Grid {
             return grid::attention::forward(self, args, groups);
         }
         expect_cpu_profile("attention::forward", args.precision)?;
@@ -65,7 +65,7 @@ impl Kernel for super::Cpu {
     ) -> Result<(), OpError> {
         let e = args.extents;
         let groups = HeadGroup::of_documents(e, lengths);
-        if args.precision == Profile::Grid {
+        if args.precision.operand_format() == OperandFormat::Grid {
             return grid::attention::backward(self, args, groups);
         }
         expect_cpu_profile("attention::backward", args.precision)?;
@@ -84,7 +84,7 @@ impl Kernel for super::Cpu {
     }
 
     fn attention_decode(&self, args: Decode<'_>) -> Result<(), OpError> {
-        if args.precision == Profile::Grid {
+        if args.precision.operand_format() == OperandFormat::Grid {
             return grid::attention::decode(self, args);
         }
         expect_cpu_profile("attention::decode", args.precision)?;

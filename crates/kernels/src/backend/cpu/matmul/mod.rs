@@ -24,12 +24,12 @@ use crate::ops::matmul::{
     AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel,
 };
 use crate::ops::packing::{MatrixSpec, PackingBackend};
-use crate::ops::{OpError, Profile, host_slice, host_slice_mut};
+use crate::ops::{OpError, OperandFormat, Profile, host_slice, host_slice_mut};
 use crate::tensor::View;
 
 impl Kernel for super::Cpu {
     fn matmul_forward(&self, args: Forward<'_>, start: AccumulatorInit) -> Result<(), OpError> {
-        if args.precision == Profile::Grid {
+        if args.precision.operand_format() == OperandFormat::Grid {
             return grid::matmul::forward(self, args, start);
         }
         expect_cpu_profile("matmul::forward", args.precision)?;
@@ -54,7 +54,7 @@ impl Kernel for super::Cpu {
         args: ForwardPacked<'_>,
         start: AccumulatorInit,
     ) -> Result<(), OpError> {
-        if args.weight.precision() == Profile::Grid {
+        if args.weight.precision().operand_format() == OperandFormat::Grid {
             return grid::matmul::forward_packed(self, args, start);
         }
         let ForwardPacked { out, inp, weight } = args;
@@ -76,7 +76,7 @@ impl Kernel for super::Cpu {
     }
 
     fn matmul_backward_input(&self, args: BackwardInput<'_>) -> Result<(), OpError> {
-        if args.precision == Profile::Grid {
+        if args.precision.operand_format() == OperandFormat::Grid {
             return grid::matmul::backward_input(self, args);
         }
         expect_cpu_profile("matmul::backward_input", args.precision)?;
@@ -90,7 +90,7 @@ impl Kernel for super::Cpu {
     }
 
     fn matmul_backward_weight(&self, args: BackwardWeight<'_>) -> Result<(), OpError> {
-        if args.precision == Profile::Grid {
+        if args.precision.operand_format() == OperandFormat::Grid {
             return grid::matmul::backward_weight(self, args);
         }
         expect_cpu_profile("matmul::backward_weight", args.precision)?;

@@ -20,7 +20,7 @@ use crate::backend::cpu::{Cpu, expect_cpu_profile};
 use crate::ops::packing::{
     MatrixSource, MatrixSpec, PACKED_WEIGHT, PackedElements, PackingBackend,
 };
-use crate::ops::{OpError, Profile, host_slice};
+use crate::ops::{OpError, OperandFormat, Profile, host_slice};
 use crate::tensor::{DType, Element, Tensor, ViewMut};
 
 /// The packed matrices so far.
@@ -38,7 +38,7 @@ impl<'a> HostPacker<'a> {
         expect_cpu_profile(PACKED_WEIGHT, precision)?;
         let threads = cpu.threads();
         // The GEMM of `f32` needs each matrix in one piece.
-        let regions = if precision == Profile::Grid { threads } else { 1 };
+        let regions = if precision.operand_format() == OperandFormat::Grid { threads } else { 1 };
         let mut blocks = vec![Vec::new(); specs.len()];
         let mut end = 0;
         for region in 0..regions {
@@ -46,8 +46,8 @@ impl<'a> HostPacker<'a> {
                 let division = RowBlocks::for_threads(spec.shape[0], precision, cpu);
                 for block in part(0..division.count, 1, region, regions) {
                     let rows = division.rows(block).len();
-                    let size = match precision {
-                        Profile::Grid => BlockLayout::new(cpu.level(), spec, rows).words(),
+                    let size = match precision.operand_format() {
+                        OperandFormat::Grid => BlockLayout::new(cpu.level(), spec, rows).words(),
                         _ => packed::packed_words([rows, spec.shape[1]]),
                     };
                     blocks.push(end..end + size);
@@ -104,7 +104,7 @@ impl PackingBackend for HostPacker<'_> {
     fn pack(&mut self, index: usize, source: MatrixSource<'_>) -> Result<(), OpError> {
         let spec = self.specs[index];
         let level = self.cpu.level();
-        if self.precision == Profile::Grid {
+        if self.precision.operand_format() == OperandFormat::Grid {
             return self.pack_rows::<bf16>(index, &source, |rows, block_rows, first, words| {
                 BlockLayout::new(level, spec, block_rows).pack(rows, first, words);
             });
@@ -151,13 +151,15 @@ impl RowBlocks {
     /// `count` blocks, which must be a result of [`Self::for_threads`].
     pub fn new(all_rows: usize, precision: Profile, count: usize) -> Self {
         // A tile has two panels of `grid`. Splitting one pays only if the blocks are small.
-        let is_small = precision == Profile::Grid && all_rows < 4 * packed::WIDTH * count;
+        let is_small = precision.operand_format() == OperandFormat::Grid
+            && all_rows < 4 * packed::WIDTH * count;
         Self { all_rows, unit: if is_small { LINE } else { packed::WIDTH }, count }
     }
 
     /// The same number of blocks for each thread, unless the matrix has too few panels.
     fn for_threads(all_rows: usize, precision: Profile, cpu: &Cpu) -> Self {
-        let panel = if precision == Profile::Grid { LINE } else { packed::WIDTH };
+        let panel =
+            if precision.operand_format() == OperandFormat::Grid { LINE } else { packed::WIDTH };
         let wanted = all_rows.div_ceil(cpu.launches.decode_block_rows);
         let wanted = wanted.next_multiple_of(cpu.threads());
         Self::new(all_rows, precision, wanted.min(all_rows.div_ceil(panel)))

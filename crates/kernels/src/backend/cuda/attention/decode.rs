@@ -10,7 +10,7 @@ use crate::backend::cuda::scratch::padded_bytes;
 use crate::backend::cuda::tables::TableKind;
 use crate::backend::cuda::{Cuda, blocks};
 use crate::ops::attention::{CACHE_BLOCK, Decode, Extents, QUERY_TILE, cache_shape};
-use crate::ops::{OpError, Profile};
+use crate::ops::{OpError, OperandFormat, Profile};
 use crate::tensor::DType::Bf16;
 
 pub(super) fn decode(cuda: &Cuda, mut args: Decode<'_>) -> Result<(), OpError> {
@@ -28,7 +28,11 @@ pub(super) fn decode(cuda: &Cuda, mut args: Decode<'_>) -> Result<(), OpError> {
     words.extend(cache_addresses(cuda, &mut args)?);
     cuda.with_table(OP, TableKind::Chunks, words, |chunks| {
         let pass = Pass { cuda, e, out, qkv, chunks, count, caches: chunks.plus(first_cache) };
-        if precision == Profile::Grid { pass.run_grid() } else { pass.run_bf16() }
+        if precision.operand_format() == OperandFormat::Grid {
+            pass.run_grid()
+        } else {
+            pass.run_bf16()
+        }
     })
 }
 

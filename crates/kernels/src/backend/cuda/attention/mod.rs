@@ -12,7 +12,7 @@ use tiles::Tiles;
 
 use super::Cuda;
 use crate::ops::attention::{Backward, Decode, Forward, Kernel};
-use crate::ops::{OpError, Profile};
+use crate::ops::{DeviceType, OpError, OperandFormat, Profile};
 
 impl Kernel for Cuda {
     fn attention_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
@@ -45,21 +45,21 @@ impl Kernel for Cuda {
 }
 
 fn forward(cuda: &Cuda, tiles: Tiles, args: Forward<'_>) -> Result<(), OpError> {
-    match args.precision {
-        Profile::Bf16 => cuda.bf16_forward(tiles, args),
-        Profile::Grid => grid::forward(cuda, tiles, args),
-        precision @ Profile::F32 => {
-            Err(OpError::Unsupported { what: "attention::forward", precision })
-        }
+    match operand_format("attention::forward", args.precision)? {
+        OperandFormat::Plain => cuda.bf16_forward(tiles, args),
+        OperandFormat::Grid => grid::forward(cuda, tiles, args),
     }
 }
 
 fn backward(cuda: &Cuda, tiles: Tiles, args: Backward<'_>) -> Result<(), OpError> {
-    match args.precision {
-        Profile::Bf16 => cuda.bf16_backward(tiles, args),
-        Profile::Grid => grid::backward(cuda, tiles, args),
-        precision @ Profile::F32 => {
-            Err(OpError::Unsupported { what: "attention::backward", precision })
-        }
+    match operand_format("attention::backward", args.precision)? {
+        OperandFormat::Plain => cuda.bf16_backward(tiles, args),
+        OperandFormat::Grid => grid::backward(cuda, tiles, args),
     }
+}
+
+/// That of `precision`, if GPUs compute it.
+fn operand_format(what: &'static str, precision: Profile) -> Result<OperandFormat, OpError> {
+    let format = precision.runs_on(DeviceType::Gpu).then(|| precision.operand_format());
+    format.ok_or(OpError::Unsupported { what, precision })
 }
