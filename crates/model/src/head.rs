@@ -125,7 +125,8 @@ impl LmHead<'_> {
         };
         cross_entropy::forward_backward(kernels, args)?;
         swap_rows(&order, &chunk, [inp, self.targets]);
-        let (out, operands) = (dinp.view_mut().rows(rows), [logits.as_view().into(), weights[1]]);
+        let out = dinp.view_mut().rows(rows);
+        let operands = [logits.as_view().into(), weights[1]];
         multiply(kernels, Multiply { out, operands, product: Product::BackwardInput, precision })?;
         order.scatter(kernels, self.losses.view_mut().rows(chunk.clone()))?;
         order.scatter(kernels, dinp.view_mut().rows(chunk.clone()))?;
@@ -135,7 +136,8 @@ impl LmHead<'_> {
         }
         let mut dlogits = logits_of(&mut self.logits, &chunk);
         order.scatter(kernels, dlogits.reborrow())?;
-        let (dweight, inp) = (dweight.view_mut(), inp.view().rows(chunk));
+        let dweight = dweight.view_mut();
+        let inp = inp.view().rows(chunk);
         let args =
             matmul::BackwardWeight { dweight, dout: dlogits.as_view(), inp, precision, start };
         match &mut self.tokens {
@@ -173,9 +175,11 @@ impl LmHead<'_> {
         };
         cross_entropy::forward_backward(kernels, args)?;
         let douts = prepare_both(kernels, [a, b], logits.as_view(), Rounding::Dithered, precision)?;
-        let (out, operands) = (dinp.view_mut().rows(rows), [douts[0], weights[1]]);
+        let out = dinp.view_mut().rows(rows);
+        let operands = [douts[0], weights[1]];
         multiply(kernels, Multiply { out, operands, product: Product::BackwardInput, precision })?;
-        let (out, product) = (dweight.view_mut(), Product::BackwardWeight(start));
+        let out = dweight.view_mut();
+        let product = Product::BackwardWeight(start);
         multiply(kernels, Multiply { out, operands: [douts[1], inps[1]], product, precision })
     }
 

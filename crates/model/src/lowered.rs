@@ -63,8 +63,7 @@ fn applies(fusion: Fusion, dims: &Dims, spec: &ActivationSpec) -> bool {
 
 /// The call that ends the `block` and begins the `next` list, if there is one.
 fn join(block: &LoweredList, next: &LoweredList) -> Option<AddNorm> {
-    let calls = (block.calls.forward.last()?, next.calls.forward.first()?);
-    let fused = add_norm(calls.0, calls.1, OpList::INPUT)?;
+    let fused = add_norm(block.calls.forward.last()?, next.calls.forward.first()?, OpList::INPUT)?;
     let reads = [fused.inp, fused.residual].map(|value| block.plan.buffer(value));
     let writes = [fused.out, fused.rstd].map(|value| next.plan.buffer(value));
     let overlaps =

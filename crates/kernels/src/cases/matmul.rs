@@ -59,7 +59,8 @@ pub fn forward_case(shape: [usize; 3], precision: Profile) -> Case {
 /// The same in `grid` with a packed weight, as in decoding.
 pub(super) fn packed_case(shape: [usize; 3]) -> Case {
     let [n, i, o] = shape;
-    let (x, precision) = (DType::Bf16, Profile::Grid);
+    let x = DType::Bf16;
+    let precision = Profile::Grid;
     let tensors = [written(x, &[n, o]), read(x, &[n, i]), read(x, &[o, i])];
     Case::new("matmul", "forward_packed", precision, &shape, tensors, move |k, t| {
         let [out, inp, weight] = t;

@@ -167,7 +167,8 @@ fn rmsnorm_gradients_by_sequence_match_cpu() {
 /// The self-test falls back to these.
 #[test]
 fn default_bodies_of_fused_kernels_match_cpu() {
-    let (ops, shapes) = (vec!["rmsnorm".into()], vec![vec![3, 40]]);
+    let ops = vec!["rmsnorm".into()];
+    let shapes = vec![vec![3, 40]];
     let selection = Selection { ops, shapes, ..Selection::ragged(vec![Profile::Grid]) };
     let mut cases = selection.cases().unwrap();
     cases.push(linear_case([9, 16, 24], true));

@@ -61,7 +61,8 @@ impl Executor<'_> {
         let [dout, inp] = self.workspace.get([dout, inp]);
         let dweight = dweight.view_mut();
         if !self.sums.is_one_call(seq_len) {
-            let (dout, inp) = (dout.view(), inp.view());
+            let dout = dout.view();
+            let inp = inp.view();
             let args = matmul::BackwardWeight { dweight, dout, inp, precision, start };
             return self.sums.backward_weight(kernels, args);
         }

@@ -105,9 +105,7 @@ impl<'a> Executor<'a> {
         self.layer = layer;
         self.workspace.frame = self.frames.get(self.lowered, self.pass.dims.layers, layer);
         let Some(call) = entry else { return Ok(()) };
-        let (weight, eps) = (weights[call.weight.index], self.pass.dims.norm_eps);
-        let run = || self.workspace.add_norm(&call, adding, weight, eps);
-        with_label(self.pass.kernels, call.weight.name, run)
+        with_label(self.pass.kernels, call.weight.name, || self.add_norm(&call, adding, weights))
             .with_context(|| self.place(call.weight.name))
     }
 
@@ -157,10 +155,7 @@ impl<'a> Executor<'a> {
             Call::WeightGradient { weight, dout, inp } => {
                 self.weight_gradient(grads.tensors[weight.index], grads.start, dout, inp)
             }
-            Call::AddNorm(call) => {
-                let (weight, eps) = (weights[call.weight.index], self.pass.dims.norm_eps);
-                self.workspace.add_norm(&call, self.workspace.frame, weight, eps)
-            }
+            Call::AddNorm(call) => self.add_norm(&call, self.workspace.frame, weights),
             Call::Prepare { inp, by_rows, by_columns, .. } => {
                 self.prepare(inp, by_rows, by_columns)
             }
@@ -229,6 +224,15 @@ impl<'a> Executor<'a> {
                 lm_head.losses(inp, weights[weight.index])
             }
         }
+    }
+
+    fn add_norm(
+        &mut self,
+        call: &AddNorm,
+        adding: CallFrame<'_>,
+        weights: &[&Tensor],
+    ) -> Result<(), OpError> {
+        self.workspace.add_norm(call, adding, weights[call.weight.index], self.pass.dims.norm_eps)
     }
 
     fn lora_scale(&mut self, inp: ValueId, out: ValueId) -> Result<(), OpError> {

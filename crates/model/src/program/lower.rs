@@ -91,11 +91,12 @@ pub(crate) fn lower(list: &OpList, fusions: Fusions) -> CallList {
 
 /// The pattern of [`Fusion::AddNorm`], if the norm reads the sum as the value `normalized`.
 pub(crate) fn add_norm(add: &Call, norm: &Call, normalized: ValueId) -> Option<AddNorm> {
-    let (Call::Forward(add), Call::Forward(norm)) = (add, norm) else { return None };
-    let (OpKind::Add(residual), OpKind::RmsNorm(weight)) = (add.kind, norm.kind) else {
-        return None;
-    };
-    let (out, rstd) = (norm.out, norm.extra(0));
+    let Call::Forward(add) = add else { return None };
+    let Call::Forward(norm) = norm else { return None };
+    let OpKind::Add(residual) = add.kind else { return None };
+    let OpKind::RmsNorm(weight) = norm.kind else { return None };
+    let out = norm.out;
+    let rstd = norm.extra(0);
     (norm.inp == normalized).then_some(AddNorm {
         inp: add.inp,
         residual,

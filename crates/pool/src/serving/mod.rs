@@ -90,7 +90,8 @@ impl<'a> ServingPool<'a> {
         let access = FileAccess { readable, checkpoints: None };
         access.check_links()?;
         pool.leader.set_access(access);
-        let (profile, layers) = (precision, Vec::new());
+        let profile = precision;
+        let layers = Vec::new();
         let task = ServingTask { checkpoint, base, model: served.hash, context, profile, layers };
         let own = Arc::new(Mutex::new(HeldStage::new(model.kernels.clone())));
         Ok((Self { pool, model, task, costs, pipeline, own, cache_bytes }, served))

@@ -213,7 +213,8 @@ impl operand::Kernel for Profiler {
         operand_prepare(a: operand::Prepare<'_>) -> () =
             Call::on_rows("matmul", "prepare", &vec![a.inp; 1 + a.outputs().count()]);
         operand_multiply(a: operand::Multiply<'_>) -> () = {
-            let (out, [left, right]) = (a.out.as_view(), a.operands.map(|it| it.plain()));
+            let out = a.out.as_view();
+            let [left, right] = a.operands.map(|it| it.plain());
             match a.product {
                 Product::Forward(_) => Call::matmul("forward", &[left, out, right]),
                 Product::BackwardInput => Call::matmul("backward_input", &[out, left, right]),
